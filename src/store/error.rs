@@ -90,8 +90,8 @@ impl Error {
         match self {
             Self::Io { doing, source, .. } => {
                 // A missing or forbidden file says nothing about the disk.
-                let is_name = matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
-                *doing == SYNCING && !is_name
+                let is_about_one_file = matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+                *doing == SYNCING && !is_about_one_file
             }
             Self::Sqlite { source, .. } => source.sqlite_error().is_some_and(|error| {
                 matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)

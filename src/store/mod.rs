@@ -48,7 +48,7 @@ pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix
 pub(crate) use manager::inconsistency::InconsistencyFlag;
 pub(crate) use manager::key_counts::{KeyCounter, StoredTotals};
 pub use manager::{Store, Store as Manager};
-pub use memory::overlay::GATHERED_FRAMES_MAX;
+pub use memory::backlog::GATHERED_FRAMES_MAX;
 pub(crate) use outrigger_protocol::store::ShardFigures;
 pub use outrigger_protocol::store::{Frame, Rejection, Seen, Subscriber, digest, transaction, update};
 pub use outrigger_protocol::store::{
@@ -61,7 +61,8 @@ pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
 pub use shard::cursor::Walked;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};
 pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
-pub(crate) use shard::pages::{ReplacedRows, owner_in};
+pub(crate) use shard::orphans::owner_in;
+pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, Shown};
 pub use shard::scrub::{Agreed, Printed};
 pub(crate) use shard::victims::{Footprint, Victim};

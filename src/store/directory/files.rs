@@ -45,7 +45,7 @@ fn beside(db: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Fails if a shard file that existed is gone or empty. SQLite would start a new database there, and remove its log.
-pub(crate) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
+pub(crate) fn check_exists(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     /// SQLite's smallest page. A shorter file holds no database.
     const PAGE_BYTES_MIN: u64 = 512;
     match disk.kind(db) {
@@ -57,11 +57,11 @@ pub(crate) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
 }
 
 /// Whether the shard file is complete by itself: all its companion files are absent or empty.
-pub(crate) fn is_alone(disk: &dyn Disk, db: &Path) -> bool {
+pub(crate) fn is_self_contained(disk: &dyn Disk, db: &Path) -> bool {
     companions(db).iter().all(|path| matches!(disk.kind(path), Ok(None | Some(Kind::File(0)))))
 }
 
-/// Removes a shard file that [is alone](is_alone) and is not open. Its companion files are durably removed first, so
+/// Removes a shard file that [is alone](is_self_contained) and is not open. Its companion files are durably removed first, so
 /// that a later file of this name never picks up a leftover log.
 pub(crate) fn remove(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     let directory = db.parent().unwrap_or(db);

@@ -9,7 +9,7 @@ use crate::disk::{self, Disk};
 /// The name of the file that is released so that deletions can still be written on a full disk.
 const FOR_DELETIONS: &str = "spare";
 /// The name of the file that is released so that a node can start, which writes the node header and opens files with their logs.
-const FOR_A_START: &str = "spare-start";
+const STARTUP_FILE: &str = "spare-start";
 const START_BYTES: u64 = 512 * 1024;
 /// A temporary file that tests whether a size fits.
 const PROBE: &str = "spare-probe";
@@ -22,13 +22,13 @@ fn path(root: &Path, name: &str) -> PathBuf {
 }
 
 /// Whether an earlier process left `bytes` reserved.
-pub(crate) fn is_held(disk: &dyn Disk, root: &Path, bytes: u64) -> bool {
-    files::bytes(disk, &path(root, FOR_DELETIONS)) == bytes && files::bytes(disk, &path(root, FOR_A_START)) > 0
+pub(crate) fn exists(disk: &dyn Disk, root: &Path, bytes: u64) -> bool {
+    files::bytes(disk, &path(root, FOR_DELETIONS)) == bytes && files::bytes(disk, &path(root, STARTUP_FILE)) > 0
 }
 
 /// Reserves `bytes` for deletions, and some more for a start.
-pub(crate) fn hold(disk: &dyn Disk, root: &Path, bytes: u64) -> io::Result<()> {
-    fill(disk, &path(root, FOR_A_START), START_BYTES.min(bytes))?;
+pub(crate) fn create(disk: &dyn Disk, root: &Path, bytes: u64) -> io::Result<()> {
+    fill(disk, &path(root, STARTUP_FILE), START_BYTES.min(bytes))?;
     fill(disk, &path(root, FOR_DELETIONS), bytes).inspect_err(|_| release(disk, root))
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn release(disk: &dyn Disk, root: &Path) {
 pub(crate) fn free_space_to_start(disk: &dyn Disk, root: &Path) {
     let is_ours = matches!(disk.is_link(&root.join(files::OWN_DIRECTORY)), Ok(false));
     if is_ours && !fits(disk, root, START_BYTES) {
-        [PROBE, FOR_DELETIONS, FOR_A_START].iter().for_each(|name| remove(disk, &path(root, name)));
+        [PROBE, FOR_DELETIONS, STARTUP_FILE].iter().for_each(|name| remove(disk, &path(root, name)));
     }
 }
 

@@ -93,10 +93,11 @@ impl FromStr for EventId {
 
     fn from_str(text: &str) -> Result<Self, InvalidEventId> {
         let (storage_id, number) = text.split_once('.').ok_or(InvalidEventId)?;
-        let is_written = |text: &str, digit: fn(&u8) -> bool| !text.is_empty() && text.bytes().all(|byte| digit(&byte));
+        let is_all_digits =
+            |text: &str, digit: fn(&u8) -> bool| !text.is_empty() && text.bytes().all(|byte| digit(&byte));
         if storage_id.len() != 16
-            || !is_written(storage_id, u8::is_ascii_hexdigit)
-            || !is_written(number, u8::is_ascii_digit)
+            || !is_all_digits(storage_id, u8::is_ascii_hexdigit)
+            || !is_all_digits(number, u8::is_ascii_digit)
         {
             return Err(InvalidEventId);
         }
@@ -214,18 +215,18 @@ impl Feed {
     }
 
     /// Records a local write that has just become visible. Call it under the lock of its shard's overlay.
-    pub(super) fn push_own(&self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) {
+    pub(super) fn push_local_write(&self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         if self.is_recording.load(Ordering::Acquire) {
-            let notifiers = self.ring.lock().push_own(shard, key, op, upd);
+            let notifiers = self.ring.lock().push_local_write(shard, key, op, upd);
             notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }
 
     /// Makes the key's watchers start over, because the key has changed to an unknown value. Call it under the lock of
     /// the shard's overlay.
-    pub(super) fn lose_track(&self, shard: &ShardId, key: &Key) {
+    pub(super) fn invalidate_key(&self, shard: &ShardId, key: &Key) {
         if self.is_recording.load(Ordering::Acquire) {
-            let notifiers = self.ring.lock().lose_track(shard, key);
+            let notifiers = self.ring.lock().invalidate_key(shard, key);
             notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }
@@ -243,8 +244,8 @@ impl Feed {
     }
 
     /// Makes the shard's watchers start over, because rows have changed without events.
-    pub(super) fn lose_shard(&self, shard: &ShardId) {
-        let notifiers = self.ring.lock().lose_shard(shard);
+    pub(super) fn reset_watchers(&self, shard: &ShardId) {
+        let notifiers = self.ring.lock().reset_watchers(shard);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 

@@ -79,7 +79,7 @@ impl Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Previous {
     /// The key's ballot and version (zero if it had none), and its value's expiry.
-    Shown { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
+    Known { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
     /// The previous version could not be determined.
     Unknown,
 }
@@ -155,8 +155,8 @@ impl Index {
     fn remove(&mut self, prefix: &str, id: WatcherId) {
         let Some(of_length) = self.0.get_mut(&prefix.len()) else { return };
         if let Some(ids) = of_length.get_mut(prefix) {
-            if let Some(place) = ids.iter().position(|other| *other == id) {
-                ids.remove(place);
+            if let Some(position) = ids.iter().position(|other| *other == id) {
+                ids.remove(position);
             }
             if ids.is_empty() {
                 of_length.remove(prefix);
@@ -257,9 +257,11 @@ impl<B: Clone> Ring<B> {
     pub(super) fn push(&mut self, frame: &Frame, before: Previous) -> Vec<B> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let known = channel.latest.get_mut(&frame.key);
-        let shown = |l: &&mut Latest| Previous::Shown { ballot: l.ballot, upd: l.upd, expires: l.expires };
+        let shown = |l: &&mut Latest| Previous::Known { ballot: l.ballot, upd: l.upd, expires: l.expires };
         let before = known.as_ref().map_or(before, shown);
-        let Previous::Shown { ballot, upd, expires } = before else { return self.lose_track(&frame.shard, &frame.key) };
+        let Previous::Known { ballot, upd, expires } = before else {
+            return self.invalidate_key(&frame.shard, &frame.key);
+        };
         if frame.ballot <= ballot || frame.upd <= upd {
             // The frame is older than what clients see, or a later round has chosen the same version again. Neither is a change.
             if let Some(latest) = known.filter(|_| frame.upd == upd) {
@@ -272,7 +274,7 @@ impl<B: Clone> Ring<B> {
 
     /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
     /// commits of the key.
-    pub(super) fn push_own(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<B> {
+    pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<B> {
         let latest = self.channels.get(shard).and_then(|channel| channel.latest.get(key));
         let (ballot, expires) = latest.map_or((Ballot::ZERO, None), |latest| (latest.ballot, latest.expires));
         self.add(shard, key, op, (ballot, upd), expires)
@@ -286,13 +288,14 @@ impl<B: Clone> Ring<B> {
         key: &Key,
         op: &Op,
         (ballot, upd): (Ballot, Ballot),
-        expired: Option<Expiry>,
+        previous_expiry: Option<Expiry>,
     ) -> Vec<B> {
         let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
         self.last += 1;
         let number = self.last;
         // A version is a timestamp, so this tells whether the value had expired by the time of its deletion.
-        let has_expired = *op == Op::Del && expired.is_some_and(|expired| expired.is_past(upd.nanos()));
+        let has_expired =
+            *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event = Event { number, key: key.clone(), op: op.clone(), upd, has_expired };
         let expires = op.value().and_then(Value::expires);
         channel.latest.insert(key.clone(), Latest { number, ballot, upd, expires });
@@ -341,19 +344,19 @@ impl<B: Clone> Ring<B> {
 
     /// Handles a possible, unknown change of a key: its watchers start over, and so do those with unread events in this
     /// shard.
-    pub(super) fn lose_track(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
+    pub(super) fn invalidate_key(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
         self.drop_history(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
         let ids: Vec<_> = channel.index.of(key.as_str()).collect();
-        self.lose(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
+        self.mark_lost(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
     }
 
     /// Any key of the shard may have changed: all its watchers begin again.
-    pub(super) fn lose_shard(&mut self, shard: &ShardId) -> Vec<B> {
+    pub(super) fn reset_watchers(&mut self, shard: &ShardId) -> Vec<B> {
         self.drop_history(shard);
         let of_shard = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard);
         let ids: Vec<_> = of_shard.map(|(id, _)| *id).collect();
-        self.lose(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
+        self.mark_lost(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
     }
 
     /// Drops a shard's events because its history is incomplete. No watcher can resume from an earlier position.
@@ -366,7 +369,7 @@ impl<B: Clone> Ring<B> {
     }
 
     /// Marks these watchers as having missed a change, and returns their notifiers.
-    fn lose(&mut self, ids: Vec<WatcherId>) -> Vec<B> {
+    fn mark_lost(&mut self, ids: Vec<WatcherId>) -> Vec<B> {
         let mut notifiers = Vec::new();
         for id in ids {
             if let Some(watcher) = self.watchers.get_mut(&id) {
@@ -411,7 +414,7 @@ impl<B: Clone> Ring<B> {
             return Err(full);
         }
         if let Some(since) = resumed {
-            self.go_back(id, since);
+            self.rewind(id, since);
         }
         Ok((id, resumed.is_some()))
     }
@@ -456,7 +459,7 @@ impl<B: Clone> Ring<B> {
     }
 
     /// Moves a watcher to the first event after number `since`.
-    fn go_back(&mut self, id: WatcherId, since: u64) {
+    fn rewind(&mut self, id: WatcherId, since: u64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(channel) = self.channels.get(&watcher.shard) else { return };
         let missed = channel.events.partition_point(|event| event.number <= since);
@@ -579,15 +582,22 @@ impl<B: Clone> Ring<B> {
     }
 }
 
+/// What a ring holds.
+#[cfg(test)]
+pub(super) struct RingTotals {
+    pub(super) events: usize,
+    pub(super) bytes: usize,
+}
+
 #[cfg(test)]
 impl<B> Ring<B> {
     /// The number of events and their cost. Asserts that a recount matches the running totals.
-    pub(super) fn audit(&self) -> (usize, usize) {
+    pub(super) fn audit(&self) -> RingTotals {
         let events = || self.channels.values().flat_map(|channel| &channel.events);
         let cost = events().map(Event::cost).sum();
         assert_eq!((self.order.len(), self.bytes), (events().count(), cost));
         let latest: usize = self.channels.values().map(|channel| channel.latest.len()).sum();
         assert!(latest <= self.order.len(), "{latest} keys remembered of {} events", self.order.len());
-        (self.order.len(), cost)
+        RingTotals { events: self.order.len(), bytes: cost }
     }
 }

@@ -1,14 +1,15 @@
-//! Lists the orgs and shards of the store, with their sizes and statistics (*figures*). The statistics of a closed file are cached,
-//! unless its values expire.
+//! Lists the orgs and shards of the store, with their sizes and statistics.
 //!
-//! A shard is *resident* while memory holds any state of it, and *filled* if it has a key with a value.
+//! - A shard is *filled* if it has a key with a value.
+//! - It has *unwritten* rows while memory holds rows that its file lacks.
+//! - Its *figures* are its statistics and the time of its last scrub. Those of a closed file are cached, unless its values expire.
 
 use std::sync::Arc;
 
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::shard::Shard;
+use crate::store::shard::{CloseMode, Shard};
 use crate::store::{Page, PageQuery, ShardFigures, ShardStats};
 use crate::types::{Org, ShardId};
 
@@ -17,7 +18,7 @@ impl Store {
     pub fn orgs(&self) -> Result<Vec<Org>, Error> {
         self.context.check_open()?;
         let mut orgs = files::orgs(&*self.context.config.disk, self.root_dir())?;
-        orgs.extend(self.in_memory().into_iter().map(|id| id.org));
+        orgs.extend(self.open_or_unwritten().into_iter().map(|id| id.org));
         orgs.sort();
         orgs.dedup();
         Ok(orgs)
@@ -27,7 +28,7 @@ impl Store {
     pub fn shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
         self.context.check_open()?;
         let mut shards = files::shards_of(&*self.context.config.disk, self.root_dir(), org)?;
-        shards.extend(self.in_memory().into_iter().filter(|id| id.org == *org));
+        shards.extend(self.open_or_unwritten().into_iter().filter(|id| id.org == *org));
         shards.sort();
         shards.dedup();
         Ok(shards)
@@ -36,7 +37,7 @@ impl Store {
     /// The shards of all orgs, sorted. Memory is looked through once, not for each org.
     pub(crate) fn all_shards(&self) -> Result<Vec<ShardId>, Error> {
         self.context.check_open()?;
-        let (disk, mut shards) = (&*self.context.config.disk, self.in_memory());
+        let (disk, mut shards) = (&*self.context.config.disk, self.open_or_unwritten());
         for org in files::orgs(disk, self.root_dir())? {
             shards.extend(files::shards_of(disk, self.root_dir(), &org)?);
         }
@@ -45,10 +46,10 @@ impl Store {
         Ok(shards)
     }
 
-    /// The shards that are open, and those with frames on their way into a file.
-    fn in_memory(&self) -> Vec<ShardId> {
-        let is_stored = |shard: &&Shard| shard.has_unwritten() || shard.is_open();
-        self.residents().iter().filter(is_stored).map(|shard| shard.id().clone()).collect()
+    /// The shards that are open or have unwritten rows. They exist even if the directory does not list them yet.
+    fn open_or_unwritten(&self) -> Vec<ShardId> {
+        let is_listed = |shard: &&Shard| shard.has_unwritten() || shard.is_open();
+        self.loaded_shards().iter().filter(is_listed).map(|shard| shard.id().clone()).collect()
     }
 
     /// Opens every shard of an org, in the order of namespaces. All are held open together, so an org of more than
@@ -64,19 +65,21 @@ impl Store {
 
     /// Whether a shard has a key with a value. Blocking.
     pub(crate) fn is_filled(&self, id: &ShardId) -> bool {
-        // The cached summary has a checksum of the live rows, which is 0 if there are none. It is used only if the shard has no pending
-        // changes in memory, and no value that may have expired.
-        let is_in_memory = self.resident(id).is_some_and(|shard| shard.has_pending());
-        match self.context.summaries.get(id).filter(|_| !is_in_memory && !self.context.may_hold_expired(id)) {
-            Some(summary) => summary.sum.live != 0,
-            // An inconsistent copy cannot be listed, so it counts as filled.
-            None if self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set()) => self.exists(id),
-            None => {
-                let first = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
-                let is_empty = |page: Page| page.items.is_empty();
-                self.exists(id) && !self.shard(id).page(&first).is_ok_and(is_empty)
-            }
+        let has_pending = self.resident(id).is_some_and(|shard| shard.has_pending());
+        if let Some(summary) = self.context.summaries.get(id)
+            && !has_pending
+            && !self.context.may_hold_expired(id)
+        {
+            // The cached checksum of the rows with a value is 0 if there are none.
+            return summary.sum.live != 0;
         }
+        // An inconsistent copy cannot be listed, so it counts as filled.
+        if self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set()) {
+            return self.exists(id);
+        }
+        let first_key = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
+        let is_empty = |page: Page| page.items.is_empty();
+        self.exists(id) && !self.shard(id).page(&first_key).is_ok_and(is_empty)
     }
 
     /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, whose GC floor records up to when
@@ -101,8 +104,13 @@ impl Store {
 
     /// One shard's part of [`Store::stored_bytes`].
     pub(crate) fn shard_bytes(&self, id: &ShardId) -> Result<u64, Error> {
-        let used = self.context.open.get(id).and_then(|open| Some(open.used_bytes()).filter(|_| !open.is_closed()));
-        used.unwrap_or_else(|| Ok(files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id))))
+        if let Some(open) = self.context.open.get(id) {
+            let used = open.used_bytes();
+            if !open.is_closed() {
+                return used;
+            }
+        }
+        Ok(files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id)))
     }
 
     /// The shards with pending changes: rows that are not in their file yet, or keys whose last write is not settled.
@@ -110,10 +118,10 @@ impl Store {
         self.shards.read().values().filter(|shard| shard.has_pending()).map(|shard| shard.id().clone()).collect()
     }
 
-    /// A shard's statistics. `None` if it is not stored here, or if its file is unreadable, which must not fail a list of all
+    /// A shard's figures. `None` if it is not stored here, or if its file is unreadable, which must not fail a list of all
     /// shards. Blocking.
     pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
-        match self.count(id) {
+        match self.compute_figures(id) {
             Err(error @ (Error::Sqlite { .. } | Error::Io { .. } | Error::UnusableFile { .. })) => {
                 tracing::warn!(shard = %id, %error, "this shard is left out of the list of shards");
                 Ok(None)
@@ -122,38 +130,39 @@ impl Store {
         }
     }
 
-    /// Counts a shard. A closed file is closed again afterwards, so that listing many shards does not evict those in
-    /// use.
-    fn count(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
+    /// Takes the figures from the cache, or computes them. A closed file is closed again afterwards, so that listing many shards does not
+    /// evict those in use.
+    fn compute_figures(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         self.context.check_open()?;
         let summaries = &self.context.summaries;
         // Whether the file alone holds all of the shard. Only then may its statistics be cached.
-        let is_all_filed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && shard.poisoned().is_ok());
-        let (was_open, was_all_filed) = (self.context.open.has(id), is_all_filed());
+        let is_flushed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && !shard.is_poisoned());
+        let (was_open, was_flushed) = (self.context.open.has(id), is_flushed());
         // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired since.
-        if let Some(kept) =
-            summaries.figures(id).filter(|_| !was_open && was_all_filed && !self.context.may_hold_expired(id))
+        if let Some(cached) = summaries.figures(id)
+            && !was_open
+            && was_flushed
+            && !self.context.may_hold_expired(id)
         {
             // The log of a closed file may have been checkpointed since.
             let bytes = files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
-            return Ok(Some(ShardFigures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));
+            return Ok(Some(ShardFigures { stats: ShardStats { bytes, ..cached.stats }, ..cached }));
         }
         if !self.exists(id) {
             return Ok(None);
         }
         let shard = self.open(id)?;
         // Take the cache entry before counting: a write in the meantime detaches it, so a stale result is never kept.
-        let slot = summaries.slot_for_figures(id);
+        let cache_entry = summaries.slot_for_figures(id);
         let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
-        if was_all_filed && is_all_filed() {
-            *slot.lock() = Some(figures);
+        if was_flushed && is_flushed() {
+            *cache_entry.lock() = Some(figures);
         }
         drop(shard);
         if !was_open {
             let shard = self.shard(id);
-            let _changing = shard.state.changing.lock();
-            // `true`: without a sync, so the file's write-ahead log may stay.
-            shard.close_if_idle(true);
+            let _open_close_lock = shard.state.open_close_lock.lock();
+            shard.close_if_idle(CloseMode::MayLeaveWal);
         }
         Ok(Some(figures))
     }

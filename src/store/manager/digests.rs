@@ -1,5 +1,8 @@
-//! What peers compare to find out whether their rows differ. A shard's *digest* is a set of checksums of its keys and versions, its
-//! *summary* is their total with its GC floor, and the *root* combines the summaries of all shards (see `protocol/store/digest.rs`).
+//! What peers compare to find out whether their rows differ (see `protocol/store/digest.rs`).
+//!
+//! - A shard's *digest* is a set of checksums of its keys and versions.
+//! - Its *summary* is the total of those checksums, with its GC floor.
+//! - The *root* combines the summaries of all shards.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -24,7 +27,7 @@ impl Store {
     /// start.
     #[must_use]
     pub fn remembering(&self) -> BTreeMap<ShardId, Summary> {
-        self.context.summaries.remembering()
+        self.context.summaries.with_tombstones()
     }
 
     /// The root digest of all shard files. It is equal on nodes with the same rows, once nothing is in flight. `None`
@@ -37,8 +40,8 @@ impl Store {
     /// A shard's summary, as reads see it. Opens the file if the summary is not known yet. Blocking.
     fn summarize(&self, id: &ShardId) -> Result<Summary, Error> {
         // Check the overlay first: a frame that has left it is in the summary by then.
-        let waits = self.resident(id).is_some_and(|shard| !shard.state.overlay.is_empty());
-        match self.context.summaries.get(id).filter(|_| !waits) {
+        let has_unapplied_frames = self.resident(id).is_some_and(|shard| !shard.state.overlay.is_empty());
+        match self.context.summaries.get(id).filter(|_| !has_unapplied_frames) {
             Some(summary) => Ok(summary),
             None => Ok(self.shard(id).digest()?.summary()),
         }
@@ -47,6 +50,7 @@ impl Store {
     /// The summaries of `shards`, which must list every shard of the store. An unusable file is logged and left out, so that the others
     /// can still be compared. If a peer has that shard, only the comparison of that shard fails.
     pub(in crate::store) fn summarize_all(&self, shards: Vec<ShardId>) -> Result<BTreeMap<ShardId, Summary>, Error> {
+        // A simulation has no applier threads to wait for.
         self.apply_inline();
         let mut summaries = BTreeMap::new();
         for id in shards {
@@ -57,16 +61,13 @@ impl Store {
             }
             match self.summarize(&id) {
                 Ok(summary) => drop(summaries.insert(id, summary)),
-                // A lasting error: leave the shard out, and mark it as failed if the error is fatal.
+                // The file is damaged or lost, so leave the shard out. `is_passing` means that a retry may succeed.
                 Err(error) if !self.is_passing(&error) && !self.context.is_closed() => {
                     self.shard(&id).poison_if_fatal(&error);
                 }
-                // The file is locked, or this user may not read it. It is not empty, so report a summary that matches
-                // no other: that of an imaginary row whose version is the current time.
-                Err(Error::Sqlite { .. }) => {
-                    let sum = Sum::of("", Ballot(self.context.clock.now().wall), true);
-                    summaries.insert(id, Summary { sum, floor: Ballot::ZERO });
-                }
+                // The file is unavailable until another program unlocks it, or an operator corrects its permissions. Leaving the shard out
+                // would make it look empty.
+                Err(Error::Sqlite { .. }) => drop(summaries.insert(id, self.summary_that_matches_none())),
                 Err(error) => return Err(error),
             }
         }
@@ -74,12 +75,18 @@ impl Store {
         Ok(summaries)
     }
 
-    /// Waits until the frames of a closed shard are in its file, as after a start. If the shard were opened earlier, it
-    /// could not be closed again, and after about a hundred such shards no more could be opened.
+    /// A summary that differs from every peer's: that of an imaginary row whose version is the current time.
+    fn summary_that_matches_none(&self) -> Summary {
+        let is_live = true;
+        Summary { sum: Sum::of("", Ballot(self.context.clock.now().wall), is_live), floor: Ballot::ZERO }
+    }
+
+    /// If the shard's file is closed, waits until its committed frames are in it. After a start, many shards have such frames. An open file
+    /// cannot be closed while frames wait for it, so opening these shards without waiting would soon reach `open_shards_max`.
     fn wait_until_applied(&self, id: &ShardId) {
         let Some(shard) = self.resident(id).filter(|_| !self.context.open.has(id)) else { return };
-        let give_up = || shard.check_applies().and_then(|()| self.context.check_open());
+        let check_can_continue = || shard.check_applies().and_then(|()| self.context.check_open());
         // If the frames cannot be applied, opening the shard reports why.
-        let _ = shard.state.overlay.wait_past(shard.state.overlay.last(), give_up);
+        let _ = shard.state.overlay.wait_until_applied(shard.state.overlay.last(), check_can_continue);
     }
 }

@@ -1,7 +1,10 @@
 //! Syncs all shard files: before the journal drops their frames, and when the store closes.
 //!
 //! The journal is the only durable copy of a committed write (a *frame*) until its shard file is synced. A closed file may have left its
-//! SQLite write-ahead log (its *log*) unsynced, so closed files are covered too.
+//! SQLite write-ahead log (*WAL*) unsynced, so closed files are covered too.
+//!
+//! A shard whose file has had a fatal error is *poisoned*. Its file is then *being replaced* with an empty one, and it is *restoring* until
+//! the other replicas have sent back its rows (`lost_files.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +14,8 @@ use super::Store;
 use crate::blocking;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::shard::Shard;
-use crate::store::sqlite::writer::LeftLog;
+use crate::store::shard::{CloseMode, Shard};
+use crate::store::sqlite::writer::LeftoverWal;
 use crate::types::ShardId;
 
 impl Store {
@@ -28,76 +31,71 @@ impl Store {
         self.context.check_open()?;
         self.apply_inline();
         // Frames are numbered as they arrive. Wait until all up to the current number are in their files.
-        let number = self.context.backlog.arrived.load(Ordering::SeqCst);
-        // A shard that `is_given_up` is not waited for: its file has failed, and its rows are fetched from other replicas instead.
-        let is_kept =
-            |shard: &&Shard| !shard.state.is_given_up.load(Ordering::Acquire) && !carried.contains(shard.id());
-        for shard in self.residents().iter().filter(is_kept) {
-            // The closure ends the wait with an error if the frames cannot reach the file, or the store closes.
-            shard.state.overlay.wait_past(number, || shard.check_applies().and_then(|()| self.context.check_open()))?;
+        let last_frame = self.context.backlog.arrived.load(Ordering::SeqCst);
+        // A shard whose file is being replaced gets its rows from other replicas, so its frames do not matter.
+        let must_wait_for =
+            |shard: &&Shard| !shard.state.is_being_replaced.load(Ordering::Acquire) && !carried.contains(shard.id());
+        for shard in self.loaded_shards().iter().filter(must_wait_for) {
+            let check_can_continue = || shard.check_applies().and_then(|()| self.context.check_open());
+            shard.state.overlay.wait_until_applied(last_frame, check_can_continue)?;
         }
         self.sync_files(carried)
     }
 
-    /// Syncs all files as they are, open or closed, then their directories, then the roster, which lists the files that must exist. It
-    /// skips a `carried` shard whose file has failed and is to be restored from other replicas. Blocking.
+    /// Syncs all files as they are, open or closed, then their directories, then the list of expected files. Blocking.
     fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
-        // The closed shards whose logs this call has synced.
-        let mut left = Vec::new();
-        // `is_lacking`: its rows are being fetched again. A poisoned shard keeps the error of its failed write or sync. If that error
-        // concerns the whole disk, the shard is not skipped.
-        let is_lost = |shard: &Shard| {
+        // A poisoned file cannot be synced. That is no error if the journal keeps the shard's frames and the other replicas restore its
+        // rows, unless the error concerns the whole disk.
+        let may_skip = |shard: &Shard| {
             carried.contains(shard.id())
-                && shard.is_lacking()
-                && shard.poisoned().is_err_and(|error| !error.is_of_disk())
+                && shard.is_restoring()
+                && shard.check_not_poisoned().is_err_and(|error| !error.is_of_disk())
         };
+        let mut synced_wals = Vec::new();
         let synced = self
-            .residents()
+            .loaded_shards()
             .iter()
-            .filter(|shard| !is_lost(shard))
-            .try_for_each(|shard| self.sync_file(shard, &mut left));
-        synced.and_then(|()| self.sync_entries(&left)).and_then(|()| self.context.roster.sync()).inspect_err(|_| {
-            // Their directory entries may not be durable, so the next call has to sync these logs again.
-            for shard in left {
-                let _changing = shard.state.changing.lock();
-                let mut log = shard.state.log.lock();
-                if let LeftLog::Synced(batch) = *log {
-                    *log = LeftLog::Unsynced(batch);
-                }
-            }
-        })
+            .filter(|shard| !may_skip(shard))
+            .try_for_each(|shard| self.sync_file(shard, &mut synced_wals));
+        let synced =
+            synced.and_then(|()| self.sync_directories(&synced_wals)).and_then(|()| self.context.expected_files.sync());
+        if synced.is_err() {
+            // The directory entries of these WALs may not be durable, so the next call has to sync them again.
+            synced_wals.iter().for_each(mark_wal_unsynced);
+        }
+        synced
     }
 
-    /// Syncs one shard's file. A closed file with a log is added to `left`, because the log's directory entry still has
-    /// to be synced.
-    fn sync_file(&self, shard: &Shard, left: &mut Vec<Shard>) -> Result<(), Error> {
-        // A shard that is being closed either syncs or leaves its log, so wait for that to finish.
-        let changing = shard.state.changing.lock();
-        if shard.state.is_given_up.load(Ordering::Acquire) {
+    /// Syncs one shard's file. If it is closed and its WAL gets synced, the shard is added to `synced_wals`, because the
+    /// WAL's directory entry still has to be synced.
+    fn sync_file(&self, shard: &Shard, synced_wals: &mut Vec<Shard>) -> Result<(), Error> {
+        // A shard that is being closed either syncs or leaves its WAL, so wait for that to finish.
+        let open_close_lock = shard.state.open_close_lock.lock();
+        if shard.state.is_being_replaced.load(Ordering::Acquire) {
             return Ok(());
         }
         let open = shard.if_open();
-        let log = *shard.state.log.lock();
-        if let (None, LeftLog::Unsynced(batch)) = (&open, log) {
+        let wal = *shard.state.leftover_wal.lock();
+        if let (None, LeftoverWal::Unsynced(last_batch)) = (&open, wal) {
             match files::sync_wal(&*self.context.config.disk, shard.path()) {
-                // Another program has moved the log into the file and removed it, so sync the file itself.
+                // Another program has moved the WAL into the file and removed it, so sync the file itself.
                 Err(error) if error.is_not_found() => shard.sync_without_log()?,
                 synced => {
                     synced.inspect_err(|error| shard.poison_if_fatal(error))?;
-                    *shard.state.log.lock() = LeftLog::Synced(batch);
-                    left.push(shard.handle());
+                    *shard.state.leftover_wal.lock() = LeftoverWal::Synced(last_batch);
+                    synced_wals.push(shard.clone_without_file());
                 }
             }
         }
-        drop(changing);
+        drop(open_close_lock);
         // The file cannot be closed while it is held here.
         open.map_or(Ok(()), |open| open.sync())?;
-        shard.poisoned()
+        shard.check_not_poisoned()
     }
 
     /// Syncs the directory entries of these shards' files.
-    fn sync_entries(&self, shards: &[Shard]) -> Result<(), Error> {
+    fn sync_directories(&self, shards: &[Shard]) -> Result<(), Error> {
         // Each file's parent and grandparent: the org's directory, and the root.
         let directories: BTreeSet<_> =
             shards.iter().flat_map(|shard| shard.path().ancestors().skip(1).take(2)).collect();
@@ -113,7 +111,7 @@ impl Store {
     /// [`Error::Closed`] from then on.
     pub async fn close(&self) -> Result<(), Error> {
         let _closing = self.closing.lock().await;
-        let Some(store) = self.itself.upgrade().filter(|_| self.context.set_closed()) else { return Ok(()) };
+        let Some(store) = self.weak_self.upgrade().filter(|_| self.context.set_closed()) else { return Ok(()) };
         blocking::spawn(move || store.close_all()).await.unwrap_or(Err(Error::Closed))
     }
 
@@ -123,17 +121,24 @@ impl Store {
         // An applier ends once it has nothing left to apply.
         self.workers.lock().clear();
         self.apply_inline();
-        let mut first = Ok(());
-        for shard in self.residents() {
-            let _changing = shard.state.changing.lock();
-            // `false`: sync the file instead of leaving its log. The closure allows the close unconditionally.
-            let closed = shard.close_file(false, |_| true).and_then(|()| shard.poisoned());
+        let mut result = Ok(());
+        for shard in self.loaded_shards() {
+            let _open_close_lock = shard.state.open_close_lock.lock();
+            let closed = shard.force_close_file(CloseMode::Sync).and_then(|()| shard.check_not_poisoned());
             // Frames that could not be written, as on a full disk, are an error too.
             let stuck = shard.stuck().filter(|_| !shard.state.overlay.is_empty());
             let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
-            first = first.and(closed).and(unapplied);
+            result = result.and(closed).and(unapplied);
         }
-        first.and(self.sync_files(&BTreeSet::new()))
+        result.and(self.sync_files(&BTreeSet::new()))
+    }
+}
+
+fn mark_wal_unsynced(shard: &Shard) {
+    let _open_close_lock = shard.state.open_close_lock.lock();
+    let mut wal = shard.state.leftover_wal.lock();
+    if let LeftoverWal::Synced(last_batch) = *wal {
+        *wal = LeftoverWal::Unsynced(last_batch);
     }
 }
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{Residents, Store, handles};
+use super::{LoadedShards, Store, handles_of};
 use crate::blocking::{self, Worker};
 use crate::store::Error;
 use crate::store::directory::disk_budget::FreeSpace;
-use crate::store::shard::Shard;
 use crate::store::shard::context::StoreContext;
-use crate::store::sqlite::writer::LeftLog;
+use crate::store::shard::{CloseMode, Shard};
+use crate::store::sqlite::writer::LeftoverWal;
 
 /// With more shards than this in memory, closed ones are dropped even if they were used recently.
 const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
@@ -53,29 +53,28 @@ impl Store {
     }
 }
 
-/// One pass of the evictor over the shards in memory (`residents`). It trims the change feed and the row cache, closes unused files,
+/// One pass of the evictor over the shards in memory (`loaded_shards`). It trims the change feed and the row cache, closes unused files,
 /// checkpoints the write-ahead logs that closed files have left, and drops the state of closed shards.
-fn evict_idle(context: &StoreContext, residents: &Residents) {
+fn evict_idle(context: &StoreContext, loaded_shards: &LoadedShards) {
     context.feed.expire();
     let now = context.clock.monotonic();
     context.cache.shrink_if_due(now);
     let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= context.config.idle_evict_after;
-    let shards = handles(residents);
+    let shards = handles_of(loaded_shards);
     // Ignore the cluster's own shard: its configuration is read all the time.
     if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
         context.cache.clear();
     }
-    let mut logs_left = CHECKPOINTS_PER_PASS;
+    let mut checkpoint_budget = CHECKPOINTS_PER_PASS;
     for shard in &shards {
         if is_unused(shard) {
-            let _changing = shard.state.changing.lock();
+            let _open_close_lock = shard.state.open_close_lock.lock();
             if shard.is_open() {
-                // `false`: do not leave the write-ahead log beside the closed file.
-                shard.close_if_idle(false);
+                shard.close_if_idle(CloseMode::Sync);
             }
-            if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
-                logs_left -= 1;
-                shard.checkpoint_left_log();
+            if checkpoint_budget > 0 && !shard.is_open() && *shard.state.leftover_wal.lock() != LeftoverWal::None {
+                checkpoint_budget -= 1;
+                shard.checkpoint_leftover_wal();
             }
         }
     }
@@ -92,20 +91,20 @@ fn evict_idle(context: &StoreContext, residents: &Residents) {
         !shard.is_idle() || !(are_many || (is_unused(shard) && !has_needed_pages))
     };
     // A shard to which somebody else still has a handle always stays.
-    residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || should_keep(shard));
+    loaded_shards.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || should_keep(shard));
 }
 
 #[cfg(test)]
 mod tests {
     use crate::store::StoredRow;
-    use crate::store::tests::store_at_noon;
+    use crate::store::tests::store_with_manual_clock;
     use crate::store::update::Op;
     use crate::types::{Ballot, Key, ShardId, Value};
 
     /// Background work reads the cluster's configuration all the time. That must not keep other shards' rows in the cache.
     #[test]
     fn rows_that_nobody_used_for_long_leave_memory() {
-        let (_dir, clock, store) = store_at_noon();
+        let (_dir, clock, store) = store_with_manual_clock();
         let (generation, key) = (store.context.cache.new_generation(), Key::parse("k").unwrap());
         let [used, system] = [ShardId::parse("acme", "a").unwrap(), ShardId::system()].map(|id| store.shard(&id));
         used.touch();

@@ -31,11 +31,11 @@ impl Store {
             return;
         }
         // A failed write reports that itself, so with plenty of space the shards need not be checked.
-        let shards = if self.free_space() == FreeSpace::Plenty { Vec::new() } else { self.residents() };
+        let shards = if self.free_space() == FreeSpace::Plenty { Vec::new() } else { self.loaded_shards() };
         // `is_stuck`: some shard's frames wait for disk space. `reusable`: the most bytes of free SQLite pages in any one file.
-        let is_stuck = shards.iter().any(|shard| shard.lacks_space());
+        let is_stuck = shards.iter().any(|shard| shard.waits_for_space());
         let reusable = shards.iter().map(|shard| shard.state.reusable_bytes.load(Ordering::Relaxed)).max();
-        self.context.budget.look(is_stuck, reusable.unwrap_or(0));
+        self.context.budget.check(is_stuck, reusable.unwrap_or(0));
     }
 
     /// The state of the disk space at the last check.
@@ -51,7 +51,7 @@ impl Store {
     /// Records that the journal found the disk full.
     pub(crate) fn on_disk_full(&self) {
         // `true`: a client or a peer waits for the write, so the reserve file is released sooner.
-        self.context.budget.on_disk_full(true);
+        self.context.budget.on_request_hit_full_disk();
     }
 
     /// Makes [`Store::shrink`] check every file, recently written or not. Blocking.
@@ -85,7 +85,7 @@ impl Store {
 
     /// Does one step of shrinking. After a transient error it is tried later. A missing file or a fatal error counts as done.
     fn shrink_once(&self, shard: &Shard) -> Shrunk {
-        match self.at_file(shard.id(), |writer| writer.shrink(&self.context.budget)) {
+        match self.with_file_writer(shard.id(), |writer| writer.shrink(&self.context.budget)) {
             Ok(Some((shrunk, reusable_bytes))) => {
                 shard.state.reusable_bytes.store(reusable_bytes, Ordering::Relaxed);
                 shrunk

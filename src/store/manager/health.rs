@@ -1,8 +1,15 @@
 //! Health checks: whether the shard files keep up with the committed frames, and if not, why.
 //!
-//! A shard is *stalled* while its file takes no frames: another program has locked it, or this user may not open it. That must
-//! not affect other shards. So such a shard gets only a part of the memory for frames, and the journal repeats its frames in a
-//! new segment rather than keep all old ones.
+//! The *backlog* is all committed frames that wait in memory for their files. As it grows, the store is first *falling behind*, and then
+//! *overloaded*, which stops further writes.
+//!
+//! A single shard can be in trouble in two ways:
+//!
+//! - It is *poisoned* after a fatal error of its file.
+//! - It is *stuck* while its file takes no frames for now. Either the disk is full, or the shard is *stalled*: another program has locked
+//!   its file, or this user may not open it.
+//!
+//! A stalled shard must not hold up the others, so it gets only a part of the backlog's memory.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +17,6 @@ use super::Store;
 use crate::store::Error;
 use crate::store::StoredRow;
 use crate::store::directory::disk_budget::FreeSpace;
-use crate::store::memory::overlay::Visibility;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::FileFault;
 use crate::types::{Key, ShardId};
@@ -38,21 +44,21 @@ impl Store {
     /// at the admin port and to other clients, so it does not name the shard. The log does.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
-        let poisoned = self.failure().map(|error| error.without_path());
-        poisoned.or_else(|| self.first(|shard| shard.stuck().map(|stuck| stuck.why)))
+        let fatal_error = self.failure().map(|error| error.without_path());
+        fatal_error.or_else(|| self.find_map_shards(|shard| shard.stuck().map(|stuck| stuck.why)))
     }
 
-    /// The reason, if a shard is *stuck* (cannot apply its committed frames) because the disk is full.
+    /// The reason, if a shard is stuck because the disk is full.
     #[must_use]
     pub fn full(&self) -> Option<String> {
-        self.first(|shard| shard.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
+        self.find_map_shards(|shard| shard.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
     }
 
     /// The first error of a poisoned shard: a write or sync failed, or its file cannot be read. The contents of the
     /// file are no longer known, so only a restart or a replacement file clears the error.
     #[must_use]
     pub fn failure(&self) -> Option<Error> {
-        self.first(|shard| shard.poisoned().err())
+        self.find_map_shards(|shard| shard.check_not_poisoned().err())
     }
 
     /// Whether the error is transient, so that a retry may succeed: a full disk, overload, or another program's lock.
@@ -61,9 +67,9 @@ impl Store {
         FileFault::of(&*self.context.config.disk, error) != FileFault::Fatal
     }
 
-    /// The shards whose files take no frames for another reason than a full disk.
+    /// The stalled shards.
     pub(crate) fn stalled(&self) -> Vec<ShardId> {
-        self.residents().iter().filter(|shard| shard.is_stalled()).map(|shard| shard.id().clone()).collect()
+        self.loaded_shards().iter().filter(|shard| shard.is_stalled()).map(|shard| shard.id().clone()).collect()
     }
 
     /// Whether the shard is stalled, and the backlog is so long that the remaining memory is reserved for other shards.
@@ -78,13 +84,12 @@ impl Store {
     /// What was committed to a shard and is not in its file.
     pub(crate) fn unapplied(&self, id: &ShardId) -> Vec<(Key, StoredRow)> {
         let Some(shard) = self.resident(id) else { return Vec::new() };
-        // Take the whole overlay. `Visibility::Protocol` leaves out local writes that are not yet committed.
-        let frames = shard.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
+        let frames = shard.state.overlay.copy_all_committed().frames;
         frames.into_iter().map(|(key, pending)| (key, pending.to_stored())).collect()
     }
 
-    /// The first result of `look` on the shards in memory. The closure must neither wait nor use a file.
-    fn first<T>(&self, look: impl Fn(&Shard) -> Option<T>) -> Option<T> {
-        self.shards.read().values().find_map(look)
+    /// The first result of `find` on the shards in memory. The closure must neither wait nor use a file.
+    fn find_map_shards<T>(&self, find: impl Fn(&Shard) -> Option<T>) -> Option<T> {
+        self.shards.read().values().find_map(find)
     }
 }

@@ -44,6 +44,6 @@ impl Store {
     /// Waits until the copy is consistent, at most for the given time.
     pub(crate) async fn wait_for_repair(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
         let Some(shard) = self.resident(id) else { return Ok(()) };
-        tokio::time::timeout(within, shard.state.inconsistent.fallen()).await.map_err(|_| Rejection::inconsistent(id))
+        tokio::time::timeout(within, shard.state.inconsistent.cleared()).await.map_err(|_| Rejection::inconsistent(id))
     }
 }

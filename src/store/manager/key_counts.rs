@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
+use crate::store::shard::CloseMode;
 use crate::types::{Org, ShardId};
 
 /// What some shard files hold.
@@ -18,7 +19,7 @@ pub(crate) struct StoredTotals {
 
 /// A value that changes whenever a file's rows do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RowsMark {
+enum RowsFingerprint {
     /// The digest's checksum of the rows that have a value.
     LiveSum(u64),
     /// The size of a closed file whose digest is not known, as after a crash.
@@ -27,7 +28,7 @@ enum RowsMark {
 
 /// Each shard's last count of keys, with the mark that its rows had then.
 #[derive(Debug, Default)]
-pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsMark>, u64)>);
+pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsFingerprint>, u64)>);
 
 impl KeyCounter {
     /// What each org holds. A file that cannot be read keeps its last count. Blocking.
@@ -38,17 +39,18 @@ impl KeyCounter {
             let bytes = files::bytes_on_disk(&*store.context.config.disk, &store.shard_path(&id));
             let (last_mark, last_keys) = self.0.get(&id).copied().unwrap_or_default();
             // Take the mark before counting, so that a change during the count is seen the next time.
-            let mark = store.live_sum(&id).or((!store.context.open.has(&id)).then_some(RowsMark::FileBytes(bytes)));
-            let (mark, keys) = if bytes == 0 {
+            let fingerprint =
+                store.live_sum(&id).or((!store.context.open.has(&id)).then_some(RowsFingerprint::FileBytes(bytes)));
+            let (fingerprint, keys) = if bytes == 0 {
                 (None, 0)
-            } else if mark.is_some() && mark == last_mark {
-                (mark, last_keys)
+            } else if fingerprint.is_some() && fingerprint == last_mark {
+                (fingerprint, last_keys)
             } else {
-                store.count_filed(&id).map_or((None, last_keys), |(sum, keys)| (sum.or(mark), keys))
+                store.count_keys_in_file(&id).map_or((None, last_keys), |(sum, keys)| (sum.or(fingerprint), keys))
             };
             let org = orgs.entry(id.org.clone()).or_default();
             *org = StoredTotals { keys: org.keys + keys, bytes: org.bytes + bytes };
-            counts.insert(id, (mark, keys));
+            counts.insert(id, (fingerprint, keys));
         }
         self.0 = counts;
         Ok(orgs)
@@ -57,21 +59,20 @@ impl KeyCounter {
 
 impl Store {
     /// The shard's mark, if its digest is known.
-    fn live_sum(&self, id: &ShardId) -> Option<RowsMark> {
-        self.context.summaries.get(id).map(|summary| RowsMark::LiveSum(summary.sum.live))
+    fn live_sum(&self, id: &ShardId) -> Option<RowsFingerprint> {
+        self.context.summaries.get(id).map(|summary| RowsFingerprint::LiveSum(summary.sum.live))
     }
 
     /// Counts the keys in a shard's file. This does not count as a use of an open file, and a closed file is closed
     /// again.
-    fn count_filed(&self, id: &ShardId) -> Result<(Option<RowsMark>, u64), Error> {
+    fn count_keys_in_file(&self, id: &ShardId) -> Result<(Option<RowsFingerprint>, u64), Error> {
         if let Some(open) = self.context.open.get(id) {
-            return Ok((self.live_sum(id), open.filed_keys()?));
+            return Ok((self.live_sum(id), open.key_count_in_file()?));
         }
-        let counted = self.open(id).and_then(|open| Ok((self.live_sum(id), open.filed_keys()?)));
+        let counted = self.open(id).and_then(|open| Ok((self.live_sum(id), open.key_count_in_file()?)));
         let shard = self.shard(id);
-        let _changing = shard.state.changing.lock();
-        // With `true`, the file's write-ahead log may be left in place.
-        shard.close_if_idle(true);
+        let _open_close_lock = shard.state.open_close_lock.lock();
+        shard.close_if_idle(CloseMode::MayLeaveWal);
         counted
     }
 }

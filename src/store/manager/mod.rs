@@ -1,9 +1,18 @@
 //! The store: all shards under one directory.
 //!
-//! | method that returns a shard | the shard's file |
-//! | --- | --- |
-//! | `shard`, or `resident` (only if it is in memory) | is opened when a method needs it, on the caller's thread |
-//! | `get`, `find` (creates no file), `open` (blocking), `cached` (only if already open) | is open on return, so that a task can read it |
+//! A shard is *loaded* while memory holds its state, and *open* while its file is open too. There are two ways to refer to one.
+//!
+//! A `Shard` is a lazy handle. It opens the file when a method needs it, on the caller's thread, and then keeps it open until dropped.
+//!
+//! - `shard` loads the shard if need be.
+//! - `loaded_shard` returns only a shard that is already loaded.
+//!
+//! An `Arc<Shard>` is an open shard, so an async task can read it without waiting for the file to open.
+//!
+//! - `get` opens the file, and creates it if there is none.
+//! - `open` does the same, blocking.
+//! - `find` opens the file only if the shard exists.
+//! - `cached` returns only a shard that is already open.
 
 mod catalog;
 mod copies;
@@ -39,33 +48,32 @@ use crate::disk;
 use crate::memory::MemoryBounds;
 use crate::types::{KeyMap, ShardId};
 
-/// The shards in memory. A `Shard` that has used its file keeps that file open, so these are never used directly: callers get a fresh
-/// handle from `Shard::handle`.
-type Residents = RwLock<KeyMap<ShardId, Shard>>;
+/// One handle for each loaded shard. Callers get copies, since a handle in this table that used its file would keep it open for good.
+type LoadedShards = RwLock<KeyMap<ShardId, Shard>>;
 
-fn handles(residents: &Residents) -> Vec<Shard> {
-    residents.read().values().map(Shard::handle).collect()
+fn handles_of(loaded_shards: &LoadedShards) -> Vec<Shard> {
+    loaded_shards.read().values().map(Shard::clone_without_file).collect()
 }
 
 /// Owns the shard files under one directory: opens them on demand, closes them when idle, and takes in every
 /// committed frame. `Manager` is another name for it.
 pub struct Store {
     context: Arc<StoreContext>,
-    shards: Arc<Residents>,
-    itself: Weak<Self>,
+    shards: Arc<LoadedShards>,
+    weak_self: Weak<Self>,
     /// The applier threads, and the evictor thread, which closes idle shards.
     workers: Mutex<Vec<Worker>>,
     /// Held while closed files are being synced.
     syncing: Mutex<()>,
     /// Held while the store is being closed.
     closing: tokio::sync::Mutex<()>,
-    removed: Removed,
+    removed: RemovedKeyCounts,
     throttles: Arc<Throttles>,
 }
 
 /// How many keys this node has deleted through expiry or eviction.
 #[derive(Debug, Default)]
-pub(crate) struct Removed {
+pub(crate) struct RemovedKeyCounts {
     pub(crate) expired: AtomicU64,
     pub(crate) evicted: AtomicU64,
 }
@@ -103,14 +111,14 @@ impl Store {
         backup::clear(&*config.disk, root);
         let context = Arc::new(StoreContext::new(config, clock, memory));
         let workers = Mutex::new(applier::start(&context)?);
-        Ok(Arc::new_cyclic(|itself| Self {
+        Ok(Arc::new_cyclic(|weak_self| Self {
             context,
             shards: Arc::default(),
-            itself: itself.clone(),
+            weak_self: weak_self.clone(),
             workers,
             syncing: Mutex::default(),
             closing: tokio::sync::Mutex::default(),
-            removed: Removed::default(),
+            removed: RemovedKeyCounts::default(),
             throttles: Arc::default(),
         }))
     }
@@ -119,17 +127,17 @@ impl Store {
     pub(crate) fn shard(&self, id: &ShardId) -> Shard {
         self.resident(id).unwrap_or_else(|| {
             let new = || Shard::new(id.clone(), Arc::clone(&self.context), self.has_file(id));
-            self.shards.write().entry(id.clone()).or_insert_with(new).handle()
+            self.shards.write().entry(id.clone()).or_insert_with(new).clone_without_file()
         })
     }
 
-    /// The shard, if memory holds anything of it.
+    /// The shard, if it is loaded. Opens no file.
     pub(crate) fn resident(&self, id: &ShardId) -> Option<Shard> {
-        self.shards.read().get(id).map(Shard::handle)
+        self.shards.read().get(id).map(Shard::clone_without_file)
     }
 
-    fn residents(&self) -> Vec<Shard> {
-        handles(&self.shards)
+    fn loaded_shards(&self) -> Vec<Shard> {
+        handles_of(&self.shards)
     }
 
     /// The open shard, created on disk if need be. All callers get the same one.
@@ -165,9 +173,10 @@ impl Store {
         self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.has_unwritten()) || self.has_file(id)
     }
 
-    /// Whether the shard has a file, or ought to have one according to the roster, the record of which shard files should exist.
+    /// Whether the shard has a file, or ought to have one because it had one before.
     fn has_file(&self, id: &ShardId) -> bool {
-        self.context.roster.has(id) || !matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None))
+        self.context.expected_files.has(id)
+            || !matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None))
     }
 
     /// How many shards may be open.
@@ -211,11 +220,11 @@ impl Store {
         &self.throttles
     }
 
-    pub(crate) fn removed(&self) -> &Removed {
+    pub(crate) fn removed(&self) -> &RemovedKeyCounts {
         &self.removed
     }
 
-    /// The value that the store keeps for the layers above it, such as the state of embedded writes.
+    /// One value that the store keeps for the layers above it, such as the state of embedded writes.
     pub(crate) fn attachment(&self) -> &Attachment {
         &self.context.attachment
     }
@@ -228,6 +237,6 @@ impl Store {
 
     /// In a simulation, which has no applier threads, writes the waiting frames on this thread. Otherwise does nothing.
     fn apply_inline(&self) {
-        applier::run_inline(&self.context, || self.residents());
+        applier::run_inline(&self.context, || self.loaded_shards());
     }
 }

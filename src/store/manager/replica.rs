@@ -21,9 +21,9 @@ impl Store {
             // If in doubt, the file exists: opening it then reports the problem.
             return Ok((!self.has_file(id)).then(Stored::default));
         };
-        shard.poisoned()?;
+        shard.check_not_poisoned()?;
         shard.touch();
-        shard.known_at_once(key)
+        shard.known_without_opening(key)
     }
 
     /// The bytes of the committed value, expired or not; 0 without one. `None` if only a closed or a slow file can tell.
@@ -47,7 +47,7 @@ impl Store {
         let shard = self.shard(id);
         let read = move || {
             shard.file()?;
-            keys.iter().try_for_each(|key| shard.known_at_once(key).map(drop))
+            keys.iter().try_for_each(|key| shard.known_without_opening(key).map(drop))
         };
         blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
     }
@@ -69,19 +69,22 @@ impl Store {
     /// version is committed. The file must hold nothing as new. Opens no file.
     pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
-        shard.state.overlay.show(key, op.clone(), upd, || self.context.feed.push_own(id, key, op, upd));
+        shard
+            .state
+            .overlay
+            .add_local_write(key, op.clone(), upd, || self.context.feed.push_local_write(id, key, op, upd));
     }
 
     /// Hides a local write that was superseded by something for which this node has no row.
     pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
         if let Some(shard) = self.resident(id) {
-            shard.state.overlay.hide(key, upd, || self.context.feed.lose_track(id, key));
+            shard.state.overlay.remove_local_write(key, upd, || self.context.feed.invalidate_key(id, key));
         }
     }
 
     /// A subscriber that passes frames to this store without keeping it alive.
     pub(crate) fn subscription(&self) -> Arc<dyn Subscriber> {
-        Arc::new(Subscription(self.itself.clone()))
+        Arc::new(Subscription(self.weak_self.clone()))
     }
 
     /// Invalidates the shard's cached rows, as if they had been evicted.

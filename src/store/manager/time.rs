@@ -1,8 +1,10 @@
-//! The store's *expiry time*, which is the "now" that expiry times of values are compared with, and the shards that are due for cleanup.
+//! The store's *expiry clock*, by which values expire, and the shards that are due for cleanup.
 //!
-//! The expiry time is not simply the system's date. If an operator sets the clocks, values must not expire early or late, so a cluster's
-//! time runs on steadily. The *clock offset* is how far it is ahead of the date from then on.
-//! The offset is saved in the file `.outrigger/lead`, as a number of seconds in text. The file exists only once clocks have been set.
+//! The expiry clock is not simply the system's clock. If an operator sets the system clocks forward or back, values must not expire early
+//! or late. So a cluster's clock runs on steadily, and differs from the system's afterwards. That difference is the *clock offset*.
+//!
+//! The offset is saved in the file `.outrigger/lead`, as a number of seconds in text. The file exists only once system clocks have been
+//! set.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,33 +22,33 @@ use crate::types::{Ballot, ShardId};
 const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
-    /// The expiry time of this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set, and differs from the
-    /// date from then on. Ballots are timestamps too, and the expiry time is never earlier than a ballot that this node knows.
+    /// The present time on the expiry clock, in Unix nanoseconds. Ballots are timestamps too, and it is never earlier than a ballot that
+    /// this node knows.
     #[must_use]
     pub fn time(&self) -> i64 {
         self.context.time()
     }
 
-    /// How far the expiry time is ahead of the system's date.
+    /// How far the cluster's clock is ahead of the system's.
     pub(crate) fn clock_offset(&self) -> ClockOffset {
         self.context.clock_offset()
     }
 
-    /// Whether this node's expiry time may still turn out to be far from the cluster's. False for a store without a cluster.
+    /// Whether this node's expiry clock may still turn out to be far from the cluster's. False for a store without a cluster.
     pub(crate) fn is_time_in_doubt(&self) -> bool {
-        self.context.expiries.clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
+        self.context.expiry_clock.cluster_clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
     }
 
-    /// Takes the expiry time from `clock`, the cluster's steady clock, instead of the system clock from now on.
+    /// Makes the expiry clock follow the cluster's steady clock instead of the system's.
     pub(crate) fn expire_by(&self, clock: Arc<SteadyClock>) {
-        *self.context.expiries.clock.write() = Some(clock);
+        *self.context.expiry_clock.cluster_clock.write() = Some(clock);
     }
 
-    /// Adjusts the expiry time. `correction`, in nanoseconds, is added to the clock's reading. `reached` is the highest known ballot,
-    /// whose timestamp is a lower bound on the result.
-    pub fn set_time(&self, correction: i64, reached: Ballot) {
-        self.context.expiries.correction.store(correction, Ordering::Relaxed);
-        self.context.expiries.reached.store(reached.nanos(), Ordering::Relaxed);
+    /// Adjusts the expiry clock. `correction_nanos` is added to each reading; a node passes 0, as its clock includes the clock offset. The
+    /// timestamp in `highest_ballot` is a lower bound on each reading.
+    pub fn set_time(&self, correction_nanos: i64, highest_ballot: Ballot) {
+        self.context.expiry_clock.correction_nanos.store(correction_nanos, Ordering::Relaxed);
+        self.context.expiry_clock.highest_ballot_nanos.store(highest_ballot.nanos(), Ordering::Relaxed);
     }
 
     /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
@@ -59,9 +61,9 @@ impl Store {
     #[must_use]
     pub fn shards_with_expired(&self) -> Vec<ShardId> {
         let time = self.context.time();
-        let first = self.context.expiries.first.lock();
+        let earliest = self.context.expiries.earliest_by_shard.lock();
         let mut shards: Vec<_> =
-            first.iter().filter(|(_, e)| e.is_past(time)).map(|(shard, _)| shard.clone()).collect();
+            earliest.iter().filter(|(_, expiry)| expiry.is_past(time)).map(|(shard, _)| shard.clone()).collect();
         // Sorted, because the simulation needs a deterministic order.
         shards.sort_unstable();
         shards
@@ -69,7 +71,7 @@ impl Store {
 
     /// Whether a value that expires was committed since the start, or found in a file that was opened.
     pub(crate) fn has_met_expiring(&self) -> bool {
-        self.context.expiries.has_met_any.load(Ordering::Relaxed)
+        self.context.expiries.has_seen_any.load(Ordering::Relaxed)
     }
 
     /// The last saved clock offset, or zero if its file is missing or unreadable. The node then learns the offset from its peers or its
@@ -93,12 +95,12 @@ impl Store {
     /// Durably saves the clock offset. Blocking.
     pub(crate) fn save_clock_offset(&self, clock_offset: ClockOffset) -> Result<(), Error> {
         let (config, path) = (&self.context.config, self.clock_offset_path());
-        let draft = path.with_extension("new");
+        let temp_path = path.with_extension("new");
         let write = || {
-            let file = config.disk.create(&draft)?;
+            let file = config.disk.create(&temp_path)?;
             file.write_at(format!("{}\n", clock_offset.seconds()).as_bytes(), 0)?;
             file.sync()?;
-            config.disk.rename(&draft, &path)?;
+            config.disk.rename(&temp_path, &path)?;
             config.disk.sync_directory(&config.root_dir.join(OWN_DIRECTORY))
         };
         write().map_err(|source| Error::io("writing", &path, source))

@@ -37,10 +37,10 @@ const PARTS_MIN: usize = 4;
 
 /// How long the cache stays enlarged after a transaction with very many keys has begun. Each phase of its round reads
 /// all its rows.
-const EXTRA_FOR: Duration = Duration::from_secs(60);
+const ENLARGED_FOR: Duration = Duration::from_secs(60);
 
 /// A cache that holds less than this is not cleared: an idle node reads a few rows of its own all the time.
-const WEIGHT_KEPT: u64 = 64 * 1024;
+const CLEARED_FROM_BYTES: u64 = 64 * 1024;
 
 /// What memory knows of a key's row in a file.
 #[derive(Debug)]
@@ -88,8 +88,8 @@ impl Hash for CacheKey {
 struct CacheKeyRef<'a>(CacheGeneration, &'a Key);
 
 impl Equivalent<CacheKey> for CacheKeyRef<'_> {
-    fn equivalent(&self, place: &CacheKey) -> bool {
-        self.0 == place.0 && *self.1 == place.1
+    fn equivalent(&self, cache_key: &CacheKey) -> bool {
+        self.0 == cache_key.0 && *self.1 == cache_key.1
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct RowCache {
     /// Write-locked only to swap in an empty cache. Clearing would keep the tables, which are nearly half of its memory.
     rows: RwLock<Entries>,
     bytes_max: usize,
-    parts: usize,
+    partitions: usize,
     /// The next unused generation.
     next_generation: AtomicU64,
     enlarged_until: Mutex<Option<Duration>>,
@@ -120,19 +120,20 @@ type Entries = Cache<CacheKey, Option<StoredRow>, RowWeigher, Seeded, DefaultLif
 impl RowCache {
     /// A cache of about the given size, for rows whose key and value have up to `row_bytes_max`.
     pub(crate) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
-        let parts = parts(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
+        let partitions =
+            partitions(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
         Self {
-            rows: RwLock::new(empty(bytes_max, parts)),
+            rows: RwLock::new(empty(bytes_max, partitions)),
             bytes_max,
-            parts,
+            partitions,
             next_generation: AtomicU64::new(0),
             enlarged_until: Mutex::default(),
         }
     }
 
-    /// Raises the capacity by `extra_bytes` for the time `EXTRA_FOR`. `shrink_if_due` ends that.
+    /// Raises the capacity by `extra_bytes` for the time `ENLARGED_FOR`. `shrink_if_due` ends that.
     pub(crate) fn enlarge(&self, extra_bytes: usize, now: Duration) {
-        *self.enlarged_until.lock() = Some(now + EXTRA_FOR);
+        *self.enlarged_until.lock() = Some(now + ENLARGED_FOR);
         self.rows.read().set_capacity(self.bytes_max.saturating_add(extra_bytes) as u64);
     }
 
@@ -165,10 +166,10 @@ impl RowCache {
 
     /// Releases the cache's memory, unless it holds very little.
     pub(crate) fn clear(&self) {
-        if self.rows.read().weight() < WEIGHT_KEPT {
+        if self.rows.read().weight() < CLEARED_FROM_BYTES {
             return;
         }
-        let new = empty(self.bytes_max, self.parts);
+        let new = empty(self.bytes_max, self.partitions);
         let old = std::mem::replace(&mut *self.rows.write(), new);
         // Dropping is slow, so it happens outside the lock.
         drop(old);
@@ -177,16 +178,16 @@ impl RowCache {
 
 /// The number of cache partitions, each with its own lock: a power of two. A partition takes no row that would fill more than 97 %
 /// of it, so there are four per core only if the largest row still fits.
-fn parts(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
+fn partitions(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
     // How many of the largest rows fit. The result is at most that, rounded down to a power of two, unless it is below `PARTS_MIN`.
     let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
     (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
 }
 
-fn empty(bytes_max: usize, parts: usize) -> Entries {
+fn empty(bytes_max: usize, partitions: usize) -> Entries {
     let weight = u64::try_from(bytes_max).unwrap_or(u64::MAX);
     let items = (bytes_max / ENTRY_BYTES_USUAL).max(1);
-    match OptionsBuilder::new().shards(parts).estimated_items_capacity(items).weight_capacity(weight).build() {
+    match OptionsBuilder::new().shards(partitions).estimated_items_capacity(items).weight_capacity(weight).build() {
         Ok(options) => Cache::with_options(options, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
         // Only options without a weight are refused.
         Err(_) => Cache::with(items, weight, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
@@ -198,8 +199,8 @@ fn empty(bytes_max: usize, parts: usize) -> Entries {
 fn detached(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
-            let alone = Value::from(copy(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
-            StoredRow { op: Op::Put(alone), ..row }
+            let unshared = Value::from(copy(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
+            StoredRow { op: Op::Put(unshared), ..row }
         }
         Op::Del => row,
     }
@@ -267,14 +268,14 @@ mod tests {
     /// More cores mean more and smaller partitions, which must still take the largest row.
     #[test]
     fn the_largest_row_is_kept_however_many_cores_there_are() {
-        let place = CacheKey(CacheGeneration(0), Key::parse("k").unwrap());
+        let cache_key = CacheKey(CacheGeneration(0), Key::parse("k").unwrap());
         for (cores, bytes) in [(1, 1 << 20), (16, 1 << 20), (192, 1 << 20), (2, 6 << 20)] {
-            let rows = empty(CACHE_BYTES_MAX, parts(CACHE_BYTES_MAX, bytes + 1, cores));
+            let rows = empty(CACHE_BYTES_MAX, partitions(CACHE_BYTES_MAX, bytes + 1, cores));
             rows.insert(
-                place.clone(),
+                cache_key.clone(),
                 Some(StoredRow { op: Op::Put(vec![0; bytes].into()), upd: Ballot(1), ballot: Ballot(1) }),
             );
-            assert!(rows.get(&place).is_some(), "{cores} cores");
+            assert!(rows.get(&cache_key).is_some(), "{cores} cores");
         }
     }
 
@@ -288,7 +289,7 @@ mod tests {
             cache.shrink_if_due(now);
             keys().filter_map(|key| cache.get(generation, &key).known()).count()
         };
-        assert_eq!(kept_at(EXTRA_FOR / 2), 2_000);
-        assert!(kept_at(EXTRA_FOR) <= 64 * 1024 / ENTRY_OVERHEAD_BYTES);
+        assert_eq!(kept_at(ENLARGED_FOR / 2), 2_000);
+        assert!(kept_at(ENLARGED_FOR) <= 64 * 1024 / ENTRY_OVERHEAD_BYTES);
     }
 }

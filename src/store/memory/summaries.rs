@@ -40,20 +40,20 @@ impl Tracked {
         }
     }
 
-    /// Raises the GC floor and subtracts the rows of `gone`. A build in progress has to start over, because it used the old
+    /// Raises the GC floor and subtracts the rows of `removed`. A build in progress has to start over, because it used the old
     /// floor.
-    pub(crate) fn raise(&mut self, floor: Ballot, gone: &Digest) {
+    pub(crate) fn raise(&mut self, floor: Ballot, removed: &Digest) {
         match self {
-            Self::Known(digest) => digest.raise(floor, gone),
+            Self::Known(digest) => digest.raise(floor, removed),
             Self::Unknown | Self::Building(_) => *self = Self::Unknown,
         }
     }
 
-    /// Corrects the digest after a check against the rows. `taken` is what this digest was at the time of the check, and `found` is what
+    /// Corrects the digest after a check against the rows. `expected` is what this digest was at the time of the check, and `found` is what
     /// the rows really added up to.
-    pub(crate) fn correct(&mut self, taken: &Digest, found: &Digest) {
+    pub(crate) fn correct(&mut self, expected: &Digest, found: &Digest) {
         if let Self::Known(digest) = self {
-            digest.correct(taken, found);
+            digest.correct(expected, found);
         }
     }
 
@@ -134,7 +134,7 @@ impl Summaries {
     }
 
     /// The known summaries of the shards that hold tombstones.
-    pub(crate) fn remembering(&self) -> BTreeMap<ShardId, Summary> {
+    pub(crate) fn with_tombstones(&self) -> BTreeMap<ShardId, Summary> {
         let all = self.all.lock();
         let known = all.by_shard.iter().filter_map(|(shard, summary)| Some((shard, (*summary)?)));
         known.filter(|(_, summary)| summary.sum.dead != 0).map(|(shard, summary)| (shard.clone(), summary)).collect()

@@ -15,14 +15,14 @@ use crate::types::{InvalidInput, Key};
 impl Shard {
     /// Checks an update, and reserves disk space for it. Opens no file.
     pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
-        self.check()?;
+        self.check_usable()?;
         self.check_sizes(key, change)?;
         Ok(self.reserve_space(change.may_write(), change.weight())?)
     }
 
     /// Checks a transaction, and reserves disk space for it. Opens no file.
     pub(crate) fn admit_transaction(&self, transaction: &Transaction) -> Result<Option<Admitted<'_>>, Error> {
-        self.check()?;
+        self.check_usable()?;
         transaction.check().map_err(|why| Rejection::Refused(why.to_string()))?;
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.check_sizes(key, change)?;
@@ -74,12 +74,12 @@ impl Shard {
             }
             Some(stuck) if !stuck.is_full => {}
             // The disk is full. Without a journal every write is refused; with one, only those that need space.
-            Some(stuck) if self.context().files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
+            Some(stuck) if self.context().has_no_journal() => return Err(Rejection::DiskFull(stuck.why)),
             Some(_) if needs_space => return Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())),
             _ => {}
         }
         // Without a journal, it is better to refuse now than to leave the write in memory with an unknown outcome.
-        if self.context().files_carry_durability() {
+        if self.context().has_no_journal() {
             let path = self.path();
             if files::is_out_of_space(&*self.config().disk, path, bytes) {
                 return Err(Rejection::DiskFull(format!("no room in {} for {bytes} bytes more", path.display())));

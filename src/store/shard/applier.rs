@@ -38,9 +38,33 @@ pub(in crate::store) fn run_inline(context: &Arc<StoreContext>, shards: impl FnO
     if blocking::is_inline() {
         let applier = Applier::new(context);
         for shard in shards() {
-            while matches!(applier.serve(&shard), AfterBatch::More | AfterBatch::MoreAtOnce) {}
+            while matches!(applier.apply_batch(&shard), AfterBatch::More | AfterBatch::MoreAtOnce) {}
         }
     }
+}
+
+/// The shards whose last batch failed. They are retried together, after a back-off that doubles with each retry.
+struct FailedShards {
+    shards: Vec<Shard>,
+    back_off: Duration,
+    /// The monotonic time of the next retry.
+    due_at: Duration,
+}
+
+impl FailedShards {
+    /// Schedules the next retry after work that ran from `began` until `now`.
+    fn schedule(&mut self, back_off: Duration, began: Duration, now: Duration) {
+        self.back_off = back_off;
+        // Opening a locked file takes seconds, so leave at least half of the time to other shards.
+        self.due_at = now + back_off.max(now.saturating_sub(began));
+    }
+}
+
+/// What an applier does next.
+enum NextWork {
+    Apply(Shard),
+    Retry,
+    Stop,
 }
 
 struct Applier {
@@ -55,54 +79,71 @@ impl Applier {
 
     /// The applier's loop. Shards whose batch failed are set aside for a retry, so that the others continue meanwhile.
     async fn run(self) {
-        let context = &self.context;
-        // The shards to retry, their common back-off, and the monotonic time of the retry.
-        let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
+        let now = || self.context.clock.monotonic();
+        let mut failed = FailedShards { shards: Vec::new(), back_off: RETRY_AFTER_MIN, due_at: Duration::ZERO };
         loop {
-            let pause = retry_at.saturating_sub(context.clock.monotonic());
-            let next = tokio::select! {
-                biased;
-                () = context.queue.back_off(pause), if !failed.is_empty() => None,
-                next = context.queue.pop(&*context.clock, &context.backlog) => next,
-            };
-            let began = context.clock.monotonic();
-            // `next` is `None` when a retry is due or the store stops. With no failed shard left to retry, that is the end.
-            let had_no_failures = failed.is_empty();
-            let is_retry = next.is_none();
-            if had_no_failures && is_retry {
-                return;
-            }
-            for shard in next.map_or_else(|| std::mem::take(&mut failed), |shard| vec![shard]) {
-                // If the shard has more frames, queue it again: for when more have gathered, or for now if they did not fit into the batch.
-                match blocking::timed(|| self.serve(&shard)).await {
-                    AfterBatch::Nothing => {}
-                    AfterBatch::More => context.queue.push_again(shard, context.gathered_at()),
-                    AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.monotonic()),
-                    AfterBatch::Later => failed.push(shard),
+            let work = self.next_work(&failed).await;
+            let began = now();
+            match work {
+                NextWork::Apply(shard) => {
+                    let had_no_failures = failed.shards.is_empty();
+                    self.apply_and_requeue(shard, &mut failed).await;
+                    if had_no_failures {
+                        failed.schedule(RETRY_AFTER_MIN, began, now());
+                    }
                 }
-                context.report_backlog();
-            }
-            // Schedule the next retry. The back-off starts at its minimum if no shard had failed before, and doubles with each retry.
-            if had_no_failures || is_retry {
-                retry_after = if had_no_failures { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
-                // Opening a locked file takes seconds, so leave at least half of the time to other shards.
-                let now = context.clock.monotonic();
-                retry_at = now + retry_after.max(now.saturating_sub(began));
+                NextWork::Retry => {
+                    for shard in std::mem::take(&mut failed.shards) {
+                        self.apply_and_requeue(shard, &mut failed).await;
+                    }
+                    let doubled = (failed.back_off * 2).min(RETRY_AFTER_MAX);
+                    failed.schedule(doubled, began, now());
+                }
+                NextWork::Stop => return,
             }
         }
     }
 
+    /// Waits until a retry or a queued shard is due. When the store stops, both are due at once.
+    async fn next_work(&self, failed: &FailedShards) -> NextWork {
+        let context = &self.context;
+        let has_failures = !failed.shards.is_empty();
+        let pause = failed.due_at.saturating_sub(context.clock.monotonic());
+        tokio::select! {
+            biased;
+            () = context.queue.back_off(pause), if has_failures => NextWork::Retry,
+            queued = context.queue.pop(&*context.clock, &context.backlog) => match queued {
+                Some(shard) => NextWork::Apply(shard),
+                // The store stops, and the queue is empty. Failed shards get a last try.
+                None if has_failures => NextWork::Retry,
+                None => NextWork::Stop,
+            },
+        }
+    }
+
+    /// Applies one batch, and queues the shard again or sets it aside for a retry.
+    async fn apply_and_requeue(&self, shard: Shard, failed: &mut FailedShards) {
+        let context = &self.context;
+        match blocking::timed(|| self.apply_batch(&shard)).await {
+            AfterBatch::Done => {}
+            AfterBatch::More => context.queue.push_again(shard, context.next_apply_at()),
+            AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.monotonic()),
+            AfterBatch::Failed => failed.shards.push(shard),
+        }
+        context.report_backlog();
+    }
+
     /// Applies one *batch*: the shard's waiting frames, up to a limit.
-    fn serve(&self, shard: &Shard) -> AfterBatch {
-        // Open the file before taking the batch, so that batch numbers continue from the last one in the file. If a reopened file has a
-        // lower number than expected, its write-ahead log was lost (`check_log`).
+    fn apply_batch(&self, shard: &Shard) -> AfterBatch {
+        // Batches are numbered, continuing from the last number in the file. So the file has to be open before the batch is taken.
         let opened = (!shard.state.overlay.is_empty()).then(|| shard.open(OpenedBy::Applier)).transpose();
         shard.apply(|batch| {
+            // A failure to open is returned here, so that `apply` handles it like a failed write.
             let _held = opened?;
+            // `Shard::close` may close even a held file. `write` then returns `None`, and the file is opened again.
             loop {
                 let open = shard.open(OpenedBy::Applier)?;
                 let started = self.context.clock.monotonic();
-                // `None` means that `Shard::close` closed the file since it was opened above, so open it again.
                 if let Some(written) = open.write(batch) {
                     let took = self.context.clock.monotonic().saturating_sub(started);
                     self.seconds.record(took.as_secs_f64());

@@ -86,10 +86,10 @@ impl Shard {
     /// Copies the shard as it is at one moment, with everything committed before the call, into a file of its own that
     /// needs no log. Ends with [`Error::Closed`] once `is_wanted` says no. Blocking, for as long as it takes to write it.
     pub fn copy(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
-        self.check()?;
+        self.check_usable()?;
         self.file()?;
         // A shard whose file failed is incomplete until its rows have been fetched from the other replicas.
-        if self.is_lacking() {
+        if self.is_restoring() {
             let why = format!(
                 "this node's file of {} failed, and it has not got all rows back yet; ask another node",
                 self.id()
@@ -105,14 +105,14 @@ impl Shard {
 /// The work of `Shard::copy`, without its checks and its flush. It waits briefly for a moment at which the shard is consistent (holds no
 /// partial transaction), and fails if none comes. Ends with [`Error::Closed`] once `is_wanted` returns false.
 pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
-    let made = Named::beside(shard.config(), &[shard.path()])?;
+    let temp = TempCopy::with_space_for(shard.config(), &[shard.path()])?;
     // Use a separate connection: the pooled ones are for reads that take microseconds.
-    let from = schema::open_reader(made.disk, shard.path())?;
+    let from = schema::open_reader(temp.disk, shard.path())?;
     let consistent =
         || snapshot(shard, &from).map(|(snapshot, was_inconsistent)| (!was_inconsistent).then_some(snapshot));
-    let format =
-        fill(&shard.consistent(consistent)?, &made, shard.context().clock_offset(), is_wanted).map_err(or_full)?;
-    made.into_copy(format)
+    let format = fill(&shard.retry_until_consistent(consistent)?, &temp, shard.context().clock_offset(), is_wanted)
+        .map_err(map_disk_full)?;
+    temp.into_copy(format)
 }
 
 /// Copies `shard` even if it stays inconsistent, and returns whether it was. If other replicas `can_repair` the shard, a consistent copy is
@@ -125,28 +125,29 @@ pub(super) fn copy_even_if_inconsistent(
     if can_repair && let Ok(copy) = copy(shard, is_wanted) {
         return Ok((copy, false));
     }
-    let made = Named::beside(shard.config(), &[shard.path()])?;
-    let from = schema::open_reader(made.disk, shard.path())?;
+    let temp = TempCopy::with_space_for(shard.config(), &[shard.path()])?;
+    let from = schema::open_reader(temp.disk, shard.path())?;
     let (snapshot, was_inconsistent) = snapshot(shard, &from)?;
-    let format = fill(&snapshot, &made, shard.context().clock_offset(), is_wanted).map_err(or_full)?;
-    Ok((made.into_copy(format)?, was_inconsistent))
+    let format = fill(&snapshot, &temp, shard.context().clock_offset(), is_wanted).map_err(map_disk_full)?;
+    Ok((temp.into_copy(format)?, was_inconsistent))
 }
 
 /// A snapshot of the whole shard, and whether the shard was inconsistent at that moment.
 fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
     let (everything, state, mut was_inconsistent) = (KeyRange::new("", None), &shard.state, false);
     // Copy all committed frames of the overlay, and read the inconsistency flag under the same lock.
-    let excerpt = || {
-        everything
-            .of(Visibility::Protocol, &state.overlay, usize::MAX, || was_inconsistent = state.inconsistent.is_set())
+    let overlay_copy = || {
+        everything.copy_overlay(Visibility::Protocol, &state.overlay, usize::MAX, || {
+            was_inconsistent = state.inconsistent.is_set()
+        })
     };
     // At the time `i64::MIN`, no value counts as expired.
-    let snapshot = Snapshot::open(from, shard.path(), i64::MIN, excerpt)?;
+    let snapshot = Snapshot::open(from, shard.path(), i64::MIN, overlay_copy)?;
     Ok((snapshot, was_inconsistent))
 }
 
 /// Turns SQLite's "disk full" into a rejection, and leaves other errors as they are.
-pub(super) fn or_full(error: Error) -> Error {
+pub(super) fn map_disk_full(error: Error) -> Error {
     match error {
         Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),
         error => error,
@@ -173,7 +174,7 @@ fn is_full(error: &rusqlite::Error) -> bool {
 /// Writes the snapshot, both file pages and overlay frames, into `to`, as a database that needs no log. Returns [`ShardCopy::format`].
 fn fill(
     from: &Snapshot<'_>,
-    to: &Named<'_>,
+    to: &TempCopy<'_>,
     clock_offset: ClockOffset,
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<Option<i64>, Error> {
@@ -217,14 +218,14 @@ pub(super) fn convert_expiry_to_dates(copy: &Connection, clock_offset: ClockOffs
 }
 
 /// A temporary file that is unlinked on drop.
-pub(super) struct Named<'a> {
+pub(super) struct TempCopy<'a> {
     disk: &'a dyn Disk,
     pub(super) path: PathBuf,
 }
 
-impl<'a> Named<'a> {
+impl<'a> TempCopy<'a> {
     /// Picks the path for a copy of these files, if there is enough disk space.
-    pub(super) fn beside(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
+    pub(super) fn with_space_for(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
         let (disk, root) = (&*config.disk, &*config.root_dir);
         files.iter().try_for_each(|path| check_free_space(disk, root, path))?;
         let directory = root.join(DIRECTORY);
@@ -245,7 +246,7 @@ impl<'a> Named<'a> {
     }
 }
 
-impl Drop for Named<'_> {
+impl Drop for TempCopy<'_> {
     fn drop(&mut self) {
         // The file may never have been created.
         let _ = self.disk.remove(&self.path);

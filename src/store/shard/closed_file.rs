@@ -10,8 +10,8 @@
 //! A checkpoint on close takes several syncs and removes two files, which is most of the cost of a shard that is used once. So it is
 //! put off until no request waits for it. A short log costs next to nothing when the file is opened again.
 //!
-//! To *checkpoint* is to copy the log's pages into the file. The shard's `state.log` records whether a log was left, and whether it is
-//! synced. Its `changing` lock keeps other threads from opening, closing or discarding the file meanwhile.
+//! To *checkpoint* is to copy the log's pages into the file. The shard's `state.leftover_wal` records whether a log was left, and whether
+//! it is synced. Its `open_close_lock` keeps other threads from opening, closing or discarding the file meanwhile.
 
 use std::sync::Arc;
 
@@ -19,43 +19,42 @@ use super::Shard;
 use crate::disk::Kind;
 use crate::store::directory::files;
 use crate::store::sqlite::schema;
-use crate::store::sqlite::writer::{LeftLog, Writer};
+use crate::store::sqlite::writer::{LeftoverWal, Writer};
 use crate::store::{Error, Rejection};
 
 impl Shard {
     /// Does `work` with the writer of a closed file, which is synced and has no log beside it afterwards. The caller holds the
-    /// state's `changing` lock.
-    pub(in crate::store) fn at_closed<T>(
+    /// state's `open_close_lock`.
+    pub(in crate::store) fn with_temporary_writer<T>(
         &self,
         work: impl FnOnce(&mut Writer) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        // The roster lists the files that must exist. Fail if this one was deleted, as SQLite would create an empty one. `check_log` then
-        // fails if the log that was left has vanished with its contents.
-        self.context().roster.check(self.id(), self.path())?;
-        let mut writer = self.lone_writer()?;
-        self.check_log(writer.batch())?;
+        // Fail if the file was deleted, as SQLite would create an empty one.
+        self.context().expected_files.check_exists(self.id(), self.path())?;
+        let mut writer = self.temporary_writer()?;
+        self.check_wal_not_lost(writer.batch())?;
         let done = work(&mut writer)?;
-        if *self.state.log.lock() != LeftLog::None {
+        if *self.state.leftover_wal.lock() != LeftoverWal::None {
             writer.sync()?;
         }
         // Closing the last connection checkpoints the log and removes it.
         drop(writer);
-        *self.state.log.lock() = LeftLog::None;
+        *self.state.leftover_wal.lock() = LeftoverWal::None;
         Ok(done)
     }
 
-    /// Checkpoints the log of a closed file. The caller holds the `changing` lock.
-    pub(in crate::store) fn checkpoint_left_log(&self) {
-        if let Err(error) = self.at_closed(|_| Ok(())) {
+    /// Checkpoints the log of a closed file. The caller holds `open_close_lock`.
+    pub(in crate::store) fn checkpoint_leftover_wal(&self) {
+        if let Err(error) = self.with_temporary_writer(|_| Ok(())) {
             tracing::debug!(shard = %self.id(), %error, "the log of a closed shard stays beside its file for now");
             // A fatal error marks the shard as failed.
             self.poison_if_fatal(&error);
         }
     }
 
-    /// Syncs a closed file whose log another program has checkpointed. The caller holds the `changing` lock.
+    /// Syncs a closed file whose log another program has checkpointed. The caller holds `open_close_lock`.
     pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
-        let synced = self.at_closed(|writer| {
+        let synced = self.with_temporary_writer(|writer| {
             // The other program may not have synced, so count the file as unsynced.
             writer.mark_unsynced();
             Ok(())
@@ -72,7 +71,7 @@ impl Shard {
             return Err(Error::UnusableFile { path: path.to_owned(), why });
         }
         // Done if there is no log beside the file, or if the checkpoint empties it.
-        if files::is_alone(&*self.config().disk, path) || self.lone_writer()?.checkpoint_truncate()? {
+        if files::is_self_contained(&*self.config().disk, path) || self.temporary_writer()?.checkpoint_truncate()? {
             return Ok(());
         }
         let why = format!("{}: another program reads it, so its log cannot be brought in; try again", path.display());
@@ -80,7 +79,7 @@ impl Shard {
     }
 
     /// A temporary writing connection, which does not count among the open files.
-    fn lone_writer(&self) -> Result<Writer, Error> {
+    fn temporary_writer(&self) -> Result<Writer, Error> {
         let config = self.config();
         let (conn, meta) = schema::open_writer(&*config.disk, &config.root_dir, self.path())?;
         Ok(Writer::new(conn, meta, Arc::clone(&config.disk), self.path().to_owned()))

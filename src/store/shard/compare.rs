@@ -1,30 +1,28 @@
-//! Maintains a shard's digest, and lists the *pairs* (key and version) that two nodes exchange to compare rows.
+//! The shard's part in comparing rows with a peer.
+//!
+//! - Keys are hashed into 1,024 *buckets*.
+//! - A *digest* holds, for each bucket, a checksum of its keys and their versions.
+//! - A *pair* is a key and its version. Two nodes compare digests first, and then exchange the pairs of the buckets that differ.
+//!
+//! The digest is kept up to date with the rows:
 //!
 //! ```text
-//!   apply: the digest in memory changes with the rows; the same transaction deletes the digest saved in the file, if any
+//!   apply: the digest in memory changes with the rows; the same transaction updates or deletes the digest saved in the file
 //!   sync, close: the digest goes into the file
 //!   open: the digest is read from the file; if there is none (after a crash) it is built from the rows on first use
 //! ```
 //!
-//! The digest is built while the shard stays in use: from a snapshot, plus the changes that are applied meanwhile. The
-//! digest that a peer gets includes the frames in memory that the file has not got yet, so that nodes on which reads see
-//! the same rows agree, however far their files are behind.
-//!
-//! A program that changes rows of a file directly makes its digest wrong without notice. `scrub.rs` detects and corrects
-//! that.
-//!
-//! A *digest* is a checksum of the rows' keys and versions for each of 1,024 *buckets*, into which keys are hashed. Two nodes exchange
-//! pairs only for the buckets whose checksums differ.
+//! The digest that a peer gets includes the frames that are still in memory. So nodes on which reads see the same rows agree, however far
+//! their files are behind. A program that changes a file's rows directly makes its digest wrong, which `scrub.rs` detects and corrects.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
 
 use super::Shard;
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
-use crate::store::memory::overlay::Visibility;
 use crate::store::memory::summaries::Tracked;
 pub use crate::store::sqlite::queries::Table;
-use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
+use crate::store::sqlite::queries::{self, KeyRange, ScanEnd, ScanFor};
 use crate::store::sqlite::schema;
 use crate::store::{Error, Rejection};
 use crate::telemetry;
@@ -38,7 +36,7 @@ pub const PAIRS_PER_SCAN_MAX: usize = 32_768;
 /// The mask for the lowest bits of a hash in `Versions`, which hold the key's bucket.
 const BUCKET_BITS: u64 = BUCKETS as u64 - 1;
 
-/// How often building a digest is tried if writes fail meanwhile.
+/// How many times building a digest is tried if writes fail meanwhile.
 const BUILDS_MAX: usize = 3;
 
 /// A cursor for listing a shard's pairs.
@@ -59,8 +57,10 @@ pub enum ScanPosition {
 #[doc(hidden)]
 pub use self::ScanPosition as Place;
 
-/// The versions of many keys, in 16 bytes each. Only a hash of each key is kept. The hash is seeded anew each time, so a
-/// difference that a collision hides in one comparison is found in the next.
+/// A table of this node's versions of many keys, in which it looks up a peer's pairs without a query for each.
+///
+/// It keeps only a hash of each key, so a row takes 16 bytes. The hash is seeded anew each time, so a difference that a collision hides
+/// in one comparison is found in the next.
 #[derive(Debug, Default)]
 pub struct Versions {
     hasher: RandomState,
@@ -77,16 +77,16 @@ impl Versions {
         Self { buckets, ..Self::default() }
     }
 
-    /// Adds rows, and drops whole buckets if there are too many. Sort the table after the last call.
+    /// Adds rows. While there are more than `rows_max`, it drops half of the buckets with their rows. Sort the table after the last call.
     pub fn add(&mut self, pairs: &[(Key, Ballot)], rows_max: usize) {
         let rows = pairs.iter().map(|(key, upd)| (self.hash(key), *upd));
-        let rows: Vec<_> = rows.filter(|(hash, _)| self.buckets.contains(bucket_in(*hash))).collect();
+        let rows: Vec<_> = rows.filter(|(hash, _)| self.buckets.contains(bucket_of_hash(*hash))).collect();
         self.rows.extend(rows);
         while self.rows.len() > rows_max {
             let half = self.buckets.len() / 2;
             self.buckets = self.buckets.iter().take(half).collect();
             let buckets = &self.buckets;
-            self.rows.retain(|(hash, _)| buckets.contains(bucket_in(*hash)));
+            self.rows.retain(|(hash, _)| buckets.contains(bucket_of_hash(*hash)));
         }
     }
 
@@ -104,7 +104,7 @@ impl Versions {
     #[must_use]
     pub fn of(&self, key: &Key) -> Option<Option<Ballot>> {
         let hash = self.hash(key);
-        self.buckets.contains(bucket_in(hash)).then(|| {
+        self.buckets.contains(bucket_of_hash(hash)).then(|| {
             // The last row with this hash has the highest version.
             let after = self.rows.partition_point(|(other, _)| *other <= hash);
             self.rows.get(..after)?.last().filter(|(other, _)| *other == hash).map(|(_, upd)| *upd)
@@ -112,37 +112,36 @@ impl Versions {
     }
 }
 
-fn bucket_in(hash: u64) -> u16 {
+fn bucket_of_hash(hash: u64) -> u16 {
     u16::try_from(hash & BUCKET_BITS).unwrap_or_default()
 }
 
 impl Shard {
-    /// Returns about `limit` pairs of these buckets, tombstones included, and advances `place`. Frames in memory come
+    /// Returns about `limit` pairs of these buckets, tombstones included, and advances `position`. Frames in memory come
     /// first. Rows written after the first call may be missing, and a key may appear twice, once with an older version.
     /// Blocking.
     pub fn next_pairs(
         &self,
         buckets: &Buckets,
-        place: &mut ScanPosition,
+        position: &mut ScanPosition,
         limit: usize,
     ) -> Result<Vec<(Key, Ballot)>, Error> {
-        match place {
+        match position {
             // Many buckets: return the pairs in memory now, then read the table of values and that of tombstones in file order.
             ScanPosition::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
-                *place = ScanPosition::Row(Table::Live, i64::MIN);
-                // All committed frames in the overlay: the range covers every key, and their number is not limited.
-                let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
-                let pairs = excerpt.frames.into_iter().map(|(key, pending)| (key, pending.upd));
-                Ok(pairs.filter(|(key, _)| buckets.hold(key)).collect())
+                *position = ScanPosition::Row(Table::Live, i64::MIN);
+                let overlay_copy = self.state.overlay.copy_all_committed();
+                let pairs = overlay_copy.frames.into_iter().map(|(key, pending)| (key, pending.upd));
+                Ok(pairs.filter(|(key, _)| buckets.contains(bucket_of(key.as_str()))).collect())
             }
             // Few buckets: read in key order, which merges memory and file.
             ScanPosition::Start => {
-                *place = ScanPosition::Key(None);
-                self.next_pairs(buckets, place, limit)
+                *position = ScanPosition::Key(None);
+                self.next_pairs(buckets, position, limit)
             }
             ScanPosition::Key(after) => {
                 let pairs = self.pairs(buckets, after.as_ref(), limit)?;
-                *place = match pairs.last() {
+                *position = match pairs.last() {
                     Some((key, _)) if pairs.len() == limit => ScanPosition::Key(Some(key.clone())),
                     _ => ScanPosition::End,
                 };
@@ -150,11 +149,11 @@ impl Shard {
             }
             ScanPosition::Row(table, from) => {
                 // Only one such scan runs at a time, so that the file's other connections stay free for reads.
-                let _one = self.file()?.comparing.lock();
+                let _one_scan_at_a_time = self.file()?.comparing.lock();
                 let table = *table;
                 let (pairs, next) =
                     self.query("listing", |conn| queries::pairs_by_rowid(conn, table, *from, buckets, limit))?;
-                *place = match (next, table) {
+                *position = match (next, table) {
                     (Some(row), _) => ScanPosition::Row(table, row),
                     (None, Table::Live) => ScanPosition::Row(Table::Dead, i64::MIN),
                     (None, Table::Dead) => ScanPosition::End,
@@ -173,9 +172,9 @@ impl Shard {
             return Ok(versions);
         }
         versions.buckets = buckets.clone();
-        let mut place = ScanPosition::Start;
-        while place != ScanPosition::End && !versions.buckets.is_empty() {
-            versions.add(&self.next_pairs(buckets, &mut place, PAIRS_PER_SCAN_MAX)?, rows_max);
+        let mut position = ScanPosition::Start;
+        while position != ScanPosition::End && !versions.buckets.is_empty() {
+            versions.add(&self.next_pairs(buckets, &mut position, PAIRS_PER_SCAN_MAX)?, rows_max);
         }
         versions.sort();
         Ok(versions)
@@ -184,7 +183,7 @@ impl Shard {
     /// Up to `limit` keys of these buckets after `after` with their versions, deletions included, in key order.
     /// Blocking: it looks at every key.
     pub fn pairs(&self, buckets: &Buckets, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
-        let _one = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.comparing.lock();
         let mut pairs: Vec<(Key, Ballot)> = Vec::new();
         let mut range = KeyRange::new("", after);
         while pairs.len() < limit {
@@ -194,34 +193,33 @@ impl Shard {
                 if pairs.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             match end {
-                End::Whole => break,
-                // The scan covered only the keys up to this one, so continue after it.
-                End::Excerpt(key) => range = KeyRange::new("", Some(&key)),
+                ScanEnd::Complete => break,
+                ScanEnd::Truncated(key) => range = KeyRange::new("", Some(&key)),
             }
         }
         Ok(pairs)
     }
 
-    /// Up to `limit` keys after `after`, in key order, whose record was chosen again after its version was first written,
-    /// each with its latest ballot. The digest does not cover that. The first call, without `after`, waits until all earlier
-    /// commits are in the file. Blocking.
+    /// The keys whose ballot is above their version, each with that ballot: up to `limit`, after `after`, in key order. That happens when
+    /// a later round chooses the same value again. The digest covers only versions, so a peer that needs ballots asks for this list.
+    ///
+    /// The first call, without `after`, waits until all earlier commits are in the file. Blocking.
     pub fn raised(&self, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
         if after.is_none() {
             self.flush()?;
         }
-        self.query("listing", |conn| queries::raised(conn, after, limit))
+        self.query("listing", |conn| queries::keys_with_raised_ballot(conn, after, limit))
     }
 
     /// The digest of all rows as reads see them at this moment. Blocking: after a crash it is built from the rows first.
     pub fn digest(&self) -> Result<Digest, Error> {
-        self.check()?;
+        self.check_usable()?;
         for _ in 0..BUILDS_MAX {
-            if let Some(digest) = self.kept_digest()? {
+            if let Some(digest) = self.maintained_digest()? {
                 return Ok(digest);
             }
             self.build_digest()?;
-            // Publish the new digest in the store's summaries of its shards.
-            self.note_summary();
+            self.publish_summary();
         }
         Err(Rejection::Busy(format!("{}: writes fail while it is being compared", self.path().display())).into())
     }
@@ -232,12 +230,11 @@ impl Shard {
     }
 
     /// The maintained digest, including the overlay. `None` if it has to be built first.
-    fn kept_digest(&self) -> Result<Option<Digest>, Error> {
+    fn maintained_digest(&self) -> Result<Option<Digest>, Error> {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
-        let excerpt = KeyRange::new("", None).of(Visibility::Protocol, &self.state.overlay, usize::MAX, || ());
-        // Apply the overlay's frames to the file's digest. The second argument looks up the rows that they replace in the row cache.
-        let digest = writer.digest_above(&excerpt, self.state.overlay.in_file_under_writer());
+        let overlay_copy = self.state.overlay.copy_all_committed();
+        let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cached_rows_under_writer());
         drop(writer);
         self.check_fatal(digest)
     }
@@ -245,20 +242,20 @@ impl Shard {
     /// Builds the digest from the rows, one builder at a time. The writer is locked only while a snapshot is taken. It then tracks its
     /// changes in an empty digest, to which the snapshot's digest is added at the end.
     fn build_digest(&self) -> Result<(), Error> {
-        let _one = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;
         let failed = || Error::sqlite("comparing the rows of", self.path());
         let built = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;
             let mut writer = self.file()?.writer()?;
-            let digest = writer.digest();
-            if digest.known().is_some() {
+            let tracked = writer.digest();
+            if tracked.known().is_some() {
                 return Ok(());
             }
-            // The first read fixes the snapshot. Changes are tracked from then on.
+            // SQLite takes the snapshot at the first read, so read anything. Changes are tracked from then on.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             let gc_floor = self.gc_floor();
-            *digest = Tracked::Building(Digest::new(gc_floor));
+            *tracked = Tracked::Building(Digest::new(gc_floor));
             drop(writer);
             tracing::info!(shard = %self.id(), "its digest is built from its rows");
             metrics::counter!(telemetry::DIGESTS_BUILT).increment(1);

@@ -17,11 +17,11 @@ use crate::store::Error;
 use crate::store::attachment::Attachment;
 use crate::store::config::StoreConfig;
 use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
+use crate::store::directory::expected_files::ExpectedFiles;
 use crate::store::directory::files;
-use crate::store::directory::roster::FileRoster;
 use crate::store::feed::Feed;
+use crate::store::memory::backlog::ApplyBacklog;
 use crate::store::memory::cache::RowCache;
-use crate::store::memory::overlay::ApplyBacklog;
 use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
 use crate::telemetry;
@@ -32,7 +32,11 @@ pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
 /// The same limit in bytes of memory. It is lower under a memory limit.
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long after expired values were reported the shard is checked again, to see whether they are gone.
+/// The backlog counts as long from these fractions of its limits on: a quarter of the frames, or an eighth of the bytes.
+const LONG_BACKLOG_FRAMES_DIVISOR: u64 = 4;
+const LONG_BACKLOG_BYTES_DIVISOR: u64 = 8;
+
+/// When a scan finds expired values in a shard, the next scan is scheduled this much later, to see whether they have been deleted.
 pub(super) const RECHECK_NANOS: i64 = 5_000_000_000;
 
 #[derive(Debug)]
@@ -46,7 +50,7 @@ pub(in crate::store) struct StoreContext {
     /// The free disk space, and how much of it admitted writes have reserved.
     pub(in crate::store) budget: DiskBudget,
     /// The record of which shard files should exist.
-    pub(in crate::store) roster: FileRoster,
+    pub(in crate::store) expected_files: ExpectedFiles,
     /// Shards whose files may be able to shrink.
     pub(in crate::store) shrinkable: Mutex<BTreeSet<ShardId>>,
     pub(in crate::store) queue: ApplyQueue,
@@ -54,6 +58,7 @@ pub(in crate::store) struct StoreContext {
     /// Each shard's checksum, for comparisons with peers.
     pub(in crate::store) summaries: Summaries,
     pub(in crate::store) expiries: Expiries,
+    pub(in crate::store) expiry_clock: ExpiryClock,
     /// The shards that may hold pages of a large collection whose key is gone.
     pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
     /// Measures how slow the reads of single rows are.
@@ -73,7 +78,7 @@ impl StoreContext {
         let backlog = Arc::new(ApplyBacklog::within(memory.overlay as u64));
         Self {
             budget: DiskBudget::new(&config, Arc::clone(&backlog)),
-            roster: FileRoster::new(&config),
+            expected_files: ExpectedFiles::new(&config),
             shrinkable: Mutex::default(),
             cache: Arc::new(RowCache::new(config.cache_bytes_max, row_bytes_max)),
             open: OpenFiles::new(config.open_shards_max),
@@ -87,6 +92,7 @@ impl StoreContext {
             queue: ApplyQueue::default(),
             summaries: Summaries::default(),
             expiries: Expiries::default(),
+            expiry_clock: ExpiryClock::default(),
             sweeps: Mutex::default(),
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
@@ -115,27 +121,27 @@ impl StoreContext {
     }
 
     /// Whether an answered write must be durable in its shard file, as nothing else keeps it.
-    pub(super) fn files_carry_durability(&self) -> bool {
+    pub(super) fn has_no_journal(&self) -> bool {
         !self.is_journalled.load(Ordering::Acquire)
     }
 
     pub(in crate::store) fn is_overloaded(&self) -> bool {
-        // Values that wait for disk space must not block the deletions that would free it. No further values arrive in
-        // that state.
-        let times = if self.budget.free_space() == FreeSpace::Exhausted { 2 } else { 1 };
-        self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
-            || self.backlog.bytes.load(Ordering::Relaxed) >= times * self.memory.overlay as u64
+        // On a full disk the limits are doubled. The values that wait for space may have reached them, and must not block the deletions
+        // that would free it. Only deletions use the second half, since no further values are accepted.
+        let limit_factor = if self.budget.free_space() == FreeSpace::Exhausted { 2 } else { 1 };
+        self.backlog.frames.load(Ordering::Relaxed) >= limit_factor * APPLY_BACKLOG_FRAMES_MAX
+            || self.backlog.bytes.load(Ordering::Relaxed) >= limit_factor * self.memory.overlay as u64
     }
 
     /// Whether the backlog is so long that the remaining memory is reserved for shards that are not stalled. A shard is stalled if its
     /// frames cannot be written for another reason than a full disk. See `health.rs`.
     pub(in crate::store) fn is_backlog_long(&self) -> bool {
-        self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
-            || self.backlog.bytes.load(Ordering::Relaxed) >= self.memory.overlay as u64 / 8
+        self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / LONG_BACKLOG_FRAMES_DIVISOR
+            || self.backlog.bytes.load(Ordering::Relaxed) >= self.memory.overlay as u64 / LONG_BACKLOG_BYTES_DIVISOR
     }
 
     /// Marks a written shard as a candidate for shrinking its file, if the store keeps a margin of free disk space for deletions.
-    pub(super) fn may_shrink(&self, shard: &ShardId) {
+    pub(super) fn schedule_shrink(&self, shard: &ShardId) {
         if self.budget.margin_bytes() > 0 {
             self.shrinkable.lock().insert(shard.clone());
         }
@@ -143,8 +149,9 @@ impl StoreContext {
 
     /// Whether counts of the shard's rows may include values that have expired.
     pub(in crate::store) fn may_hold_expired(&self, shard: &ShardId) -> bool {
-        let next = self.expiries.first.lock().get(shard).copied();
-        next.is_some_and(|next| next.is_past(self.time().saturating_add(RECHECK_NANOS)))
+        let earliest = self.expiries.earliest_by_shard.lock().get(shard).copied();
+        // While values that have already expired await deletion, the entry is the time of their next scan. So look that far ahead.
+        earliest.is_some_and(|earliest| earliest.is_past(self.time().saturating_add(RECHECK_NANOS)))
     }
 
     /// Updates the metric of waiting frames.
@@ -155,20 +162,22 @@ impl StoreContext {
 
     /// The monotonic time at which frames that arrive now are due to be applied. With a journal they first accumulate for `GATHER_FOR`.
     /// Without one they are due at once.
-    pub(in crate::store) fn gathered_at(&self) -> Duration {
+    pub(in crate::store) fn next_apply_at(&self) -> Duration {
         let now = self.clock.monotonic();
-        if self.files_carry_durability() { now } else { now + GATHER_FOR }
+        if self.has_no_journal() { now } else { now + GATHER_FOR }
     }
 
-    /// The time by which values expire here, in Unix nanoseconds. It never lags behind the latest ballot.
+    /// The present time on the expiry clock, in Unix nanoseconds. It never lags behind the highest ballot.
     pub(in crate::store) fn time(&self) -> i64 {
-        let now = self.expiries.clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
-        let wall = now.wall.saturating_add(self.expiries.correction.load(Ordering::Relaxed));
-        wall.max(self.expiries.reached.load(Ordering::Relaxed))
+        let ExpiryClock { cluster_clock, correction_nanos, highest_ballot_nanos } = &self.expiry_clock;
+        let now = cluster_clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
+        let corrected = now.wall.saturating_add(correction_nanos.load(Ordering::Relaxed));
+        corrected.max(highest_ballot_nanos.load(Ordering::Relaxed))
     }
 
+    /// How far the cluster's clock is ahead of the system's. It is zero unless system clocks have been set.
     pub(in crate::store) fn clock_offset(&self) -> ClockOffset {
-        self.expiries.clock.read().as_ref().map_or(ClockOffset::NONE, |steady| steady.clock_offset())
+        self.expiry_clock.cluster_clock.read().as_ref().map_or(ClockOffset::NONE, |steady| steady.clock_offset())
     }
 
     pub(super) fn has_expired(&self, value: &Value) -> bool {
@@ -176,34 +185,39 @@ impl StoreContext {
     }
 }
 
-/// Which shards hold values that expire, and the inputs from which `StoreContext::time` computes the time for expiry.
+/// The inputs of the clock by which values expire. `StoreContext::time` reads it.
+#[derive(Debug, Default)]
+pub(in crate::store) struct ExpiryClock {
+    /// The cluster's clock, which runs on steadily when system clocks are set. Without a cluster, the system's clock is used.
+    pub(in crate::store) cluster_clock: RwLock<Option<Arc<SteadyClock>>>,
+    /// Added to each reading. A caller of `Store::set_time` may set it; a node leaves it at zero.
+    pub(in crate::store) correction_nanos: AtomicI64,
+    /// The timestamp in the highest known ballot, in Unix nanoseconds.
+    pub(in crate::store) highest_ballot_nanos: AtomicI64,
+}
+
+/// Which shards hold values that expire.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Expiries {
-    /// For each shard, a lower bound on the expiry of its values.
-    pub(in crate::store) first: Mutex<HashMap<ShardId, Expiry>>,
-    /// The cluster's time. A store without a cluster uses the system's clock.
-    pub(in crate::store) clock: RwLock<Option<Arc<SteadyClock>>>,
-    /// How far the clock is off, in nanoseconds.
-    pub(in crate::store) correction: AtomicI64,
-    /// The time of the latest ballot, in Unix nanoseconds.
-    pub(in crate::store) reached: AtomicI64,
+    /// For each shard, when to scan it for expired values next: at the earliest expiry, or after `RECHECK_NANOS`.
+    pub(in crate::store) earliest_by_shard: Mutex<HashMap<ShardId, Expiry>>,
     /// A value that expires was seen since the start.
-    pub(in crate::store) has_met_any: AtomicBool,
+    pub(in crate::store) has_seen_any: AtomicBool,
 }
 
 impl Expiries {
     /// Records that the shard holds a value with this expiry.
     pub(super) fn note(&self, shard: &ShardId, expires: Expiry) {
-        self.has_met_any.store(true, Ordering::Relaxed);
-        let mut first = self.first.lock();
-        match first.get_mut(shard) {
+        self.has_seen_any.store(true, Ordering::Relaxed);
+        let mut earliest_by_shard = self.earliest_by_shard.lock();
+        match earliest_by_shard.get_mut(shard) {
             Some(earliest) => *earliest = expires.min(*earliest),
-            None => drop(first.insert(shard.clone(), expires)),
+            None => drop(earliest_by_shard.insert(shard.clone(), expires)),
         }
     }
 
     /// Removes the shard's entry, because the shard is gone or is about to be rescanned.
     pub(in crate::store) fn forget(&self, shard: &ShardId) -> Option<Expiry> {
-        self.first.lock().remove(shard)
+        self.earliest_by_shard.lock().remove(shard)
     }
 }

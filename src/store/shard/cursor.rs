@@ -45,7 +45,7 @@ impl Shard {
 
     /// [`Shard::walk_keys`], limited to keys of the type `only`.
     pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
-        let time = self.check()?.time();
+        let time = self.check_usable()?.time();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
         let is_live =
             |op: &Op| op.value().is_some_and(|value| is_wanted(value.value_type()) && !value.has_expired(time));
@@ -60,13 +60,14 @@ impl Shard {
         let overlay = &self.state.overlay;
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
-            let waiting = overlay.excerpt(Visibility::Client, "", None, usize::MAX, || ()).frames;
+            let waiting = overlay.copy_range(Visibility::Client, "", None, usize::MAX, || ()).frames;
             let live = waiting.into_iter().filter(|(key, pending)| !key.is_internal() && is_live(&pending.op));
             keys.extend(live.map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
-        // `moment` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two reads.
-        let moment = overlay.moment();
+        // `file_version` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two
+        // reads.
+        let file_version = overlay.file_version();
         // Up to `limit` keys of the file from row `from` downward, each with its expiry and type, and the row to continue at.
         let (found, next) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
         for (key, expires, kind) in found {
@@ -74,7 +75,7 @@ impl Shard {
             // Decide without a further query if the file and the overlay agree, or if the overlay has no frame for the key.
             let is_there = match overlay.get(Visibility::Client, &key) {
                 Some(pending) if is_live_in_file && is_live(&pending.op) => true,
-                None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
+                None if is_live_in_file || overlay.file_version() == file_version => is_live_in_file,
                 // A waiting frame may be older than the file's row, or a frame that extended the expiry may just have been
                 // applied.
                 _ => self.row(Visibility::Client, &key)?.is_some_and(|row| is_live(&row.op)),
@@ -93,9 +94,9 @@ impl Shard {
         // The keys are not counted. Instead, the row number below the newest sample estimates how many `older` keys there are. Pick
         // one of those numbers and sample from there, or keep the newest sample, in proportion to the two counts.
         let older = number(newest.cursor).max(0).unsigned_abs();
-        let place = random % older.saturating_add(newest.keys.len() as u64).max(1);
+        let index = random % older.saturating_add(newest.keys.len() as u64).max(1);
         let mut walked =
-            if place < older { self.walk_keys(cursor(place.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
+            if index < older { self.walk_keys(cursor(index.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
         // Try the sample's keys from a random one on, then walk on until a key has a value.
         let mut has_wrapped = false;
         loop {

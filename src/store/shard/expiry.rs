@@ -12,7 +12,6 @@
 use super::Shard;
 use super::context::RECHECK_NANOS;
 use crate::store::Error;
-use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
 use crate::types::Expiry;
@@ -20,35 +19,35 @@ use crate::types::Expiry;
 impl Shard {
     /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.
     pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
-        let context = self.check()?;
+        let context = self.check_usable()?;
         let time = context.time();
         // Values that are committed from here on register their expiry again.
         context.expiries.forget(self.id());
         let found = self.expired_at(time, limit);
         // After an error, check again later too.
-        let next = found.as_ref().map_or(Some(again(time)), |(_, next)| *next);
+        let next = found.as_ref().map_or(Some(recheck_time(time)), |(_, next)| *next);
         if let Some(next) = next {
             context.expiries.note(self.id(), next);
         }
         found.map(|(expired, _)| expired)
     }
 
-    /// How many values in the file have expired, up to `limit`, and their bytes. Blocking.
+    /// About how many values in the file have expired, up to `limit`, and their bytes. Blocking.
     pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
-        let time = self.check()?.time();
+        let time = self.check_usable()?.time();
         self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit))
     }
 
     /// Whether a value with a time to live was committed within this period.
     pub(crate) fn has_got_expiring_within(&self, period: std::time::Duration) -> bool {
-        self.state.got_expiring.lock().is_some_and(|at| self.clock().monotonic() < at + period)
+        self.state.last_ttl_commit.lock().is_some_and(|at| self.clock().monotonic() < at + period)
     }
 
     /// What has expired by `time`, and when to check next. It does not wait for the appliers, which may be busy with other
     /// shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
-        let waiting = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ()).frames;
+        let waiting = self.state.overlay.copy_all_committed().frames;
         // Whether the file has any expired row, even one that a waiting frame replaces.
         let mut has_expired_row = false;
         let is_unchanged = |key: &str| {
@@ -78,7 +77,7 @@ impl Shard {
             check_by(Expiry(time));
         } else if has_expired_row || !expired.is_empty() {
             // Check again later: another node may delete them, or no node can at the moment.
-            check_by(again(time));
+            check_by(recheck_time(time));
         }
         expired.sort_by_key(|value| value.expires);
         expired.truncate(limit);
@@ -87,6 +86,6 @@ impl Shard {
 }
 
 /// When to check a shard again after a check at `time`.
-fn again(time: i64) -> Expiry {
+fn recheck_time(time: i64) -> Expiry {
     Expiry(time.saturating_add(RECHECK_NANOS))
 }

@@ -1,20 +1,30 @@
-//! The SQLite connections to one open shard file: one writer and a pool of readers.
+//! The SQLite connections to one open shard file: one writer and a pool of readers. The *WAL* is SQLite's write-ahead log.
 //!
-//! Also the `Shard` methods that use them: queries, work with the writer, syncs and checkpoints. They pass results through `check_fatal`,
+//! Also here are the `Shard` methods that use those connections. Queries, syncs and checkpoints pass their results through `check_fatal`,
 //! which *poisons* the shard after a fatal error: it is marked as failed, and its file is not used again.
 
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use rusqlite::Connection;
 use tokio::sync::Semaphore;
 
 use super::Shard;
 use crate::blocking;
 use crate::store::digest::Sum;
-use crate::store::sqlite::readers::{LentReader, Readers};
-use crate::store::sqlite::writer::{LeftLog, Writer};
+use crate::store::sqlite::readers::{PooledReader, Readers};
+use crate::store::sqlite::writer::{LeftoverWal, Writer};
 use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, Rejection};
+
+/// What happens to the WAL when a file is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum CloseMode {
+    /// The file is synced, and no WAL stays.
+    Sync,
+    /// A short WAL stays beside the file, unsynced, which is much faster.
+    MayLeaveWal,
+}
 
 pub(in crate::store) struct ShardFile {
     readers: Readers,
@@ -23,51 +33,56 @@ pub(in crate::store) struct ShardFile {
     pub(super) comparing: Mutex<()>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
-    /// Counts this file among the shard's live handles. Dropped last, after all connections are closed.
-    _handle: Arc<()>,
+    /// Counts this file in the shard's `file_users`. Dropped last, after all connections are closed.
+    _file_user: Arc<()>,
 }
 
 impl ShardFile {
-    /// Opens the file, creating it if there is none. The caller holds the shard's `changing` lock, which serializes opening and closing.
+    /// Opens the file, creating it if there is none. The caller holds the shard's `open_close_lock`.
     pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
         let (context, id, path) = (shard.context(), shard.id(), shard.path());
         let disk = &context.config.disk;
-        // The roster lists the shards that must have a file. Fail if that file was deleted, or has lost batches with its write-ahead log.
-        context.roster.check(id, path)?;
+        context.expected_files.check_exists(id, path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
-        shard.check_log(meta.batch)?;
-        context.roster.add(id);
-        // A file may be closed without a checkpoint, leaving its write-ahead log. If that log was synced since, no further sync is needed.
-        meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
-        // Pass on what the file says: its last batch number, its earliest expiry, whether it has large collections, and its digest's sum.
+        shard.check_wal_not_lost(meta.batch)?;
+        context.expected_files.add(id);
+        // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is
+        // still due if the file has none.
+        meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.leftover_wal.lock(), LeftoverWal::Synced(_));
         shard.state.overlay.resume_batches(meta.batch);
-        if let Some(first) = queries::first_expiry_from(&conn, i64::MIN).map_err(Error::sqlite("reading", path))? {
-            context.expiries.note(id, first);
-        }
-        if queries::has_anchors(&conn).map_err(Error::sqlite("reading", path))? {
-            shard.found_pages();
-        }
+        Self::schedule_cleanup(shard, &conn).map_err(Error::sqlite("reading", path))?;
         let gc_floor = meta.gc_floor;
         let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
         let summary = writer.summary();
-        // The second argument says that the file is empty, which a digest sum of zero shows.
-        shard.file_opened(gc_floor, summary.is_some_and(|summary| summary.sum == Sum::default()));
+        let is_empty = summary.is_some_and(|summary| summary.sum == Sum::default());
+        shard.file_opened(gc_floor, is_empty);
         context.summaries.set(id, summary);
         Ok(Self {
             readers: Readers::new(Arc::clone(disk), path.to_owned(), context.memory.reader_cache),
             writer: Mutex::new(Some(writer)),
             comparing: Mutex::default(),
             closed: OnceLock::new(),
-            _handle: Arc::clone(&shard.state.handles),
+            _file_user: Arc::clone(&shard.state.file_users),
         })
+    }
+
+    /// Reports to the garbage collector when the file's first value expires, and whether it has large collections, stored in pages.
+    fn schedule_cleanup(shard: &Shard, conn: &Connection) -> rusqlite::Result<()> {
+        if let Some(earliest) = queries::first_expiry_from(conn, i64::MIN)? {
+            shard.context().expiries.note(shard.id(), earliest);
+        }
+        if queries::has_paged_collections(conn)? {
+            shard.note_paged_collections();
+        }
+        Ok(())
     }
 
     pub(in crate::store) fn check_open(&self) -> Result<(), Error> {
         self.closed.get().cloned().map_or(Ok(()), Err)
     }
 
-    pub(in crate::store) fn reader(&self) -> Result<LentReader<'_>, Error> {
-        self.readers.lend().map_err(|error| self.closed_or(error))
+    pub(in crate::store) fn reader(&self) -> Result<PooledReader<'_>, Error> {
+        self.readers.check_out().map_err(|error| self.closed_or(error))
     }
 
     #[cfg(test)]
@@ -76,8 +91,8 @@ impl ShardFile {
     }
 
     /// Like `reader`, for a scan of many rows. Only a few scans run at once, so this may block.
-    pub(super) fn scanner(&self) -> Result<LentReader<'_>, Error> {
-        self.readers.lend_for_scan().map_err(|error| self.closed_or(error))
+    pub(super) fn scanner(&self) -> Result<PooledReader<'_>, Error> {
+        self.readers.check_out_for_scan().map_err(|error| self.closed_or(error))
     }
 
     /// The permits that limit how many lists read this file at once.
@@ -94,12 +109,12 @@ impl ShardFile {
         self.check_open().err().unwrap_or(error)
     }
 
-    /// Closes the connections, and syncs the file unless it `may_leave_log`. Returns the state of the write-ahead log left beside the file.
-    pub(in crate::store) fn close(&self, may_leave_log: bool) -> Result<LeftLog, Error> {
+    /// Closes the connections. Returns the state of the WAL that stays beside the file.
+    pub(in crate::store) fn close(&self, mode: CloseMode) -> Result<LeftoverWal, Error> {
         match self.disconnect(Error::Closed) {
-            Some(writer) if may_leave_log => writer.close_leaving_log(),
-            Some(mut writer) => writer.sync().map(|()| LeftLog::None),
-            None => Ok(LeftLog::None),
+            Some(writer) if mode == CloseMode::MayLeaveWal => writer.close_leaving_wal(),
+            Some(mut writer) => writer.sync().map(|()| LeftoverWal::None),
+            None => Ok(LeftoverWal::None),
         }
     }
 
@@ -121,7 +136,7 @@ impl Shard {
     pub(in crate::store) fn query<T>(
         &self,
         doing: &'static str,
-        read: impl FnOnce(&rusqlite::Connection) -> rusqlite::Result<T>,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<T, Error> {
         let reader = self.check_fatal(self.file()?.reader())?;
         self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, self.path()))))
@@ -134,17 +149,17 @@ impl Shard {
 
     /// The number of rows with a value in the file. Blocking: it reads the key index. A failure does not poison the shard, as no client
     /// needs this.
-    pub(in crate::store) fn filed_keys(&self) -> Result<u64, Error> {
+    pub(in crate::store) fn key_count_in_file(&self) -> Result<u64, Error> {
         self.file()?.scanner()?.run(|conn| queries::key_count(conn).map_err(Error::sqlite("counting", self.path())))
     }
 
-    /// Runs `work` with the writing connection.
+    /// Runs `work` with the writing connection. The caller has to pass an error of `work` through `check_fatal`.
     pub(in crate::store) fn with_writer<T>(&self, work: impl FnOnce(&mut Writer) -> T) -> Result<T, Error> {
         Ok(work(&mut *self.file()?.writer()?))
     }
 
-    /// Publishes the digest that the writer has now.
-    pub(super) fn note_summary(&self) {
+    /// Copies the total of the file's checksums into the store's `summaries`, which peers compare.
+    pub(super) fn publish_summary(&self) {
         // A file that was closed meanwhile publishes it when it is opened.
         let _ = self.with_writer(|writer| self.context().summaries.set(self.id(), writer.summary()));
     }
@@ -159,10 +174,10 @@ impl Shard {
     pub async fn checkpoint(&self) -> Result<(), Error> {
         let shard = self.share();
         let emptied = blocking::spawn(move || {
-            shard.check()?;
+            shard.check_usable()?;
             shard.flush()?;
-            let done = shard.with_writer(Writer::checkpoint_truncate)?;
-            if shard.check_fatal(done)? {
+            let is_emptied = shard.with_writer(Writer::checkpoint_truncate)?;
+            if shard.check_fatal(is_emptied)? {
                 return Ok(());
             }
             Err(Rejection::Busy(format!("{}: a reader holds on to the log; try again", shard.path().display())).into())

@@ -1,7 +1,10 @@
-//! The write path of committed changes (*frames*): `commit` puts them into the overlay, the shard's write buffer in memory, and an
-//! applier thread later moves them to the shard file in batches, with `apply` and `write`.
+//! The write path of committed changes (*frames*).
 //!
-//! The functions at the end wait until the frames have reached the file.
+//! 1. `commit` puts them into the overlay, the shard's write buffer in memory, and queues the shard for an applier thread.
+//! 2. The applier calls `apply`, which takes a batch of frames from the overlay, and `write`, which puts them into the file.
+//!
+//! A failed write leaves the shard *stuck* if a retry may work, and *poisoned* if the error is fatal (see `state.rs`). The functions at the
+//! end wait until the frames have reached the file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,12 +12,12 @@ use std::time::Duration;
 use super::Shard;
 use super::state::Stuck;
 use crate::blocking;
+use crate::store::Stored;
 use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::feed::Previous;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::writer::{FileFault, Writer};
 use crate::store::{Error, Frame};
-use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, Value};
 
 /// The most frames that are written together.
@@ -27,20 +30,20 @@ pub const APPLY_BATCH_BYTES_SOFT_MAX: u64 = 16 * 1024 * 1024;
 /// way, and must outlast a stalled disk.
 const DURABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 5 });
 
-/// How long an applier waits for another program's lock, the first time. Other shards wait for the applier.
+/// How long an applier waits for another program's lock on its first try. It is short, because other shards wait meanwhile.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// What is to become of a shard after a batch.
+/// What the applier does with a shard after a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterBatch {
     /// The batch is written. Further frames may accumulate before the next one.
     More,
-    /// It has more frames than fit into one batch.
+    /// The batch is written, and had the most frames that a batch may have. The next one is due at once.
     MoreAtOnce,
-    /// It has more, but the batch failed and is retried later.
-    Later,
-    /// It has no more frames, or it has failed.
-    Nothing,
+    /// The batch failed, and is retried later.
+    Failed,
+    /// There is nothing to do: no frames wait, the shard is poisoned, or a batch failed during shutdown.
+    Done,
 }
 
 impl Shard {
@@ -48,35 +51,31 @@ impl Shard {
     pub(crate) fn commit(&self, frames: &[Frame]) {
         let (context, state) = (self.context(), &self.state);
         // The file has failed. Its rows are fetched from other replicas once there is a new file, so these frames can be dropped.
-        if state.is_given_up.load(Ordering::Acquire) {
+        if state.is_being_replaced.load(Ordering::Acquire) {
             return;
         }
         // Watchers need each key's previous version. Those versions are invalid if the file is discarded before the insert below, which a
         // change of `discards` shows.
         let discards = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
-        // Save the pages of large collections that these frames replace, for reads in progress.
-        self.before_pages_change(frames);
+        self.count_deletions(frames);
+        self.save_pages_for_long_reads(frames);
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
         let mut feed = context.feed.push();
         let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
-            let found = previous.binary_search_by_key(&index, |(of, _)| *of).ok().filter(|_| is_same_file);
-            let found = found.and_then(|place| previous.get(place));
-            feed(frame, found.map_or(Previous::Unknown, |(_, version)| *version));
+            feed(frame, if is_same_file { previous_of(&previous, index) } else { Previous::Unknown });
         };
         if state.overlay.insert(frames, notify_watchers) {
-            // Queue the shard for an applier. `gathered_at` is when its frames are due to be written.
-            context.queue.push(self, || context.gathered_at());
+            context.queue.push(self, || context.next_apply_at());
         }
         // Note expiries only after the insert: a concurrent scan for expired values clears the note, and must then find
         // these frames.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.note(self.id(), expires);
-            *state.got_expiring.lock() = Some(context.clock.monotonic());
+            *state.last_ttl_commit.lock() = Some(context.clock.monotonic());
         }
-        // Schedule a search for pages whose collection these frames may have removed, and update the backlog metrics.
-        self.may_have_orphans();
+        self.schedule_sweep();
         context.report_backlog();
     }
 
@@ -87,34 +86,31 @@ impl Shard {
             .iter()
             .enumerate()
             .filter(|(_, frame)| !frame.key.is_internal() && self.context().feed.needs_previous(frame));
-        watched.map(|(index, frame)| (index, self.shown_version(&frame.key))).collect()
+        watched.map(|(index, frame)| (index, self.visible_version(&frame.key))).collect()
     }
 
     /// The version that clients see of a key: the newer of its committed row and a local write that is not yet agreed on. A missing row
     /// counts as deleted at the GC floor. `Unknown` if neither is known without waiting.
-    fn shown_version(&self, key: &Key) -> Previous {
-        let expires = |row: &StoredRow| row.op.value().and_then(Value::expires);
-        let committed = self.known_at_once(key).ok().flatten().map(|Stored { row, floor }| {
-            row.map_or((floor, Ballot::ZERO, None), |row| (row.ballot, row.upd, expires(&row)))
-        });
-        match (committed, self.state.overlay.own_version(key)) {
-            (None, None) => Previous::Unknown,
-            (committed, own) => {
-                let (ballot, upd, expires) = committed.unwrap_or_default();
-                Previous::Shown { ballot, upd: upd.max(own.unwrap_or_default()), expires }
-            }
-        }
+    fn visible_version(&self, key: &Key) -> Previous {
+        let committed = self.known_without_opening(key).ok().flatten();
+        let local_version = self.state.overlay.local_write_version(key);
+        let (ballot, upd, expires) = match committed {
+            Some(Stored { row: Some(row), .. }) => (row.ballot, row.upd, row.op.value().and_then(Value::expires)),
+            Some(Stored { row: None, floor }) => (floor, Ballot::ZERO, None),
+            None if local_version.is_some() => (Ballot::ZERO, Ballot::ZERO, None),
+            None => return Previous::Unknown,
+        };
+        Previous::Known { ballot, upd: upd.max(local_version.unwrap_or_default()), expires }
     }
 
     /// Takes the next batch of frames from the overlay, and calls `write` to put it into the shard's file.
     pub(super) fn apply(&self, write: impl FnOnce(&FrameBatch) -> Result<(), Error>) -> AfterBatch {
-        // Nothing is written to a file that has failed.
-        if self.poisoned().is_err() {
+        if self.is_poisoned() {
             return self.dequeue();
         }
         // Take all frames if space is short, as deletions that free it may be queued behind any number of values. Also without a
         // journal, where a batch must not end within a transaction.
-        let (frames_max, bytes_max) = if self.lacks_space() || self.context().files_carry_durability() {
+        let (frames_max, bytes_max) = if self.waits_for_space() || self.context().has_no_journal() {
             (usize::MAX, u64::MAX)
         } else {
             (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)
@@ -122,22 +118,25 @@ impl Shard {
         let Some(batch) = self.state.overlay.take(frames_max, bytes_max) else {
             return self.dequeue();
         };
-        let Err(error) = write(&batch) else {
-            self.set_stuck(None);
-            self.state.overlay.finish(&batch);
-            return if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce };
-        };
-        // The write failed, so the frames stay in memory. A fatal error fails the shard. Any other marks it as stuck until a retry works.
-        self.state.overlay.put_back(&batch);
-        let fault = FileFault::of(&*self.config().disk, &error);
+        if let Err(error) = write(&batch) {
+            self.state.overlay.put_back(&batch);
+            return self.on_failed_batch(&error);
+        }
+        self.set_stuck(None);
+        self.state.overlay.finish(&batch);
+        if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce }
+    }
+
+    /// Poisons the shard after a fatal error. After any other, marks it as stuck until a retry works.
+    fn on_failed_batch(&self, error: &Error) -> AfterBatch {
+        let fault = FileFault::of(&*self.config().disk, error);
         if fault == FileFault::Fatal {
-            self.poison(&error);
+            self.poison(error);
             return self.dequeue();
         }
         let is_full = fault == FileFault::Full;
         if is_full {
-            // `false`: no client or peer is waiting for this write.
-            self.context().budget.on_disk_full(false);
+            self.context().budget.on_disk_full();
         }
         let why = error.without_path();
         let why = if is_full { format!("disk full: {why}") } else { why };
@@ -146,35 +145,34 @@ impl Shard {
         }
         self.set_stuck(Some(Stuck { is_full, why }));
         // There is no retry during shutdown. What is in the journal is applied after the next start.
-        if self.context().queue.stopping.is_cancelled() { AfterBatch::Nothing } else { AfterBatch::Later }
+        if self.context().queue.stopping.is_cancelled() { AfterBatch::Done } else { AfterBatch::Failed }
     }
 
     /// Takes the shard out of the apply queue, as there is nothing to write now.
     fn dequeue(&self) -> AfterBatch {
         self.state.is_queued.store(false, Ordering::Release);
         // Check again: a frame or a new file that came just before the flag was cleared did not queue the shard.
-        if !self.state.overlay.is_empty() && self.poisoned().is_ok() {
-            self.context().queue.push(self, || self.context().gathered_at());
+        if !self.state.overlay.is_empty() && !self.is_poisoned() {
+            self.context().queue.push(self, || self.context().next_apply_at());
         }
-        AfterBatch::Nothing
+        AfterBatch::Done
     }
 
     /// Writes a batch of committed frames into the file that this handle holds. `None` if it was closed meanwhile.
     pub(in crate::store) fn write(&self, batch: &FrameBatch) -> Option<Result<(), Error>> {
-        let durable = self.context().files_carry_durability();
+        let durable = self.context().has_no_journal();
         let mut writer = self.file.get()?.writer().ok()?;
-        // `filed` gives a key's current row in the file if memory knows it, which saves a query.
-        let (filed, budget) = (self.state.overlay.in_file_before(batch), &self.context().budget);
+        let (cached_row, budget) = (self.state.overlay.cached_rows_before(batch), &self.context().budget);
         // If the last try failed too, do not wait for another program's lock again.
-        let time_limit = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
+        let lock_timeout = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
-            FreeSpace::Plenty => writer.apply(batch, filed, durable),
-            _ => writer.apply_sparingly(batch, filed, budget, self.id().is_system()),
+            FreeSpace::Plenty => writer.apply(batch, cached_row, durable),
+            _ => writer.apply_in_small_steps(batch, cached_row, budget, self.id().is_system()),
         };
         // SQLite would keep writing to a file that has been unlinked.
-        let is_there = self.context().roster.check(self.id(), self.path());
-        let written = is_there.and_then(|()| writer.within(time_limit, apply));
-        self.context().may_shrink(self.id());
+        let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
+        let written = file_exists.and_then(|()| writer.with_busy_timeout(lock_timeout, apply));
+        self.context().schedule_shrink(self.id());
         self.context().summaries.set(self.id(), writer.summary());
         Some(written)
     }
@@ -187,13 +185,13 @@ impl Shard {
 
     /// Waits until an applier has written everything committed before the call. Holds no file open for that.
     pub(in crate::store) fn wait_for_applier(&self) -> Result<(), Error> {
-        self.state.overlay.wait_past(self.state.overlay.last(), || self.check_applies())
+        self.state.overlay.wait_until_applied(self.state.overlay.last(), || self.check_applies())
     }
 
     /// In a simulation, which has no applier threads, applies the waiting frames on the caller's thread.
     pub(in crate::store) fn apply_inline(&self) -> Result<(), Error> {
         if blocking::is_inline() {
-            self.check()?;
+            self.check_usable()?;
             self.file()?;
             let write = |batch: &FrameBatch| self.write(batch).unwrap_or(Err(Error::Closed));
             while matches!(self.apply(write), AfterBatch::More | AfterBatch::MoreAtOnce) {}
@@ -203,7 +201,14 @@ impl Shard {
 
     /// The async form of `wait_for_applier`, with a timeout. Without a journal, the frames are also synced when it returns.
     pub(crate) async fn applied(&self, timeout: Option<Duration>) -> Result<(), Error> {
-        let applied = self.state.overlay.wait_past_async(self.state.overlay.last(), || self.poisoned());
+        let applied =
+            self.state.overlay.wait_until_applied_async(self.state.overlay.last(), || self.check_not_poisoned());
         tokio::time::timeout(timeout.unwrap_or(DURABLE_TIMEOUT_DEFAULT), applied).await.unwrap_or(Err(Error::Timeout))
     }
+}
+
+/// Looks up the frame with this index in the result of `previous_versions`.
+fn previous_of(versions: &[(usize, Previous)], frame_index: usize) -> Previous {
+    let position = versions.binary_search_by_key(&frame_index, |(index, _)| *index).ok();
+    position.and_then(|position| versions.get(position)).map_or(Previous::Unknown, |(_, version)| *version)
 }

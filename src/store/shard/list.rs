@@ -69,7 +69,7 @@ impl Rows {
         let (sender, chunks) = mpsc::channel(if blocking::is_inline() { INLINE_CHUNKS_MAX } else { 1 });
         let runtime = tokio::runtime::Handle::current();
         let walk = blocking::spawn(move || {
-            let mut chunks = ChunkOutput { sender, clock, left: LIST_WAIT_MAX };
+            let mut chunks = ChunkOutput { sender, clock, wait_budget: LIST_WAIT_MAX };
             walk(&mut |chunk| match chunks.sender.try_send(chunk) {
                 Ok(()) => Ok(()),
                 Err(TrySendError::Closed(_)) => Err(Error::Closed),
@@ -97,17 +97,17 @@ struct ChunkOutput {
     sender: mpsc::Sender<Vec<Item>>,
     clock: Arc<dyn Clock>,
     /// What remains of `LIST_WAIT_MAX`.
-    left: Duration,
+    wait_budget: Duration,
 }
 
 impl ChunkOutput {
     /// Waits until the receiver can take `chunk`, within the time limits.
     async fn send(&mut self, chunk: Vec<Item>) -> Result<(), Error> {
         let began = self.clock.monotonic();
-        let within = LIST_STALL_MAX.min(self.left);
+        let within = LIST_STALL_MAX.min(self.wait_budget);
         let sent = tokio::time::timeout(within, self.sender.send(chunk)).await;
         let waited = self.clock.monotonic().saturating_sub(began);
-        self.left = self.left.saturating_sub(waited);
+        self.wait_budget = self.wait_budget.saturating_sub(waited);
         match sent {
             Ok(sent) => sent.map_err(|_| Error::Closed),
             Err(_) if within < LIST_STALL_MAX => Err(Error::Stalled(LIST_WAIT_MAX)),

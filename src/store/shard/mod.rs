@@ -5,6 +5,9 @@
 //!          └─► file: one writer, a few readers      opened on first use, and kept open while the handle lives
 //! ```
 //!
+//! A `Shard` value is a *handle*, and all handles of a shard share its state. A handle *holds* the file from its first use of it until
+//! it is dropped.
+//!
 //! | files | what they do |
 //! | --- | --- |
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
@@ -12,10 +15,10 @@
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
 //! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
-//! | `pages` | serve collections that are stored in pages |
+//! | `pages`, `orphans` | serve collections that are stored in pages |
 //! | `backup`, `salvage` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
-//! | `latch` | the flag that marks a copy as inconsistent, and on which readers wait |
+//! | `flag` | the flag that marks a copy as inconsistent, and on which readers wait |
 
 mod admission;
 pub(super) mod applier;
@@ -26,10 +29,11 @@ pub(super) mod context;
 pub(super) mod cursor;
 pub mod expiry;
 mod file;
+mod flag;
 pub(super) mod frames;
-mod latch;
 pub(super) mod list;
 pub(super) mod open_files;
+pub(super) mod orphans;
 pub(super) mod pages;
 mod portable_scan;
 mod queue;
@@ -47,6 +51,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use self::context::StoreContext;
+pub(super) use self::file::CloseMode;
 use self::file::ShardFile;
 use self::state::ShardState;
 use super::Error;
@@ -78,7 +83,7 @@ impl Shard {
     }
 
     /// Another handle, which has not used the file and so does not keep it open.
-    pub(super) fn handle(&self) -> Self {
+    pub(super) fn clone_without_file(&self) -> Self {
         Self { state: Arc::clone(&self.state), file: OnceLock::new() }
     }
 
@@ -128,11 +133,11 @@ impl Shard {
         &self.state.context
     }
 
-    /// Counts as a use; fails if the shard is closed or has failed. Opens no file.
-    fn check(&self) -> Result<&StoreContext, Error> {
+    /// Fails if the shard is closed or has failed. Otherwise counts as a use, and returns the context. Opens no file.
+    fn check_usable(&self) -> Result<&StoreContext, Error> {
         self.context().check_open()?;
         self.file.get().map_or(Ok(()), |file| file.check_open())?;
-        self.poisoned()?;
+        self.check_not_poisoned()?;
         self.touch();
         Ok(self.context())
     }

@@ -1,11 +1,11 @@
-//! Opens and closes shard files, within the limit on open files. The least recently used file is evicted first.
+//! Opens and closes shard files, within the limit on open files. The least recently used (LRU) file is evicted first.
 //!
-//! Eviction closes only files that no handle holds, so no caller notices it. A held file is closed by [`Shard::close`], with the
-//! store, or after it has failed.
+//! - A *handle* is a `Shard` value. It starts without a file, and *holds* the file from its first use of it until it is dropped.
+//! - Each open file has one *shared handle*, an `Arc<Shard>` in the table [`OpenFiles`]. Other handles get the file from that one.
+//! - Each open file takes one *permit*, of which there are `open_shards_max`.
 //!
-//! A *handle* is a `Shard` value. It *holds* the file from its first use of it until it is dropped. Each open file takes one *slot* of
-//! the limit. A shard's `changing` lock serializes the opening and closing of its file. A file that is closed with `may_leave_log`
-//! is not synced, and may keep a short SQLite write-ahead log beside it.
+//! Eviction closes only files that no caller holds, so no caller notices it. A held file is closed by [`Shard::close`], with the store, or
+//! after it has failed. A shard's `open_close_lock` serializes the opening and closing of its file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
@@ -14,14 +14,14 @@ use metrics::Gauge;
 use parking_lot::RwLock;
 
 use super::Shard;
-use super::file::ShardFile;
+use super::file::{CloseMode, ShardFile};
 use crate::store::sqlite::writer::FileFault;
 use crate::store::{Error, Rejection};
 use crate::types::{KeyMap, ShardId};
 use crate::{blocking, telemetry};
 
-/// How often an opener flushes and closes another file to get its slot. A concurrent opener may take the slot first.
-const TRIES_FOR_A_SLOT_MAX: usize = 32;
+/// How many times an opener flushes and closes another file to get its permit. A concurrent opener may take the permit first.
+const OPEN_TRIES_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum OpenedBy {
@@ -32,9 +32,9 @@ pub(in crate::store) enum OpenedBy {
 
 #[derive(Debug)]
 pub(in crate::store) struct OpenFiles {
-    /// One handle for each open file. A file that only this table refers to does not count as held.
+    /// The shared handle of each open file. A file that only this table refers to does not count as held.
     shards: RwLock<KeyMap<ShardId, Arc<Shard>>>,
-    /// The number of open files, plus the slots reserved for files that are being opened.
+    /// The number of open files, plus the permits reserved for files that are being opened.
     count: AtomicUsize,
     count_max: usize,
     gauge: Gauge,
@@ -50,7 +50,7 @@ impl OpenFiles {
         self.count.load(Ordering::Acquire)
     }
 
-    /// The handle of the shard's file, if that is open. Does not update the time of its last use.
+    /// The shared handle of the shard's file, if that is open. Does not update the time of its last use.
     pub(in crate::store) fn get(&self, id: &ShardId) -> Option<Arc<Shard>> {
         self.shards.read().get(id).cloned()
     }
@@ -59,11 +59,11 @@ impl OpenFiles {
         self.shards.read().contains_key(id)
     }
 
-    /// Closes what appliers opened beyond the bound while all files were held.
+    /// Closes the files that appliers opened beyond the limit while all files were held.
     pub(in crate::store) fn trim(&self) {
-        let is_within = || self.count() <= self.count_max;
-        if !is_within() {
-            self.close_least_used(is_within);
+        let is_within_limit = || self.count() <= self.count_max;
+        if !is_within_limit() {
+            self.close_lru_until(is_within_limit);
         }
     }
 
@@ -72,10 +72,10 @@ impl OpenFiles {
         self.shards.write().clear();
     }
 
-    /// Reserves a slot, if need be by evicting the least recently used file that is not held. Returns false if no slot can be had.
+    /// Reserves a permit, if need be by evicting the least recently used file that is not held. Returns false if there is none.
     fn reserve(&self, opener: OpenedBy) -> bool {
         self.try_reserve(self.count_max)
-            || self.close_least_used(|| self.try_reserve(self.count_max))
+            || self.close_lru_until(|| self.try_reserve(self.count_max))
             || opener == OpenedBy::Applier && self.try_reserve(usize::MAX)
     }
 
@@ -97,19 +97,19 @@ impl OpenFiles {
     }
 
     /// The least recently used first.
-    fn by_last_use(&self) -> Vec<Shard> {
-        let mut shards: Vec<_> = self.shards.read().values().map(|shard| shard.handle()).collect();
+    fn in_lru_order(&self) -> Vec<Shard> {
+        let mut shards: Vec<_> = self.shards.read().values().map(|shard| shard.clone_without_file()).collect();
         // Ties are broken by ID, because the simulation needs a deterministic order.
         shards.sort_by_cached_key(|shard| (shard.last_used(), shard.id().clone()));
         shards
     }
 
-    /// Closes files that are not held until `is_enough`. False if it never was.
-    fn close_least_used(&self, is_enough: impl Fn() -> bool) -> bool {
-        self.by_last_use().iter().any(|shard| {
+    /// Closes files that are not held until `is_enough` returns true. Returns false if it never does.
+    fn close_lru_until(&self, is_enough: impl Fn() -> bool) -> bool {
+        self.in_lru_order().iter().any(|shard| {
             // Never wait here: this thread may hold another shard's lock.
-            if let Some(_changing) = shard.state.changing.try_lock() {
-                shard.close_if_idle(true);
+            if let Some(_open_close_lock) = shard.state.open_close_lock.try_lock() {
+                shard.close_if_idle(CloseMode::MayLeaveWal);
             }
             is_enough()
         })
@@ -117,37 +117,42 @@ impl OpenFiles {
 
     /// Waits until some file that is not held has all its pending frames applied, so that it can be closed. Returns false if
     /// there is no such file. The caller must hold no lock, as the appliers need them.
-    fn apply_least_used(&self) -> bool {
-        let is_free = |shard: &Shard| self.shards.read().get(shard.id()).is_some_and(|open| !open.is_held());
-        // Do not hold the file while waiting, or it could not be closed afterwards.
-        let apply_inline = |shard: &Shard| shard.if_open().map_or(Ok(()), |open| open.apply_inline());
-        let apply = |shard: &Shard| apply_inline(shard).and_then(|()| shard.wait_for_applier()).is_ok();
-        self.by_last_use().iter().any(|shard| is_free(shard) && apply(shard))
+    fn flush_lru(&self) -> bool {
+        let is_unheld = |shard: &Shard| self.shards.read().get(shard.id()).is_some_and(|open| !open.is_held());
+        let flush = |shard: &Shard| {
+            if let Some(open) = shard.if_open() {
+                open.apply_inline()?;
+            }
+            // Do not hold the file while waiting, or it could not be closed afterwards.
+            shard.wait_for_applier()
+        };
+        self.in_lru_order().iter().any(|shard| is_unheld(shard) && flush(shard).is_ok())
     }
 }
 
 impl Shard {
     /// Its file, which stays open for as long as this handle lives. Blocking if it has to be opened.
     pub(in crate::store) fn file(&self) -> Result<&Arc<ShardFile>, Error> {
-        match self.file.get() {
-            Some(file) => Ok(file),
-            None => {
-                let file = Arc::clone(self.open(OpenedBy::Client)?.file()?);
-                Ok(self.file.get_or_init(|| file))
-            }
+        if let Some(file) = self.file.get() {
+            return Ok(file);
         }
+        // A shared handle always has its file, so the call on it returns above.
+        let shared_handle = self.open(OpenedBy::Client)?;
+        let file = Arc::clone(shared_handle.file()?);
+        drop(shared_handle);
+        Ok(self.file.get_or_init(|| file))
     }
 
-    /// A handle that holds the file, which another thread opens if need be.
+    /// The shared handle. If the file is closed, another thread opens it.
     pub(crate) async fn opened(&self) -> Result<Arc<Self>, Error> {
         if let Some(open) = self.if_open() {
             return Ok(open);
         }
-        let shard = self.handle();
+        let shard = self.clone_without_file();
         blocking::spawn(move || shard.open(OpenedBy::Client)).await.unwrap_or(Err(Error::Closed))
     }
 
-    /// A handle that holds the file, if that is open now.
+    /// The shared handle, if the file is open now.
     pub(crate) fn if_open(&self) -> Option<Arc<Self>> {
         self.context().open.get(self.id())
     }
@@ -161,8 +166,7 @@ impl Shard {
         self.context().is_closed() || self.file.get().is_some_and(|file| file.check_open().is_err())
     }
 
-    /// Called on the handle that [`OpenFiles`] keeps: whether anything else holds its file. While that table is write-locked, a false
-    /// result stays valid.
+    /// Called on the shared handle: whether any caller holds its file. While [`OpenFiles`] is write-locked, a false result stays valid.
     pub(in crate::store) fn is_held(self: &Arc<Self>) -> bool {
         let is_shared = Arc::strong_count(self) > 1;
         // Check the handle's count before the file's. `Shard::file` clones the file before it drops its clone of this handle, so in
@@ -171,13 +175,13 @@ impl Shard {
         is_shared || self.file.get().is_some_and(|file| Arc::strong_count(file) > 1)
     }
 
-    /// A handle that holds the file. Blocking.
+    /// The shared handle. Opens the file if need be. Blocking.
     pub(in crate::store) fn open(&self, opener: OpenedBy) -> Result<Arc<Self>, Error> {
-        for _ in 0..TRIES_FOR_A_SLOT_MAX {
+        for _ in 0..OPEN_TRIES_MAX {
             if let Some(open) = self.try_open(opener)? {
                 return Ok(open);
             }
-            if !self.context().open.apply_least_used() {
+            if !self.context().open.flush_lru() {
                 break;
             }
         }
@@ -195,11 +199,11 @@ impl Shard {
         if let Some(open) = self.if_open() {
             return Ok(Some(open));
         }
-        let _changing = self.state.changing.lock();
+        let _open_close_lock = self.state.open_close_lock.lock();
         if let Some(open) = self.if_open() {
             return Ok(Some(open));
         }
-        self.poisoned()?;
+        self.check_not_poisoned()?;
         if !context.open.reserve(opener) {
             return Ok(None);
         }
@@ -207,11 +211,11 @@ impl Shard {
             context.open.release();
             self.on_failed_open(error, opener)
         })?;
-        let open = Arc::new(Self { file: Arc::new(file).into(), ..self.handle() });
+        let open = Arc::new(Self { file: Arc::new(file).into(), ..self.clone_without_file() });
         context.open.shards.write().insert(self.id().clone(), Arc::clone(&open));
         if opener == OpenedBy::Client && context.is_closed() {
             // The store closed meanwhile and may not have seen this one.
-            self.close_file(false, |_| true)?;
+            self.force_close_file(CloseMode::Sync)?;
             return Err(Error::Closed);
         }
         Ok(Some(open))
@@ -220,12 +224,11 @@ impl Shard {
     fn on_failed_open(&self, error: Error, opener: OpenedBy) -> Error {
         match FileFault::of(&*self.config().disk, &error) {
             FileFault::Full if opener == OpenedBy::Client => {
-                self.context().budget.on_disk_full(true);
+                self.context().budget.on_request_hit_full_disk();
                 Rejection::DiskFull(error.to_string()).into()
             }
-            // The roster lists the shard files that this disk should have. Mark such a shard as failed (*poison* it) now. Otherwise
-            // reads would fail until a round detects the failure.
-            FileFault::Fatal if self.context().roster.has(self.id()) => {
+            // Poison the shard now, so that its file is replaced. Otherwise reads would fail until a round detects the failure.
+            FileFault::Fatal if self.context().expected_files.has(self.id()) => {
                 self.poison(&error);
                 error
             }
@@ -242,33 +245,38 @@ impl Shard {
         let shard = self.share();
         let closed = blocking::spawn(move || {
             let flushed = shard.flush();
-            let _changing = shard.state.changing.lock();
-            flushed.and(shard.close_file(false, |_| !shard.is_closed()))
+            let _open_close_lock = shard.state.open_close_lock.lock();
+            flushed.and(shard.close_file(CloseMode::Sync, |_| !shard.is_closed()))
         });
         closed.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Closes the file unless it is held or frames wait for it. The caller holds the `changing` lock.
-    pub(in crate::store) fn close_if_idle(&self, may_leave_log: bool) {
-        if let Err(error) = self.close_file(may_leave_log, |open| !open.is_held() && self.state.overlay.is_empty()) {
+    /// Closes the file unless it is held or frames wait for it. The caller holds `open_close_lock`.
+    pub(in crate::store) fn close_if_idle(&self, mode: CloseMode) {
+        if let Err(error) = self.close_file(mode, |open| !open.is_held() && self.state.overlay.is_empty()) {
             tracing::error!(shard = %self.id(), %error, "closing an idle shard failed");
         }
     }
 
-    /// Closes the file if `may` allows it, which is checked while no handle can acquire the file. The file is synced unless it
-    /// `may_leave_log`. The caller holds the `changing` lock.
+    /// Closes the file even if it is held. The caller holds `open_close_lock`.
+    pub(in crate::store) fn force_close_file(&self, mode: CloseMode) -> Result<(), Error> {
+        self.close_file(mode, |_| true)
+    }
+
+    /// Closes the file if `may_close` returns true for its shared handle. No handle can acquire the file during that check. The caller
+    /// holds `open_close_lock`.
     pub(in crate::store) fn close_file(
         &self,
-        may_leave_log: bool,
-        may: impl Fn(&Arc<Self>) -> bool,
+        mode: CloseMode,
+        may_close: impl Fn(&Arc<Self>) -> bool,
     ) -> Result<(), Error> {
-        let Some(file) = self.take_file(may) else { return Ok(()) };
-        let closed = self.check_fatal(file.close(may_leave_log)).map(|log| *self.state.log.lock() = log);
+        let Some(file) = self.take_file(may_close) else { return Ok(()) };
+        let closed = self.check_fatal(file.close(mode)).map(|log| *self.state.leftover_wal.lock() = log);
         self.context().open.release();
         closed
     }
 
-    /// Closes a file that failed, without a write to it. The caller holds the `changing` lock.
+    /// Closes a file that failed, without a write to it. The caller holds `open_close_lock`.
     pub(in crate::store) fn abandon_file(&self) {
         if let Some(file) = self.take_file(|_| true) {
             file.abandon();
@@ -276,8 +284,12 @@ impl Shard {
         }
     }
 
-    fn take_file(&self, may: impl Fn(&Arc<Self>) -> bool) -> Option<Arc<ShardFile>> {
+    /// Removes the file from the open files, if `may_close` allows it.
+    fn take_file(&self, may_close: impl Fn(&Arc<Self>) -> bool) -> Option<Arc<ShardFile>> {
         let mut open = self.context().open.shards.write();
-        if open.get(self.id()).is_some_and(may) { open.remove(self.id())?.file.get().cloned() } else { None }
+        if !open.get(self.id()).is_some_and(may_close) {
+            return None;
+        }
+        open.remove(self.id())?.file.get().cloned()
     }
 }

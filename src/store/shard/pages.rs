@@ -1,14 +1,10 @@
-//! A shard's support for large collections that are stored in pages. It keeps replaced pages for long reads, and finds orphaned
-//! pages, whose key is gone.
+//! Keeps replaced pages of large collections for the requests that still read them, and counts the shard's deletions.
 //!
-//! A collection's *head* is its key's row, a *generation* identifies one set of its pages, and an *anchor* is a row that names the key that
-//! owns a generation. A *sweep* reads the anchors to find the orphans. Variables named `life` hold a generation.
-//!
-//! A *long read* is a request that reads a collection's pages while writers may replace them. It needs the versions that match the head
-//! that it began with. This file also counts the shard's deletions.
+//! - A large collection is a tree of *pages*, which are internal rows. Its *head* is the row of its key.
+//! - A *generation* is the ID that all pages of one collection share.
+//! - A *long read* is a request that reads pages while writers may replace them. It needs the versions that match the head it began with.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -16,40 +12,39 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Shard;
-use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
+use crate::collections::paged::Generation;
 use crate::store::Frame;
-use crate::store::error::Error;
-use crate::store::sqlite::queries::{KeyRange, ScanFor};
-use crate::store::{Item, StoredRow};
-use crate::types::{Key, Value};
+use crate::types::Key;
 
 /// The most requests per shard for which replaced pages are kept.
 const LONG_READS_MAX: usize = 64;
 
 /// The most versions kept of one page. A long read takes the head at about the time it starts, so it needs only the earliest ones.
 const VERSIONS_MAX: usize = 3;
-const ROWS_PER_SCAN: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(in crate::store) struct PageState {
-    has_pages: AtomicBool,
-    /// The shard has changed since its anchors were last scanned.
-    is_due: AtomicBool,
+    /// The shard has, or had, a collection in pages.
+    pub(super) has_pages: AtomicBool,
+    /// The shard is queued for a scan for orphaned pages (`orphans.rs`).
+    pub(super) is_sweep_scheduled: AtomicBool,
     /// One entry for each long read in progress, which collects the pages that are replaced meanwhile.
     long_reads: Mutex<Vec<Weak<ReplacedRows>>>,
-    /// The deletions committed since the shard was loaded: of clients' keys, and of pages.
-    deletions: [AtomicU64; 2],
+    /// The deletions of clients' keys that were committed since the shard was loaded.
+    key_deletions: AtomicU64,
+    /// The same for pages and other internal rows.
+    page_deletions: AtomicU64,
 }
 
 impl PageState {
     fn deletions(&self, of_pages: bool) -> &AtomicU64 {
-        let [keys, pages] = &self.deletions;
-        if of_pages { pages } else { keys }
+        if of_pages { &self.page_deletions } else { &self.key_deletions }
     }
 
-    /// Called when the shard's file is gone. A due sweep may then have ended without clearing `is_due`, which would block the next one.
+    /// Called when the shard's file is gone. A sweep of a shard without a file may end without clearing `is_sweep_scheduled`, and no
+    /// further one would ever be scheduled.
     pub(super) fn reset(&self) {
-        self.is_due.store(false, Ordering::SeqCst);
+        self.is_sweep_scheduled.store(false, Ordering::SeqCst);
     }
 }
 
@@ -70,8 +65,8 @@ impl ReplacedRows {
     pub(crate) const BYTES_MAX: usize = 64 * 1024 * 1024;
 
     /// Keeps the replaced pages of this generation from now on.
-    pub(crate) fn cover(&self, life: Generation) {
-        self.0.lock().generations.insert(life);
+    pub(crate) fn cover(&self, generation: Generation) {
+        self.0.lock().generations.insert(generation);
     }
 
     /// Drops the pages kept so far, and continues for the same generations.
@@ -85,16 +80,16 @@ impl ReplacedRows {
         self.0.lock().rows.get(key).cloned().unwrap_or_default()
     }
 
-    /// Saves the value that `before` reads, if the reader needs this generation and the limits allow it.
-    fn keep(&self, life: Generation, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
+    /// Saves the value that `old_value` reads, if the reader needs this generation and the limits allow it.
+    fn keep(&self, generation: Generation, key: &Key, old_value: impl FnOnce() -> Option<Bytes>) {
         let KeptPages { generations, rows, bytes } = &mut *self.0.lock();
-        if generations.contains(&life)
+        if generations.contains(&generation)
             && *bytes < Self::BYTES_MAX
             && rows.get(key).is_none_or(|versions| versions.len() < VERSIONS_MAX)
-            && let Some(before) = before()
+            && let Some(old_value) = old_value()
         {
-            *bytes += before.len();
-            rows.entry(key.clone()).or_default().push(before);
+            *bytes += old_value.len();
+            rows.entry(key.clone()).or_default().push(old_value);
         }
     }
 }
@@ -114,90 +109,32 @@ impl Shard {
         self.state.pages.deletions(of_pages).load(Ordering::Relaxed)
     }
 
-    /// Counts deletions, and saves the current value of each page that the frames replace, for the long reads in progress. Call it before
-    /// the frames become visible. A page that cannot be read without waiting is not saved.
-    pub(super) fn before_pages_change(&self, frames: &[Frame]) {
+    pub(super) fn count_deletions(&self, frames: &[Frame]) {
         for deleted in frames.iter().filter(|frame| frame.op.value().is_none()) {
             self.state.pages.deletions(deleted.key.is_internal()).fetch_add(1, Ordering::Relaxed);
         }
-        let mut keys = frames.iter().map(|frame| &frame.key).filter(|key| key.is_internal()).peekable();
-        if keys.peek().is_none() {
+    }
+
+    /// Saves the current value of each page that the frames replace, for the long reads in progress. Call it before the frames become
+    /// visible. A page that is only in a closed file is not saved.
+    pub(super) fn save_pages_for_long_reads(&self, frames: &[Frame]) {
+        let mut internal_keys = frames.iter().map(|frame| &frame.key).filter(|key| key.is_internal()).peekable();
+        if internal_keys.peek().is_none() {
             return;
         }
         self.state.pages.has_pages.store(true, Ordering::Relaxed);
         let long_reads: Vec<_> = self.state.pages.long_reads.lock().iter().filter_map(Weak::upgrade).collect();
-        for (life, key) in keys.filter_map(|key| Some((Generation::of_page(key)?, key))) {
-            let before = || self.known_at_once(key).ok()??.row.and_then(StoredRow::into_row);
+        for key in internal_keys {
+            let Some(generation) = Generation::of_page(key) else { continue };
             for long_read in &long_reads {
-                long_read.keep(life, key, || before().map(|row| row.value.into_bytes()));
+                long_read.keep(generation, key, || self.committed_bytes(key));
             }
         }
     }
 
-    /// Records that the file was opened and has anchors.
-    pub(super) fn found_pages(&self) {
-        if !self.state.pages.has_pages.swap(true, Ordering::Relaxed) {
-            self.may_have_orphans();
-        }
+    /// The key's committed value, if it has one that can be read without opening the file.
+    fn committed_bytes(&self, key: &Key) -> Option<Bytes> {
+        let committed = self.known_without_opening(key).ok().flatten()?;
+        Some(committed.row?.into_row()?.value.into_bytes())
     }
-
-    /// Schedules a sweep, because any write may have removed a collection from its key.
-    pub(super) fn may_have_orphans(&self) {
-        let PageState { has_pages, is_due, .. } = &self.state.pages;
-        if has_pages.load(Ordering::Relaxed) && !is_due.swap(true, Ordering::SeqCst) {
-            self.context().sweeps.lock().insert(self.id().clone());
-        }
-    }
-
-    /// Finds two kinds of row: anchors whose key, in this copy, has another generation or none; and *notes*, rows under the anchors' prefix
-    /// that record a subtree of pages trimmed off a collection. Returns at most `limit` that pass `is_wanted`, and whether there are
-    /// others. Local writes that are not yet committed are ignored (`ScanFor::Agreed`). Blocking.
-    pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
-        self.state.pages.is_due.store(false, Ordering::SeqCst);
-        let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
-        loop {
-            // Read a chunk of anchors, then look up the key that each one names.
-            let mut anchors = Vec::new();
-            self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Agreed, usize::MAX, |anchor| {
-                anchors.push(anchor);
-                if anchors.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-            let is_last = anchors.len() < ROWS_PER_SCAN;
-            after = anchors.last().map(|anchor| anchor.key.clone());
-            for anchor in anchors {
-                if self.is_owned(&anchor)? {
-                    continue;
-                }
-                if orphans.len() >= limit {
-                    return Ok((orphans, true));
-                }
-                if is_wanted(&anchor.key) { orphans.push(anchor) } else { has_others = true }
-            }
-            if is_last {
-                return Ok((orphans, has_others));
-            }
-        }
-    }
-
-    /// The keys of a generation's pages in this copy, up to `ROWS_PER_SCAN` of them. Blocking.
-    pub(crate) fn some_pages_of(&self, life: Generation) -> Result<Vec<Key>, Error> {
-        let mut keys = Vec::new();
-        self.scan(&KeyRange::new(&life.pages_prefix(), None), ScanFor::Agreed, usize::MAX, |page| {
-            keys.push(page.key);
-            if keys.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        Ok(keys)
-    }
-
-    /// Whether the key that the anchor names still holds the anchor's generation. False for a note about trimmed pages.
-    fn is_owned(&self, anchor: &Item) -> Result<bool, Error> {
-        let owner = anchor.value.as_ref().and_then(owner_in);
-        let (Some((life, None)), Some(owner)) = (Generation::of_anchor(&anchor.key), owner) else { return Ok(false) };
-        Ok(self.stored(&owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life))
-    }
-}
-
-/// The key that an anchor names.
-pub(crate) fn owner_in(anchor: &Value) -> Option<Key> {
-    Key::parse_stored(std::str::from_utf8(anchor.as_bytes()).ok()?).ok()
 }

@@ -46,8 +46,8 @@ fn split(cursor: u64) -> (u64, u16) {
 }
 
 /// The inverse of `split`. `None` if the position does not fit.
-fn join(place: u64, tag: u16) -> Option<u64> {
-    place.checked_mul(1 << TAG_BITS).map(|place| place | u64::from(tag))
+fn join(position: u64, tag: u16) -> Option<u64> {
+    position.checked_mul(1 << TAG_BITS).map(|position| position | u64::from(tag))
 }
 
 impl Shard {
@@ -57,29 +57,31 @@ impl Shard {
     }
 
     /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
-    pub(crate) fn scan_keys(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
-        let ((place, tag), own) = (split(cursor), self.state.file_tag.get());
-        if cursor != 0 && tag != own {
-            let from = if tag == BY_HASH { u32::try_from(place).unwrap_or(0) } else { 0 };
-            return self.page_by_hash(only, from, PAGE_BYTES_SOFT_MAX);
+    pub(crate) fn scan_keys(&self, type_filter: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+        let ((position, tag), own_tag) = (split(cursor), self.state.file_tag.get());
+        if cursor != 0 && tag != own_tag {
+            let from = if tag == BY_HASH { u32::try_from(position).unwrap_or(0) } else { 0 };
+            return self.page_by_hash(type_filter, from, PAGE_BYTES_SOFT_MAX);
         }
-        let walked = self.walk_keys_of(only, place, limit)?;
-        match join(walked.cursor, own) {
+        let walked = self.walk_keys_of(type_filter, position, limit)?;
+        match join(walked.cursor, own_tag) {
             _ if walked.cursor == 0 => Ok(walked),
             Some(cursor) => Ok(Walked { cursor, ..walked }),
             // The row number is too large for a cursor, so another program has numbered the rows.
-            None => self.page_by_hash(only, 0, PAGE_BYTES_SOFT_MAX),
+            None => self.page_by_hash(type_filter, 0, PAGE_BYTES_SOFT_MAX),
         }
     }
 
     /// The keys with the lowest hashes `from` this one on, up to about `bytes_max`. Reads all keys, and drops those with the highest hash
     /// whenever it holds too many. `next`, the lowest hash dropped, is where the next page begins.
-    fn page_by_hash(&self, only: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
+    fn page_by_hash(&self, type_filter: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
         let weight = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
         let (mut by_hash, mut bytes, mut next) = (BTreeMap::<u32, Vec<Key>>::new(), 0, None);
-        self.walk(&ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() }, |item| {
+        self.walk(&ListQuery { prefix: String::new(), after: None, keys_only: type_filter.is_none() }, |item| {
             let hash = crc32c::crc32c(item.key.as_str().as_bytes());
-            if hash >= from && next.is_none_or(|next| hash < next) && item.value.map(|value| value.value_type()) == only
+            if hash >= from
+                && next.is_none_or(|next| hash < next)
+                && item.value.map(|value| value.value_type()) == type_filter
             {
                 bytes += weight(&item.key);
                 by_hash.entry(hash).or_default().push(item.key);
@@ -118,10 +120,10 @@ mod tests {
         let first = a.scan_keys(None, 0, 20).unwrap();
         assert!(a.has_issued(first.cursor) && !b.has_issued(first.cursor) && !a.has_issued(0));
         // The same file returns the other 20 keys. The other file begins again and returns all 40, so that 20 are repeated.
-        for (file, most) in [(&a, 40), (&b, 60)] {
+        for (file, total) in [(&a, 40), (&b, 60)] {
             let rest = file.scan_keys(None, first.cursor, 100).unwrap();
             let all: Vec<_> = first.keys.iter().chain(&rest.keys).collect();
-            assert_eq!((BTreeSet::from_iter(&all).len(), all.len(), rest.cursor), (40, most, 0));
+            assert_eq!((BTreeSet::from_iter(&all).len(), all.len(), rest.cursor), (40, total, 0));
         }
         // In hash order, a scan that alternates between the files returns each key once. 700 bytes hold seven keys, so it takes six pages.
         let (mut seen, mut from, mut pages) = (Vec::new(), 0, 0);

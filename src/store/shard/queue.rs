@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shard;
 use crate::clock::Clock;
-use crate::store::memory::overlay::ApplyBacklog;
+use crate::store::memory::backlog::ApplyBacklog;
 
 /// How long frames gather before they are applied. If a key is rewritten meanwhile, only its last frame reaches the file,
 /// and a closed file is opened once for all frames. With one second instead of five, a write took a tenth more CPU time.
@@ -40,7 +40,7 @@ impl ApplyQueue {
     /// frames before it releases a shard.
     pub(in crate::store) fn push(&self, shard: &Shard, due: impl FnOnce() -> Duration) {
         if !shard.state.is_queued.swap(true, Ordering::AcqRel) {
-            self.push_again(shard.handle(), due());
+            self.push_again(shard.clone_without_file(), due());
         }
     }
 
@@ -51,8 +51,8 @@ impl ApplyQueue {
             return;
         }
         waiting.arrivals += 1;
-        let place = (due, waiting.arrivals);
-        waiting.by_due.insert(place, shard);
+        let sort_key = (due, waiting.arrivals);
+        waiting.by_due.insert(sort_key, shard);
         drop(waiting);
         self.changed.notify_one();
     }
@@ -62,7 +62,7 @@ impl ApplyQueue {
     pub(super) async fn pop(&self, clock: &dyn Clock, backlog: &ApplyBacklog) -> Option<Shard> {
         loop {
             // Subscribe before checking, so that no later notification is missed.
-            let (changed, hurried) = (self.changed.notified(), backlog.hurried.notified());
+            let (changed, became_urgent) = (self.changed.notified(), backlog.became_urgent.notified());
             let at_once = self.stopping.is_cancelled() || backlog.is_urgent();
             let due = match self.take_due(clock.monotonic(), at_once) {
                 Ok(shard) => return Some(shard),
@@ -73,7 +73,7 @@ impl ApplyQueue {
             }
             tokio::select! {
                 () = changed => {}
-                () = hurried => {}
+                () = became_urgent => {}
                 () = self.stopping.cancelled() => {}
                 () = tokio::time::sleep(due.unwrap_or_default()), if due.is_some() => {}
             }

@@ -1,24 +1,32 @@
-//! Reads of single keys: from the overlay (committed writes that are still in memory), the row cache or the file.
+//! Reads of single keys. Each looks in the overlay (committed writes that are still in memory), then in the row cache, then in the file.
 //!
-//! [`Reads`] reads many keys in a row at the cost of little more than one: the rows that are not in memory are read on one connection,
-//! in one SQLite read transaction.
+//! Clients see *local writes*, which this node accepted without a quorum, but no deletions or expired values. Their reads fail for an
+//! *unsettled* key, such as one whose last write before a restart is undecided (`state.rs`).
 //!
-//! A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a
-//! transaction can be reused only if no frame has left the overlay since, and nothing else has changed the file. A [`Moment`]
-//! identifies the state of the file, so a new transaction begins if it has changed. A read is thus never older than its call.
+//! | a client's read | how it differs |
+//! | --- | --- |
+//! | `read` | the basic one, on the caller's thread |
+//! | `get` | parses the key first |
+//! | `read_from_memory` | gives up rather than read the file |
+//! | `read_elsewhere` | moves to another thread if the disk is slow |
+//! | `reading` | reads many keys in one SQLite transaction, through [`Reads`] |
 //!
-//! Clients' reads (`get`, `read…`) include local writes, and leave out deletions and expired values. They fail for an *unsettled* key,
-//! such as one whose last write before a restart is undecided (`state.rs`). The protocol's reads (`stored`, `known…`) see committed
-//! rows as they are. `Shard::check` fails if the shard is closed or has failed.
+//! The protocol sees committed rows as they are, tombstones included.
+//!
+//! | the protocol's read | how it differs |
+//! | --- | --- |
+//! | `stored` | returns the row |
+//! | `known` | returns the row and the GC floor |
+//! | `known_without_opening` | like `known`, but gives up rather than open the file |
 
 use std::sync::Arc;
 
 use super::Shard;
 use crate::blocking;
 use crate::store::Error;
-use crate::store::memory::overlay::{Moment, Visibility};
+use crate::store::memory::overlay::{FileVersion, Visibility};
 use crate::store::sqlite::queries;
-use crate::store::sqlite::readers::LentReader;
+use crate::store::sqlite::readers::PooledReader;
 use crate::store::update::Row;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, Value};
@@ -26,24 +34,27 @@ use crate::types::{Ballot, Key, Value};
 /// A visible row's value and version, if there is one.
 pub type Shown<'a> = Option<(&'a Value, Ballot)>;
 
-/// A way to read many keys of one shard; see [`super::Shard::reading`].
+/// Reads many keys of one shard on one connection, in one SQLite read transaction. See [`super::Shard::reading`].
+///
+/// A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a new
+/// transaction begins whenever the file has changed. A read is thus never older than its call.
 pub struct Reads<'a> {
     shard: &'a Shard,
     /// Taken from the pool at the first read of the file.
-    reader: Option<LentReader<'a>>,
-    began: ReadStart,
+    reader: Option<PooledReader<'a>>,
+    transaction: ReadTransaction,
     file_reads: usize,
 }
 
 /// The state of the read transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReadStart {
+enum ReadTransaction {
     /// Nothing was read yet: a transaction is not worth while for one read.
-    Nothing,
+    NoReadYet,
     /// One read without a transaction.
     OneRead,
-    /// A transaction, begun at this moment.
-    Transaction(Moment),
+    /// A transaction, begun at this version of the file.
+    Open(FileVersion),
 }
 
 impl Shard {
@@ -55,17 +66,17 @@ impl Shard {
     /// Whether `key` has a local write that is not agreed on yet. [`Shard::read`] returns such a write.
     #[must_use]
     pub fn has_own(&self, key: &Key) -> bool {
-        self.state.overlay.own_version(key).is_some()
+        self.state.overlay.local_write_version(key).is_some()
     }
 
     /// Whether any key has such a local write.
     pub(crate) fn has_any_own(&self) -> bool {
-        self.state.overlay.has_own()
+        self.state.overlay.has_local_writes()
     }
 
     /// Reads `key` from this node's copy, as [`Shard::get`] does, on the caller's thread: microseconds.
     pub fn read(&self, key: &Key) -> Result<Option<Row>, Error> {
-        let context = self.check()?;
+        let context = self.check_usable()?;
         if !self.is_settled(key) {
             return Err(Error::Unsettled);
         }
@@ -75,8 +86,10 @@ impl Shard {
 
     /// What [`Shard::read`] would return, if the row is in memory. Opens no file.
     pub(crate) fn read_from_memory(&self, key: &Key) -> Option<Row> {
-        let context = self.check().ok().filter(|_| self.is_settled(key))?;
-        let row = self.row_by(Visibility::Client, key, |_| Err(Error::Closed)).ok()??.into_row();
+        let context = self.check_usable().ok().filter(|_| self.is_settled(key))?;
+        let refuse_file_read = |_| Err(Error::Closed);
+        let stored = self.row_with(Visibility::Client, key, refuse_file_read).ok().flatten()?;
+        let row = stored.into_row();
         row.filter(|row| !context.has_expired(&row.value))
     }
 
@@ -92,7 +105,7 @@ impl Shard {
 
     /// The committed row of `key` as the protocol sees it: deletions included, settled or not.
     pub fn stored(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
-        self.check()?;
+        self.check_usable()?;
         self.row(Visibility::Protocol, key)
     }
 
@@ -104,7 +117,7 @@ impl Shard {
     }
 
     /// [`Shard::known`] without opening the file. Returns `None` if the row is only in a closed file.
-    pub(in crate::store) fn known_at_once(&self, key: &Key) -> Result<Option<Stored>, Error> {
+    pub(in crate::store) fn known_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
         if let Some(known) = self.recall(key) {
             return Ok(Some(known));
         }
@@ -126,40 +139,40 @@ impl Shard {
 
     /// The row of `key`, deletions included.
     pub(super) fn row(&self, visibility: Visibility, key: &Key) -> Result<Option<StoredRow>, Error> {
-        self.row_by(visibility, key, |_| {
-            self.context().read_latency.read(|| self.query("reading", |conn| queries::point(conn, key)))
+        self.row_with(visibility, key, |_| {
+            self.context().read_latency.read(|| self.query("reading", |conn| queries::row_by_key(conn, key)))
         })
     }
 
     /// The row of `key`: the newer of its frame in the overlay and its row in the file, which is taken from the row cache if possible.
-    /// Otherwise `read` must get it from the file, as of the given moment or later, and the result is cached.
-    pub(super) fn row_by(
+    /// Otherwise `read_file` must get it from the file, at the given version or a later one, and the result is cached.
+    pub(super) fn row_with(
         &self,
         visibility: Visibility,
         key: &Key,
-        read: impl FnOnce(Moment) -> Result<Option<StoredRow>, Error>,
+        read_file: impl FnOnce(FileVersion) -> Result<Option<StoredRow>, Error>,
     ) -> Result<Option<StoredRow>, Error> {
         let overlay = &self.state.overlay;
-        let (pending, moment) = overlay.look(visibility, key);
-        let filed =
-            || overlay.in_file(moment, key).or_read(|| read(moment).inspect(|row| overlay.remember(moment, key, row)));
+        let (pending, file_version) = overlay.lookup(visibility, key);
+        let read_and_cache = || read_file(file_version).inspect(|row| overlay.cache_row(file_version, key, row));
+        let file_row = || overlay.cached_row(file_version, key).or_read(read_and_cache);
         match pending {
-            Some(pending) => self.newest_of(&pending, filed),
-            None => filed(),
+            Some(pending) => self.newest_of(&pending, file_row),
+            None => file_row(),
         }
     }
 
     /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.
     /// It may hold one of the few read connections meanwhile, so use it only for work that takes microseconds.
     pub fn reading<T>(&self, work: impl FnOnce(&mut Reads<'_>) -> T) -> Result<T, Error> {
-        self.check()?;
+        self.check_usable()?;
         Ok(work(&mut Reads::new(self)))
     }
 }
 
 impl<'a> Reads<'a> {
     pub(in crate::store) fn new(shard: &'a Shard) -> Self {
-        Self { shard, reader: None, began: ReadStart::Nothing, file_reads: 0 }
+        Self { shard, reader: None, transaction: ReadTransaction::NoReadYet, file_reads: 0 }
     }
 
     /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_elsewhere`] avoids blocking other tasks.
@@ -168,14 +181,14 @@ impl<'a> Reads<'a> {
         self.shard.has_to_wait(key)
     }
 
-    /// Passes to `show` the value and version of `key`, if it has a value, as [`super::Shard::read`] would return them at this moment.
-    pub fn get<T>(&mut self, key: &Key, show: impl FnOnce(Shown<'_>) -> T) -> Result<T, Error> {
+    /// Passes to `visit` the value and version of `key`, if it has a value, as [`super::Shard::read`] would return them at this moment.
+    pub fn get<T>(&mut self, key: &Key, visit: impl FnOnce(Shown<'_>) -> T) -> Result<T, Error> {
         if !self.shard.is_settled(key) {
             return Err(Error::Unsettled);
         }
-        let row = self.shard.row_by(Visibility::Client, key, |moment| self.read(moment, key))?;
-        let shown = row.as_ref().and_then(|row| Some((row.op.value()?, row.upd)));
-        Ok(show(shown.filter(|(value, _)| !self.shard.context().has_expired(value))))
+        let row = self.shard.row_with(Visibility::Client, key, |file_version| self.read_file(file_version, key))?;
+        let visible = row.as_ref().and_then(|row| Some((row.op.value()?, row.upd)));
+        Ok(visit(visible.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }
 
     /// The number of file reads since the last call.
@@ -183,44 +196,44 @@ impl<'a> Reads<'a> {
         std::mem::take(&mut self.file_reads)
     }
 
-    /// Asks the file, for an answer that is not older than `moment`.
-    fn read(&mut self, moment: Moment, key: &Key) -> Result<Option<StoredRow>, Error> {
+    /// Reads the key's row from the file, at `file_version` or later.
+    fn read_file(&mut self, file_version: FileVersion, key: &Key) -> Result<Option<StoredRow>, Error> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => self.shard.file()?.reader()?,
         };
         self.file_reads += 1;
-        let began = self.began;
-        let read = |conn: &_| {
-            let began = began.at(moment, conn)?;
-            Ok((began, queries::point(conn, key)?))
+        let transaction = self.transaction;
+        let query = |conn: &_| {
+            let transaction = transaction.refresh(file_version, conn)?;
+            Ok((transaction, queries::row_by_key(conn, key)?))
         };
         let (read_latency, path) = (&self.shard.context().read_latency, self.shard.path());
-        let read = read_latency.read(|| reader.run(|conn| read(conn).map_err(Error::sqlite("reading", path))));
+        let result = read_latency.read(|| reader.run(|conn| query(conn).map_err(Error::sqlite("reading", path))));
         self.reader = Some(reader);
-        let (began, row) = self.shard.check_fatal(read)?;
-        self.began = began;
+        let (transaction, row) = self.shard.check_fatal(result)?;
+        self.transaction = transaction;
         Ok(row)
     }
 }
 
-impl ReadStart {
-    /// Makes sure that what is read next is not older than `moment`.
-    fn at(self, moment: Moment, conn: &rusqlite::Connection) -> rusqlite::Result<Self> {
+impl ReadTransaction {
+    /// Begins a new transaction if need be, so that the next read is not older than `file_version`. Returns the new state.
+    fn refresh(self, file_version: FileVersion, conn: &rusqlite::Connection) -> rusqlite::Result<Self> {
         match self {
-            Self::Nothing => return Ok(Self::OneRead),
-            Self::Transaction(at) if at == moment => return Ok(self),
+            Self::NoReadYet => return Ok(Self::OneRead),
+            Self::Open(begun_at) if begun_at == file_version => return Ok(self),
             Self::OneRead => {}
-            Self::Transaction(_) => conn.prepare_cached("COMMIT")?.execute([]).map(drop)?,
+            Self::Open(_) => conn.prepare_cached("COMMIT")?.execute([]).map(drop)?,
         }
         conn.prepare_cached("BEGIN")?.execute([])?;
-        Ok(Self::Transaction(moment))
+        Ok(Self::Open(file_version))
     }
 }
 
 impl Drop for Reads<'_> {
     fn drop(&mut self) {
-        if let (Some(reader), ReadStart::Transaction(_)) = (&self.reader, self.began) {
+        if let (Some(reader), ReadTransaction::Open(_)) = (&self.reader, self.transaction) {
             // On failure, the connection is not reused, as its transaction is still open.
             let _ = reader.run(|conn| {
                 let end = || conn.prepare_cached("COMMIT")?.execute([]).map(drop);

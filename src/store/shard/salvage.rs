@@ -13,24 +13,23 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::Shard;
-use super::backup::{Named, ShardCopy, convert_expiry_to_dates, copy_even_if_inconsistent, or_full};
+use super::backup::{ShardCopy, TempCopy, convert_expiry_to_dates, copy_even_if_inconsistent, map_disk_full};
 use crate::disk::Disk;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::memory::overlay::{PendingFrame, Visibility};
-use crate::store::sqlite::upserts::{PlacedFrame, apply_one, apply_overlay};
+use crate::store::memory::overlay::PendingFrame;
+use crate::store::sqlite::upserts::{FrameWithRowid, apply_one, apply_overlay};
 use crate::store::sqlite::writer::FileFault;
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Flaw, Key};
 
 /// The queries for values and for tombstones. Both yield row number, key, version, whether it has a value, and the value.
-const TABLES: [&str; 2] = [
+const TABLE_QUERIES: [&str; 2] = [
     "SELECT rowid, key, upd, 1, value FROM kv WHERE rowid >= ?1 ORDER BY rowid",
     "SELECT rowid, key, upd, 0, NULL FROM tombstone WHERE rowid >= ?1 ORDER BY rowid",
 ];
@@ -51,28 +50,29 @@ impl Shard {
     ) -> Result<(ShardCopy, Option<Flaw>), Error> {
         self.context().check_open()?;
 
-        // Try an ordinary copy, unless the file has failed (is poisoned), or replaces a failed one and still lacks its rows.
-        if !self.is_lacking() && self.poisoned().is_ok() {
+        // Try an ordinary copy, unless the file has failed (is poisoned), or is a replacement whose rows are still being restored.
+        if !self.is_restoring() && !self.is_poisoned() {
             match self.damage_on_disk() {
                 Ok(None) => {
                     let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_repair, is_wanted)?;
                     // The file may have been replaced during the copy.
-                    if !self.is_lacking() {
+                    if !self.is_restoring() {
                         return Ok((copy, was_inconsistent.then_some(Flaw::Torn)));
                     }
                 }
                 Err(error) if FileFault::of(&*self.config().disk, &error) != FileFault::Fatal => return Err(error),
+                // The file is damaged.
                 Ok(Some(_)) | Err(_) => {}
             }
         }
-        Ok((self.rebuild(is_wanted).map_err(or_full)?, Some(Flaw::Damaged)))
+        Ok((self.rebuild(is_wanted).map_err(map_disk_full)?, Some(Flaw::Damaged)))
     }
 
     /// The first problem in a shard's file, checked through a new connection that has no cached pages. Blocking.
     pub(in crate::store) fn damage_on_disk(&self) -> Result<Option<String>, Error> {
         let checked = self.file().and_then(|_| {
             let conn = schema::open_reader(&*self.config().disk, self.path())?;
-            queries::damage(&conn).map_err(Error::sqlite("checking", self.path()))
+            queries::integrity_check(&conn).map_err(Error::sqlite("checking", self.path()))
         });
         let is_damage = |code| matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase);
         match checked {
@@ -90,37 +90,39 @@ impl Shard {
     fn rebuild(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
-        let changing = self.state.changing.lock();
+        let open_close_lock = self.state.open_close_lock.lock();
         // Count as a user of the file, so that it cannot be set aside until this function returns.
-        let _in_use = Arc::clone(&self.state.handles);
-        // Read the set-aside file only if this failure put it there. While the shard is still poisoned, it is from an earlier one.
-        let is_aside = self.is_lacking() && self.poisoned().is_ok();
-        drop(changing);
-        let sources: &[&Path] = if is_aside { &[path, &aside] } else { &[path] };
+        let _in_use = Arc::clone(&self.state.file_users);
+        // While the shard is poisoned, its file has not been renamed yet. A set-aside file is then from an earlier failure, and is not
+        // read.
+        let has_set_aside_file = self.is_restoring() && !self.is_poisoned();
+        drop(open_close_lock);
+        let sources: &[&Path] = if has_set_aside_file { &[path, &aside] } else { &[path] };
         // Read the overlay before the file: a frame leaves the overlay once it is in the file.
-        let overlay = self.state.overlay.excerpt(Visibility::Protocol, "", None, usize::MAX, || ());
+        let overlay = self.state.overlay.copy_all_committed();
         // The new file is temporary, so it needs no journal and no sync.
-        let made = Named::beside(config, sources)?;
-        let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
+        let temp = TempCopy::with_space_for(config, sources)?;
+        let (mut target, _) = schema::open_writer(&*config.disk, &config.root_dir, &temp.path)?;
+        // Returns the file format that the copied rows need.
         let fill = move || {
-            to.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;
-            for from in sources.iter().filter_map(|path| open_damaged(&*config.disk, path)) {
-                TABLES.iter().try_for_each(|table| copy_table(&from, table, &to, is_wanted))?;
+            target.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;
+            for source in sources.iter().filter_map(|path| open_damaged(&*config.disk, path)) {
+                TABLE_QUERIES.iter().try_for_each(|table| copy_table(&source, table, &target, is_wanted))?;
             }
-            to.execute_batch("COMMIT")?;
-            apply_overlay(&mut to, &overlay, Ballot::ZERO)?;
-            convert_expiry_to_dates(&to, self.context().clock_offset())?;
-            let format = queries::format_of_rows(&to)?;
-            to.close().map(|()| format).map_err(|(_, error)| error)
+            target.execute_batch("COMMIT")?;
+            apply_overlay(&mut target, &overlay, Ballot::ZERO)?;
+            convert_expiry_to_dates(&target, self.context().clock_offset())?;
+            let format = queries::format_of_rows(&target)?;
+            target.close().map(|()| format).map_err(|(_, error)| error)
         };
-        let format = fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
-        if is_wanted() { made.into_copy(format) } else { Err(Error::Closed) }
+        let format = fill().map_err(Error::sqlite("copying a shard to", &temp.path))?;
+        if is_wanted() { temp.into_copy(format) } else { Err(Error::Closed) }
     }
 }
 
 /// Opens a damaged file for reading. `None` if nothing can be read.
 fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
-    files::refuse_links(disk, path).and_then(|()| files::check_is_there(disk, path)).ok()?;
+    files::refuse_links(disk, path).and_then(|()| files::check_exists(disk, path)).ok()?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = schema::open_on(disk, path, flags).ok()?;
     // Without the first pragma, SQLite reads nothing of a file that is shorter than its header says.
@@ -128,9 +130,14 @@ fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
     Some(conn)
 }
 
-/// Copies a table by row number, which needs no index, and skips unreadable rows. Only errors of `to` are returned.
-fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn() -> bool) -> rusqlite::Result<()> {
-    let Ok(mut statement) = from.prepare(sql) else { return Ok(()) };
+/// Copies a table by row number, which needs no index, and skips unreadable rows. Only errors of `target` are returned.
+fn copy_table(
+    source: &Connection,
+    sql: &str,
+    target: &Connection,
+    is_wanted: &dyn Fn() -> bool,
+) -> rusqlite::Result<()> {
+    let Ok(mut statement) = source.prepare(sql) else { return Ok(()) };
     let (mut last_read, mut next) = (0_i64, 1_i64);
     // Read from row number `next` until an error, then skip ahead and query again.
     while next < i64::MAX && is_wanted() {
@@ -139,30 +146,31 @@ fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn(
             let Some(row) = row.filter(|_| is_wanted()) else { return Ok(()) };
             let Some(number) = row.get(0).ok().filter(|number: &i64| *number >= next) else { break };
             (last_read, next) = (number, number.saturating_add(1));
-            if let Some((key, pending)) = frame(from, row) {
-                let placed = PlacedFrame { key: &key, pending: &pending, place: None };
+            if let Some((key, pending)) = read_frame(source, row) {
+                let frame = FrameWithRowid { key: &key, pending: &pending, rowid: None };
                 // The lowest possible GC floor, so that no row is dropped as already garbage-collected.
-                apply_one(to, placed, queries::point(to, &key)?, Ballot(i64::MIN))?;
+                apply_one(target, frame, queries::row_by_key(target, &key)?, Ballot(i64::MIN))?;
             }
         }
-        next = next.saturating_add(1 + (next - last_read) / TRIED_ONE_BY_ONE);
+        let skip = 1 + (next - last_read) / TRIED_ONE_BY_ONE;
+        next = next.saturating_add(skip);
     }
     Ok(())
 }
 
-/// Turns a row of one of the `TABLES` queries into a frame. `None` if it is unreadable.
-fn frame(from: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFrame)> {
+/// Turns a row of one of the `TABLE_QUERIES` queries into a frame. `None` if it is unreadable.
+fn read_frame(source: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFrame)> {
     let key = Key::parse_stored(row.get_ref(1).ok()?.as_str().ok()?).ok()?;
     let upd = Ballot(row.get(2).ok()?);
     let expires =
-        || from.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);
-    let named = |row: &rusqlite::Row<'_>| row.get_ref(0).map(queries::kind);
-    let kind = from.prepare_cached(TYPE).and_then(|mut find| find.query_row((key.as_str(), upd.0), named));
+        || source.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);
+    let type_column = |row: &rusqlite::Row<'_>| row.get_ref(0).map(queries::kind);
+    let kind = source.prepare_cached(TYPE).and_then(|mut find| find.query_row((key.as_str(), upd.0), type_column));
     let is_live: bool = row.get(3).ok()?;
     let op = if is_live {
         Op::Put(queries::value(row.get_ref(4).ok()?).of_kind(kind.unwrap_or_default()).expiring(expires()))
     } else {
         Op::Del
     };
-    Some((key, PendingFrame { op, upd, ballot: upd, tops_file: AtomicBool::new(false) }))
+    Some((key, PendingFrame::new(op, upd, upd)))
 }

@@ -1,8 +1,11 @@
 //! Reads of ranges of keys, each from one snapshot of the file and the overlay (committed writes that are still in memory).
 //!
-//! `page` returns a bounded part, `walk` calls back for each row, and `rows` and `list` stream chunks from another thread. All build on
-//! `scan_as_of`. A *live* row is one with a value. A `mark` callback runs at the moment of the snapshot, so that a watch can start
-//! exactly there.
+//! - `page` returns a bounded part of the range.
+//! - `walk` calls back for each row.
+//! - `rows` and `list` stream chunks from another thread.
+//!
+//! These return *live* rows, those with a value, and wait while the copy is *inconsistent*: it may hold part of a transaction. `stats` and
+//! `key_counts` only count, and do not wait. An `on_snapshot` callback runs at the moment of the snapshot, so that a watch can start there.
 
 use std::cell::Cell;
 use std::fmt;
@@ -14,7 +17,7 @@ use super::Shard;
 use super::list::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS, ListQuery, Rows};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
-use crate::store::sqlite::queries::{End, KeyRange, ScanFor, Snapshot};
+use crate::store::sqlite::queries::{KeyRange, ScanEnd, ScanFor, Snapshot};
 use crate::store::update::Row;
 use crate::store::{Error, Rejection};
 use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
@@ -26,13 +29,13 @@ const LIST_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 impl Shard {
     /// Some live rows in key order, as they all were at one moment. Blocking.
     pub fn page(&self, query: &PageQuery) -> Result<Page, Error> {
-        let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
+        let scan_for = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
         let limit = query.limit.clamp(1, PAGE_ITEMS_MAX);
         let mut range = KeyRange::for_clients(&query.prefix, query.after.as_ref());
         loop {
             let mut page = Page::default();
             let mut bytes = 0;
-            let end = self.scan(&range, want, limit + 1, |item| {
+            let end = self.scan(&range, scan_for, limit + 1, |item| {
                 bytes += item.bytes();
                 if page.items.len() == limit || (bytes > query.bytes_max && !page.items.is_empty()) {
                     page.next = page.items.last().map(|item| item.key.clone());
@@ -41,8 +44,7 @@ impl Shard {
                 page.items.push(item);
                 ControlFlow::Continue(())
             })?;
-            // Only part of the overlay was copied, and the scan stopped at that part's last key.
-            if let End::Excerpt(key) = end {
+            if let ScanEnd::Truncated(key) = end {
                 page.next = Some(key);
             }
             self.check_settled(&range, page.next.as_ref())?;
@@ -79,10 +81,14 @@ impl Shard {
         self.rows_as_of(query, || ()).await
     }
 
-    /// Begins a list as [`Shard::rows`] does, and calls `mark` at the moment of its snapshot, while no frame can be committed to this
-    /// shard. `mark` may be called more than once; the last call counts.
-    pub async fn rows_as_of(&self, query: ListQuery, mut mark: impl FnMut() + Send + 'static) -> Result<Rows, Error> {
-        let clock = Arc::clone(&self.check()?.clock);
+    /// Begins a list as [`Shard::rows`] does, and calls `on_snapshot` at the moment of its snapshot, while no frame can be committed to
+    /// this shard. `on_snapshot` may be called more than once; the last call counts.
+    pub async fn rows_as_of(
+        &self,
+        query: ListQuery,
+        mut on_snapshot: impl FnMut() + Send + 'static,
+    ) -> Result<Rows, Error> {
+        let clock = Arc::clone(&self.check_usable()?.clock);
         let permit = tokio::time::timeout(LIST_PERMIT_TIMEOUT, self.file()?.list_permits().acquire_owned()).await;
         let Ok(Ok(permit)) = permit else {
             return Err(Rejection::Busy(format!("too many lists of {} run already", self.id())).into());
@@ -90,14 +96,14 @@ impl Shard {
         let shard = self.share();
         Ok(Rows::begin(clock, move |send| {
             let _permit = permit;
-            shard.stream(&query, &mut mark, send)
+            shard.stream(&query, &mut on_snapshot, send)
         }))
     }
 
     /// Hands every live row of `query` to `each` in key order, all as they were when it began, until `each` breaks it
     /// off. Blocking. The callback should not wait for anything, because SQLite's log cannot be emptied meanwhile.
     pub fn walk(&self, query: &ListQuery, each: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), Error> {
-        self.walk_as_of(query, &mut || (), each)
+        self.walk_with_hook(query, &mut || (), each)
     }
 
     /// Computes the shard's statistics. Blocking, and reads all of it.
@@ -127,90 +133,93 @@ impl Shard {
         visibility: Visibility,
         range: &KeyRange,
         frames_max: usize,
-        mark: &mut dyn FnMut(),
+        on_snapshot: &mut dyn FnMut(),
         read: impl FnOnce(&Snapshot<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let context = self.check()?;
+        let context = self.check_usable()?;
         // Clients see no expired rows. The protocol sees them until their deletion is chosen, so it reads as of the earliest possible time.
         let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
         let reader = self.check_fatal(self.file()?.scanner())?;
-        // Copies the overlay's frames in the range, and calls `mark` at that moment.
-        let excerpt = || range.of(visibility, &self.state.overlay, frames_max, &mut *mark);
-        self.check_fatal(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
+        let copy_overlay = || range.copy_overlay(visibility, &self.state.overlay, frames_max, &mut *on_snapshot);
+        self.check_fatal(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, copy_overlay)?)))
     }
 
     /// Passes the rows of `range` to `emit` in key order. At most `frames_max` frames of the overlay are copied for that. If it has more,
-    /// the scan stops at the last one's key, and returns that as `End::Excerpt`.
+    /// the scan stops at the last one's key, and returns that as `ScanEnd::Truncated`.
     pub(in crate::store) fn scan(
         &self,
         range: &KeyRange,
-        want: ScanFor<'_>,
+        scan_for: ScanFor<'_>,
         frames_max: usize,
         emit: impl FnMut(Item) -> ControlFlow<()>,
-    ) -> Result<End, Error> {
-        self.scan_as_of(range, want, frames_max, &mut || (), emit)
+    ) -> Result<ScanEnd, Error> {
+        self.scan_with_hook(range, scan_for, frames_max, &mut || (), emit)
     }
 
-    /// Scans, and calls `mark` at the moment of the snapshot. A client's snapshot is taken while the copy is consistent.
-    fn scan_as_of(
+    /// Scans, and calls `on_snapshot` at the moment of the snapshot. A client's snapshot is taken while the copy is consistent.
+    fn scan_with_hook(
         &self,
         range: &KeyRange,
-        want: ScanFor<'_>,
+        scan_for: ScanFor<'_>,
         frames_max: usize,
-        mark: &mut dyn FnMut(),
+        on_snapshot: &mut dyn FnMut(),
         mut emit: impl FnMut(Item) -> ControlFlow<()>,
-    ) -> Result<End, Error> {
-        if want.visibility() == Visibility::Protocol {
-            return self
-                .snapshot(Visibility::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
+    ) -> Result<ScanEnd, Error> {
+        if scan_for.visibility() == Visibility::Protocol {
+            return self.snapshot(Visibility::Protocol, range, frames_max, on_snapshot, |snapshot| {
+                snapshot.scan(range, scan_for, emit)
+            });
         }
         // An inconsistent copy may hold part of a transaction. Read the flag at the moment of the snapshot, and try again if it was set.
         let was_inconsistent = Cell::new(false);
-        let mut mark = || {
+        let mut read_flag_and_notify = || {
             was_inconsistent.set(self.state.inconsistent.is_set());
-            mark();
+            on_snapshot();
         };
-        self.consistent(|| {
-            let scan = |snapshot: &Snapshot<'_>| {
-                (!was_inconsistent.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose()
+        self.retry_until_consistent(|| {
+            let scan_if_consistent = |snapshot: &Snapshot<'_>| {
+                if was_inconsistent.get() {
+                    return Ok(None);
+                }
+                snapshot.scan(range, scan_for, &mut emit).map(Some)
             };
-            self.snapshot(Visibility::Client, range, frames_max, &mut mark, scan)
+            self.snapshot(Visibility::Client, range, frames_max, &mut read_flag_and_notify, scan_if_consistent)
         })
     }
 
-    /// [`Shard::walk`], with a `mark` as in [`Shard::rows_as_of`].
-    pub(crate) fn walk_as_of(
+    /// [`Shard::walk`], with an `on_snapshot` as in [`Shard::rows_as_of`].
+    pub(crate) fn walk_with_hook(
         &self,
         query: &ListQuery,
-        mark: &mut dyn FnMut(),
+        on_snapshot: &mut dyn FnMut(),
         each: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = KeyRange::for_clients(&query.prefix, query.after.as_ref());
         self.check_settled(&range, None)?;
-        let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
-        self.scan_as_of(&range, want, usize::MAX, mark, each).map(drop)
+        let scan_for = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
+        self.scan_with_hook(&range, scan_for, usize::MAX, on_snapshot, each).map(drop)
     }
 
-    /// [`Shard::walk_as_of`] through all rows with their values, those of internal keys first.
+    /// [`Shard::walk_with_hook`] through all rows with their values, those of internal keys first.
     pub(crate) fn walk_all_as_of(
         &self,
-        mark: &mut dyn FnMut(),
+        on_snapshot: &mut dyn FnMut(),
         each: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = KeyRange::new("", None);
         self.check_settled(&range, None)?;
-        self.scan_as_of(&range, ScanFor::Rows, usize::MAX, mark, each).map(drop)
+        self.scan_with_hook(&range, ScanFor::Rows, usize::MAX, on_snapshot, each).map(drop)
     }
 
     /// Sends all rows of `query` in chunks, until `send` fails.
     pub(in crate::store) fn stream(
         &self,
         query: &ListQuery,
-        mark: &mut dyn FnMut(),
+        on_snapshot: &mut dyn FnMut(),
         send: &mut dyn FnMut(Vec<Item>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let (mut chunk, mut bytes, mut sent) = (Vec::new(), 0, Ok(()));
-        self.walk_as_of(query, mark, |item| {
+        self.walk_with_hook(query, on_snapshot, |item| {
             bytes += item.bytes();
             chunk.push(item);
             if bytes < LIST_CHUNK_BYTES && chunk.len() < LIST_CHUNK_ITEMS {

@@ -12,8 +12,8 @@
 //! compared row, the GC floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
 //! later commits supersede the row by their ballots, as usual.
 //!
-//! The four lines above are the methods that a scrub calls. The *digest* is a checksum of keys and versions for each bucket of keys. It
-//! does not cover values, which is why replicas also compare fingerprints.
+//! The diagram shows the main methods. A scrub also lists tombstones with `deleted`, and records its time with `set_scrubbed`. The *digest*
+//! is a checksum of keys and versions for each bucket of keys. It does not cover values, which is why replicas also compare fingerprints.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +22,7 @@ use crate::store::Error;
 use crate::store::digest::{Buckets, Fingerprint};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
-use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
+use crate::store::sqlite::queries::{self, KeyRange, ScanEnd, ScanFor};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::writer::RowRepair;
 use crate::store::update::Op;
@@ -61,10 +61,10 @@ impl Agreed {
 impl Shard {
     /// The first thing that SQLite finds wrong with the file, if anything. Blocking: it reads all of it, indexes too.
     pub fn damage(&self) -> Result<Option<String>, Error> {
-        self.check()?;
+        self.check_usable()?;
         let reader = self.file()?.scanner()?;
         // Report the damage without poisoning the shard, so that readable rows stay readable.
-        reader.run(|conn| match queries::damage(conn) {
+        reader.run(|conn| match queries::integrity_check(conn) {
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
                 Ok(Some(error.to_string()))
             }
@@ -75,11 +75,11 @@ impl Shard {
     /// Checks the digest against the file's rows and corrects it. Returns the buckets that were wrong. Blocking: it reads
     /// all versions from one snapshot.
     pub fn verify_digest(&self) -> Result<Buckets, Error> {
-        self.check()?;
+        self.check_usable()?;
         // Builds the digest if there is none yet.
         self.digest()?;
         let wrong = self.correct_digest()?;
-        self.note_summary();
+        self.publish_summary();
         Ok(wrong)
     }
 
@@ -93,7 +93,7 @@ impl Shard {
     ) -> Result<Agreed, Error> {
         let range = KeyRange::between(after, upto);
         let (mut agreed, mut is_full) = (Agreed::default(), false);
-        let end = self.scan(&range, ScanFor::Agreed, rows_max.saturating_add(1), |item| {
+        let end = self.scan(&range, ScanFor::Committed, rows_max.saturating_add(1), |item| {
             let value = item.value.unwrap_or_default();
             agreed.bytes += u64::try_from(item.key.as_str().len() + value.as_bytes().len()).unwrap_or(u64::MAX / 2);
             let print = Fingerprint::of(item.key.as_str(), item.upd, &value);
@@ -101,11 +101,11 @@ impl Shard {
             is_full = agreed.rows.len() >= rows_max || agreed.bytes >= bytes_max;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        // More rows may follow if the scan covered only part of the range (`Excerpt`), or if a limit stopped it.
+        // More rows may follow if the scan covered only part of the range (`Truncated`), or if a limit stopped it.
         agreed.next = match end {
-            End::Excerpt(key) => Some(key),
-            End::Whole if is_full => agreed.rows.last().map(|row| row.key.clone()),
-            End::Whole => None,
+            ScanEnd::Truncated(key) => Some(key),
+            ScanEnd::Complete if is_full => agreed.rows.last().map(|row| row.key.clone()),
+            ScanEnd::Complete => None,
         };
         Ok(agreed)
     }
@@ -140,23 +140,23 @@ impl Shard {
     /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
     /// watchers start over, because they may have seen a value that no client wrote. Blocking.
     pub fn mend(&self, mend: &RowRepair) -> Result<bool, Error> {
-        let context = self.check()?;
+        let context = self.check_usable()?;
         let overlay = &self.state.overlay;
         // While the writer is held, no frame moves from the overlay to the file.
-        let mended = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &mend.key) {
+        let repaired = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &mend.key) {
             Some(_) => Ok(false),
             None => {
-                let mended = writer.mend(mend);
+                let repaired = writer.repair(mend);
                 overlay.file_changed();
                 context.summaries.set(self.id(), writer.summary());
-                mended
+                repaired
             }
         });
-        let mended = self.check_fatal(mended?)?;
-        if mended {
-            context.feed.lose_shard(self.id());
+        let repaired = self.check_fatal(repaired?)?;
+        if repaired {
+            context.feed.reset_watchers(self.id());
         }
-        Ok(mended)
+        Ok(repaired)
     }
 
     /// When the shard was last fully scrubbed, in Unix seconds; 0 for never. Blocking.
@@ -180,22 +180,22 @@ impl Shard {
     /// Takes the digest and a snapshot of the rows at the same moment, and computes the digest anew from the snapshot. The difference
     /// between the two is then applied to the current digest, so writes can go on meanwhile. Returns the buckets that differed.
     fn correct_digest(&self) -> Result<Buckets, Error> {
-        let _one = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;
         let failed = || Error::sqlite("verifying the digest of", self.path());
         let wrong = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;
             let mut writer = self.file()?.writer()?;
-            let Some(taken) = writer.digest().known().cloned() else { return Ok(Buckets::default()) };
+            let Some(expected) = writer.digest().known().cloned() else { return Ok(Buckets::default()) };
             // The first read fixes the snapshot. Nothing is written until the writer is released.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             drop(writer);
-            let found = queries::digest(&snapshot, taken.floor()).map_err(failed())?;
-            let wrong = taken.differing(&found);
+            let found = queries::digest(&snapshot, expected.floor()).map_err(failed())?;
+            let wrong = expected.differing(&found);
             if !wrong.is_empty() {
                 // The cached rows may not match the file either.
                 self.state.overlay.file_changed();
-                self.file()?.writer()?.correct_digest(&taken, &found);
+                self.file()?.writer()?.correct_digest(&expected, &found);
             }
             Ok(wrong)
         });

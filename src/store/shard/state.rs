@@ -1,10 +1,18 @@
-//! A shard's in-memory state, which is kept whether or not its file is open: its overlay, GC floor, unsettled keys and
-//! failures.
+//! A shard's in-memory state, which is kept whether or not its file is open: its overlay, GC floor, unsettled keys and failures.
 //!
-//! A shard can be in trouble in these ways. It is *stuck* while its frames cannot be written for now: it *lacks space* if the disk is
-//! full, and is *stalled* otherwise, as by a lock. It is *poisoned* after a fatal error, and *given up* once its file is being replaced.
-//! It is *lacking* until the other replicas have restored its rows. A single key is *unsettled* while its last write before a restart is
-//! undecided.
+//! A healthy shard is in none of these states:
+//!
+//! | state | meaning | it ends when |
+//! | --- | --- | --- |
+//! | *stuck* | Committed frames cannot be written to the file for now. | a retry works |
+//! | *poisoned* | The file has had a fatal error, which every later use returns. | the file has been replaced |
+//! | *being replaced* | The poisoned file is being set aside, and new frames are dropped. | the file has been replaced |
+//! | *restoring* | The other replicas are sending back the rows of a lost file. | all rows are back |
+//!
+//! A stuck shard either *waits for space* on a full disk, or is *stalled* by something else, such as another program's lock.
+//!
+//! A single key is *unsettled* while its last write before a restart is undecided. While a shard is restoring, all its keys count as
+//! unsettled.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,19 +26,19 @@ use parking_lot::Mutex;
 
 use super::Shard;
 use super::context::StoreContext;
-use super::latch::Latch;
+use super::flag::WaitableFlag;
 use super::pages::PageState;
 use super::portable_scan::FileTag;
 use crate::store::memory::overlay::{Overlay, PendingFrame, Visibility};
 use crate::store::sqlite::queries::KeyRange;
-use crate::store::sqlite::writer::{FileFault, LeftLog};
+use crate::store::sqlite::writer::{FileFault, LeftoverWal};
 use crate::store::{Error, Rejection};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
-/// How often a reader tries to find a moment at which the copy is consistent, and how long each try waits.
+/// How many times a reader tries to find the copy consistent, and how long each try waits.
 const CONSISTENT_TRIES_MAX: usize = 20;
-const CONSISTENT_WITHIN: Duration = Duration::from_millis(50);
+const CONSISTENT_WAIT_MAX: Duration = Duration::from_millis(50);
 
 pub(in crate::store) struct ShardState {
     pub(super) id: ShardId,
@@ -43,25 +51,25 @@ pub(in crate::store) struct ShardState {
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
-    /// Set while the copy may hold only part of a transaction. See `inconsistency.rs`. This `Latch` is a flag that can be waited on.
-    pub(in crate::store) inconsistent: Latch,
+    /// Set while the copy may hold only part of a transaction. See `inconsistency.rs`.
+    pub(in crate::store) inconsistent: WaitableFlag,
     /// What is tracked about the pages of the shard's large collections (`pages.rs`).
     pub(super) pages: PageState,
     /// A random tag that tells this file's row numbers from those of other files (`portable_scan.rs`).
     pub(super) file_tag: FileTag,
     /// When a value with a time to live was last committed, by the monotonic clock.
-    pub(super) got_expiring: Mutex<Option<Duration>>,
-    /// Each live handle of the file holds a reference: the open file, and closed ones that are still being read.
-    pub(in crate::store) handles: Arc<()>,
-    /// How often the file was discarded.
+    pub(super) last_ttl_commit: Mutex<Option<Duration>>,
+    /// Only its reference count matters. The open file holds a reference, and so does each closed one that is still being read.
+    pub(in crate::store) file_users: Arc<()>,
+    /// How many times the file was discarded or replaced.
     pub(in crate::store) discards: AtomicU64,
     /// New frames are dropped: the file has failed, and its rows are fetched from other replicas once there is a new
     /// one.
-    pub(in crate::store) is_given_up: AtomicBool,
-    /// SQLite's write-ahead log, if it was left beside the file when it was closed. Changed only under the `changing` lock.
-    pub(in crate::store) log: Mutex<LeftLog>,
+    pub(in crate::store) is_being_replaced: AtomicBool,
+    /// SQLite's write-ahead log, if it was left beside the file when it was closed. Changed only under `open_close_lock`.
+    pub(in crate::store) leftover_wal: Mutex<LeftoverWal>,
     /// Serializes opening, closing and discarding the file.
-    pub(in crate::store) changing: Mutex<()>,
+    pub(in crate::store) open_close_lock: Mutex<()>,
     /// The shard is in the apply queue, or an applier is serving it.
     pub(in crate::store) is_queued: AtomicBool,
     /// The bytes of free pages that the file cannot release, as last seen.
@@ -69,7 +77,7 @@ pub(in crate::store) struct ShardState {
     last_used: AtomicU64,
     is_poisoned: AtomicBool,
     poison: Mutex<Option<Error>>,
-    /// Why frames wait for longer than they should, such as a full disk.
+    /// Set while the shard is stuck.
     stuck: Mutex<Option<Stuck>>,
 }
 
@@ -77,8 +85,8 @@ pub(in crate::store) struct ShardState {
 #[derive(Debug, Default)]
 struct Unsettled {
     keys: BTreeSet<Key>,
-    /// Reads of all keys have to wait. See `lost_files.rs`.
-    is_lacking: bool,
+    /// The shard is restoring, so reads of all keys have to wait. See `lost_files.rs`.
+    is_restoring: bool,
 }
 
 /// Why a shard's frames wait.
@@ -104,20 +112,20 @@ impl ShardState {
             context,
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
-            inconsistent: Latch::default(),
+            inconsistent: WaitableFlag::default(),
             pages: PageState::default(),
             file_tag: FileTag::new(),
-            got_expiring: Mutex::default(),
-            handles: Arc::default(),
+            last_ttl_commit: Mutex::default(),
+            file_users: Arc::default(),
             discards: AtomicU64::new(0),
-            log: Mutex::default(),
-            changing: Mutex::default(),
+            leftover_wal: Mutex::default(),
+            open_close_lock: Mutex::default(),
             is_queued: AtomicBool::new(false),
             reusable_bytes: AtomicU64::new(0),
             last_used: AtomicU64::new(0),
             is_poisoned: AtomicBool::new(false),
             poison: Mutex::default(),
-            is_given_up: AtomicBool::new(false),
+            is_being_replaced: AtomicBool::new(false),
             stuck: Mutex::default(),
         }
     }
@@ -125,11 +133,14 @@ impl ShardState {
 
 impl Shard {
     /// Retries `read` until it runs while the copy is consistent. `read` returns `None` if the copy was not. Blocking.
-    pub(super) fn consistent<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
+    pub(super) fn retry_until_consistent<T>(
+        &self,
+        mut read: impl FnMut() -> Result<Option<T>, Error>,
+    ) -> Result<T, Error> {
         for _ in 0..CONSISTENT_TRIES_MAX {
             // Wait for the flag to clear, except in a simulation, whose only thread must not block.
             if !crate::blocking::is_inline() {
-                self.state.inconsistent.block(CONSISTENT_WITHIN);
+                self.state.inconsistent.wait_until_clear(CONSISTENT_WAIT_MAX);
             }
             if !self.state.inconsistent.is_set()
                 && let Some(found) = read()?
@@ -142,7 +153,7 @@ impl Shard {
 
     /// Whether any connection to the file may be open.
     pub(in crate::store) fn has_open_file(&self) -> bool {
-        Arc::strong_count(&self.state.handles) > 1
+        Arc::strong_count(&self.state.file_users) > 1
     }
 
     /// Records that the shard is used now, which delays its eviction.
@@ -161,7 +172,8 @@ impl Shard {
         Ballot(self.state.gc_floor.load(Ordering::SeqCst))
     }
 
-    pub(super) fn raise_gc_floor(&self, floor: Ballot) {
+    /// Raises the GC floor that readers see.
+    pub(super) fn publish_gc_floor(&self, floor: Ballot) {
         self.state.gc_floor.fetch_max(floor.0, Ordering::SeqCst);
     }
 
@@ -174,19 +186,19 @@ impl Shard {
     /// Resets the state after the file was discarded, so that the next file starts fresh.
     pub(in crate::store) fn file_gone(&self) {
         self.state.gc_floor.store(0, Ordering::SeqCst);
-        *self.state.log.lock() = LeftLog::None;
+        *self.state.leftover_wal.lock() = LeftoverWal::None;
         self.state.reusable_bytes.store(0, Ordering::Relaxed);
         self.state.pages.reset();
         self.state.file_tag.renew();
         self.state.overlay.file_gone();
     }
 
-    /// Checks the number of the last batch in a reopened file. Fails if the log that was left beside it is gone and its contents are
-    /// not in the file.
-    pub(super) fn check_log(&self, batch: u64) -> Result<(), Error> {
-        match *self.state.log.lock() {
-            LeftLog::Synced(left) | LeftLog::Unsynced(left) if batch < left => {
-                let why = format!("batch {left} was in its log and is gone; the file ends with {batch}");
+    /// Fails if a reopened file has lost writes: the WAL that was left beside it is gone, and its contents are not in the file. The applier
+    /// numbers the batches of frames that it writes, and `last_batch` is the last number that the file has.
+    pub(super) fn check_wal_not_lost(&self, last_batch: u64) -> Result<(), Error> {
+        match *self.state.leftover_wal.lock() {
+            LeftoverWal::Synced(in_wal) | LeftoverWal::Unsynced(in_wal) if last_batch < in_wal => {
+                let why = format!("batch {in_wal} was in its log and is gone; the file ends with {last_batch}");
                 Err(Error::io("opening", self.path(), io::Error::new(io::ErrorKind::InvalidData, why)))
             }
             _ => Ok(()),
@@ -195,36 +207,36 @@ impl Shard {
 
     /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.
     pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
-        // `moment` identifies the state of the file, and `in_file` asks the row cache for the file's row. `Err(())` is a cache miss.
-        let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
-        let filed = || self.state.overlay.in_file(moment, key).or_read(|| Err(()));
+        struct CacheMiss;
+        let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
+        let file_row = || self.state.overlay.cached_row(file_version, key).or_read(|| Err(CacheMiss));
         let row = match pending {
-            Some(pending) => self.newest_of(&pending, filed),
-            None => filed(),
+            Some(pending) => self.newest_of(&pending, file_row),
+            None => file_row(),
         };
         // Read the row first: if it was garbage-collected, the floor that removed it is visible by then.
         row.ok().map(|row| Stored { row, floor: self.gc_floor() })
     }
 
-    /// The newer of a pending frame and the file's row, which `filed` returns.
+    /// The newer of a pending frame and the file's row, which `file_row` returns.
     pub(super) fn newest_of<E>(
         &self,
         pending: &PendingFrame,
-        filed: impl FnOnce() -> Result<Option<StoredRow>, E>,
+        file_row: impl FnOnce() -> Result<Option<StoredRow>, E>,
     ) -> Result<Option<StoredRow>, E> {
         // The frame remembers that it was found newer than the file's row, which saves reading that again.
-        if pending.is_above_file() {
+        if pending.is_newer_than_file() {
             return Ok(Some(pending.to_stored()));
         }
-        let filed = filed()?;
-        if pending.supersedes(filed.as_ref(), self.gc_floor()) {
-            pending.set_above_file(true);
+        let file_row = file_row()?;
+        if pending.supersedes(file_row.as_ref(), self.gc_floor()) {
+            pending.set_newer_than_file(true);
             return Ok(Some(pending.to_stored()));
         }
-        Ok(filed)
+        Ok(file_row)
     }
 
-    /// Marks the shard as failed. Keeps the first error, and wakes the callers that wait for the shard.
+    /// Marks the shard as poisoned. Keeps the first error, and wakes the callers that wait for the shard.
     pub(in crate::store) fn poison(&self, error: &Error) {
         let mut poison = self.state.poison.lock();
         if poison.is_none() {
@@ -252,20 +264,24 @@ impl Shard {
         result
     }
 
-    /// Clears all failure flags, because a new file takes the place of the one that failed. The caller holds `changing`.
+    /// Clears all failure flags, because a new file takes the place of the one that failed. The caller holds `open_close_lock`.
     pub(in crate::store) fn clear_failure(&self) {
         *self.state.poison.lock() = None;
         self.state.is_poisoned.store(false, Ordering::Release);
         self.set_stuck(None);
-        self.state.is_given_up.store(false, Ordering::Release);
+        self.state.is_being_replaced.store(false, Ordering::Release);
     }
 
     /// Fails with the first error that poisoned this shard, if any.
-    pub(in crate::store) fn poisoned(&self) -> Result<(), Error> {
-        if !self.state.is_poisoned.load(Ordering::Acquire) {
+    pub(in crate::store) fn check_not_poisoned(&self) -> Result<(), Error> {
+        if !self.is_poisoned() {
             return Ok(());
         }
         self.state.poison.lock().clone().map_or(Ok(()), Err)
+    }
+
+    pub(in crate::store) fn is_poisoned(&self) -> bool {
+        self.state.is_poisoned.load(Ordering::Acquire)
     }
 
     pub(super) fn set_stuck(&self, stuck: Option<Stuck>) {
@@ -282,7 +298,7 @@ impl Shard {
 
     /// Fails if the shard's frames cannot reach the file now, so that callers do not wait for that.
     pub(in crate::store) fn check_applies(&self) -> Result<(), Error> {
-        self.poisoned()?;
+        self.check_not_poisoned()?;
         self.stuck().map_or(Ok(()), |stuck| Err(stuck.into()))
     }
 
@@ -292,14 +308,13 @@ impl Shard {
     }
 
     /// Whether the shard's rows are being refetched from other replicas after its file failed.
-    pub(in crate::store) fn is_lacking(&self) -> bool {
-        self.state.unsettled.lock().is_lacking
+    pub(in crate::store) fn is_restoring(&self) -> bool {
+        self.state.unsettled.lock().is_restoring
     }
 
     /// Whether the shard's frames wait for disk space.
-    pub(in crate::store) fn lacks_space(&self) -> bool {
-        self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full)
-            && !self.state.is_poisoned.load(Ordering::Acquire)
+    pub(in crate::store) fn waits_for_space(&self) -> bool {
+        self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full) && !self.is_poisoned()
     }
 
     /// From now on a local read of these keys, or of a range with one of them, is [`Error::Unsettled`].
@@ -307,15 +322,14 @@ impl Shard {
         self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
     }
 
-    /// Sets whether rows are missing because the file failed.
-    pub(in crate::store) fn set_lacking(&self, is_lacking: bool) {
-        self.change_unsettled(|unsettled| unsettled.is_lacking = is_lacking);
+    pub(in crate::store) fn set_restoring(&self, is_restoring: bool) {
+        self.change_unsettled(|unsettled| unsettled.is_restoring = is_restoring);
     }
 
     fn change_unsettled(&self, change: impl FnOnce(&mut Unsettled)) {
         let mut unsettled = self.state.unsettled.lock();
         change(&mut unsettled);
-        let count = unsettled.keys.len() + usize::from(unsettled.is_lacking);
+        let count = unsettled.keys.len() + usize::from(unsettled.is_restoring);
         self.state.unsettled_count.store(count, Ordering::Release);
     }
 
@@ -332,7 +346,7 @@ impl Shard {
     pub(super) fn is_settled(&self, key: &Key) -> bool {
         self.state.unsettled_count.load(Ordering::Acquire) == 0 || {
             let unsettled = self.state.unsettled.lock();
-            !unsettled.is_lacking && !unsettled.keys.contains(key)
+            !unsettled.is_restoring && !unsettled.keys.contains(key)
         }
     }
 
@@ -342,22 +356,21 @@ impl Shard {
             return true;
         }
         let unsettled = self.state.unsettled.lock();
-        if unsettled.is_lacking {
+        if unsettled.is_restoring {
             return false;
         }
-        let first = unsettled.keys.range::<str, _>((Bound::Included(range.start.as_str()), Bound::Unbounded)).next();
-        first.is_none_or(|first| {
-            range.end.as_ref().is_some_and(|end| first.as_str() >= end.as_str())
-                || last.is_some_and(|last| first > last)
-        })
+        let from_start = (Bound::Included(range.start.as_str()), Bound::Unbounded);
+        let Some(first_unsettled) = unsettled.keys.range::<str, _>(from_start).next() else { return true };
+        let is_past_range = range.end.as_ref().is_some_and(|end| first_unsettled.as_str() >= end.as_str());
+        is_past_range || last.is_some_and(|last| first_unsettled > last)
     }
 
-    /// Whether memory holds rows that the file does not: committed frames, or this node's own local writes.
+    /// Whether memory holds rows that the file does not: committed frames, or local writes.
     pub(in crate::store) fn has_unwritten(&self) -> bool {
-        !self.state.overlay.is_empty() || self.state.overlay.has_own()
+        !self.state.overlay.is_empty() || self.state.overlay.has_local_writes()
     }
 
-    /// Whether memory holds a row that the file does not, or a key is unsettled.
+    /// Whether the shard has unwritten rows or unsettled keys.
     pub(in crate::store) fn has_pending(&self) -> bool {
         self.has_unwritten() || self.state.unsettled_count.load(Ordering::Acquire) > 0
     }
@@ -365,8 +378,8 @@ impl Shard {
     /// Whether this state of a closed shard can be dropped without losing anything.
     pub(in crate::store) fn is_idle(&self) -> bool {
         !self.has_pending()
-            && !self.state.is_poisoned.load(Ordering::Acquire)
-            && *self.state.log.lock() == LeftLog::None
+            && !self.is_poisoned()
+            && *self.state.leftover_wal.lock() == LeftoverWal::None
             && !self.state.is_queued.load(Ordering::Acquire)
     }
 }

@@ -1,18 +1,17 @@
-//! Tombstones and their garbage collection.
+//! Tombstones and their garbage collection (GC).
 //!
 //! A deletion is stored as a row of the table `tombstone`, so that an older write that arrives late cannot bring the key back. The
-//! tombstone may be dropped once the shard's GC (garbage collection) floor is at or above its ballot: from then on, a missing row means
-//! "deleted, as of the floor". The replicator decides when the floor may rise. This file raises it, and drops the first tombstones in
-//! the same transaction. The rest follow in transactions of bounded size, which is safe because tombstones below the floor
-//! are never counted.
+//! tombstone may be dropped once the shard's *GC floor* is at or above its ballot: from then on, a missing row means "deleted, as of the
+//! floor". The replicator decides when the floor may rise.
 //!
-//! A tombstone that a later round chose again stays: it has that round's ballot, which is above the floor.
+//! A tombstone's version (`upd`) is the ballot of the round that first chose it. If a later round chose it again, its ballot is higher than
+//! its version. Digests and counts go by the version, and ignore tombstones up to the floor. Removal goes by the ballot.
 
 use super::Shard;
 use crate::store::Error;
 use crate::store::Tombstones;
 use crate::store::digest::Digest;
-use crate::store::sqlite::deletions::{Dropped, sum};
+use crate::store::sqlite::deletions::{self, Dropped};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::writer::Writer;
 use crate::types::{Ballot, Key};
@@ -20,7 +19,7 @@ use crate::types::{Ballot, Key};
 impl Shard {
     /// Counts the tombstones in the file. Blocking: it reads each one.
     pub fn tombstones(&self) -> Result<Tombstones, Error> {
-        self.check()?;
+        self.check_usable()?;
         self.query("counting the deletions of", |conn| {
             let mut count =
                 conn.prepare_cached("SELECT count(*), CAST(min(upd) AS INTEGER) FROM tombstone WHERE upd > ?1")?;
@@ -32,61 +31,67 @@ impl Shard {
         })
     }
 
-    /// The digest of the live rows with versions up to `upto`, and of the tombstones in that range that are above
-    /// `above`. It includes everything committed before the call, and possibly some later commits. Blocking: it reads
-    /// all rows.
+    /// The digest that replicas compare before they raise the GC floor to `upto`. It covers the live rows with versions up to `upto`, and
+    /// the tombstones with versions above `above` and up to `upto`. Tombstones up to `above` count as already collected.
+    ///
+    /// It includes everything committed before the call, and possibly some later commits. Blocking: it reads all rows.
     pub fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Result<Digest, Error> {
-        self.check()?;
+        self.check_usable()?;
         self.flush()?;
         // One such scan at a time, so that connections stay free for other reads.
-        let _one = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.comparing.lock();
         self.query("comparing the old rows of", |conn| {
             let snapshot = conn.unchecked_transaction()?;
+            // `above` leaves out no live row. It only becomes the GC floor that the digest records.
             let mut digest = queries::digest_of_live(&snapshot, above, upto)?;
-            sum(&snapshot, above, upto, &mut digest)?;
+            deletions::add_tombstones_to_digest(&snapshot, above, upto, &mut digest)?;
             Ok(digest)
         })
     }
 
-    /// Raises the GC floor to `floor`, drops the tombstones up to it, and returns their number. The caller must know that
-    /// this shard has everything chosen up to the floor, except for the deletions of the live rows that it names in
-    /// `forgotten`. Those rows are removed too, unless they are newer. Does nothing if the floor is already that high.
-    /// Blocking.
-    pub fn raise_floor(&self, floor: Ballot, forgotten: &[Key]) -> Result<u64, Error> {
-        let context = self.check()?;
+    /// Raises the GC floor to `floor`, drops the tombstones up to it, and returns their number. Does nothing if the floor is already that
+    /// high. Blocking.
+    ///
+    /// `missed_deletions` are keys that are live here, but that the other replicas have deleted and collected. Their rows are removed too,
+    /// unless they are above the floor. Apart from those, the caller must know that this shard has every change up to the floor.
+    pub fn raise_floor(&self, floor: Ballot, missed_deletions: &[Key]) -> Result<u64, Error> {
+        let context = self.check_usable()?;
         self.flush()?;
-        // The first transaction stores the floor, removes the `forgotten` rows and drops the first tombstones.
-        let raised = self.with_writer(|writer| self.raise(writer, floor, forgotten))?;
+        // The first transaction stores the floor, removes the `missed_deletions` rows and drops the first tombstones.
+        let raised = self.with_writer(|writer| self.publish_and_store_floor(writer, floor, missed_deletions))?;
         let Some(mut dropped) = self.check_fatal(raised)? else { return Ok(0) };
         // Those rows vanished without an event, so the shard's watchers have to start over.
-        if !forgotten.is_empty() {
-            context.feed.lose_shard(self.id());
+        if !missed_deletions.is_empty() {
+            context.feed.reset_watchers(self.id());
         }
-        // Publish the shard's new digest.
-        self.note_summary();
+        self.publish_summary();
         // Drop the other tombstones in chunks. `file_changed` invalidates the cached rows after each.
-        let mut rows = dropped.rows;
-        while let Some(after) = dropped.upto.take() {
+        let mut dropped_count = dropped.rows;
+        while let Some(after) = dropped.resume_after.take() {
             let more = self.with_writer(|writer| writer.drop_tombstones(&after))?;
             self.state.overlay.file_changed();
             dropped = self.check_fatal(more)?;
-            rows += dropped.rows;
+            dropped_count += dropped.rows;
         }
-        // Give the freed pages back to the disk.
-        context.may_shrink(self.id());
+        context.schedule_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
         self.check_fatal(shrunk)?;
-        Ok(rows)
+        Ok(dropped_count)
     }
 
     /// Returns `None` if the floor is already that high. The floor is published before any row is removed, so a reader that
     /// misses a row sees the new floor. That holds even if writing the file then fails.
-    fn raise(&self, writer: &mut Writer, floor: Ballot, forgotten: &[Key]) -> Result<Option<Dropped>, Error> {
+    fn publish_and_store_floor(
+        &self,
+        writer: &mut Writer,
+        floor: Ballot,
+        missed_deletions: &[Key],
+    ) -> Result<Option<Dropped>, Error> {
         if floor <= writer.gc_floor() {
             return Ok(None);
         }
-        self.raise_gc_floor(floor);
-        let raised = writer.raise_floor(floor, forgotten).map(Some);
+        self.publish_gc_floor(floor);
+        let raised = writer.raise_floor(floor, missed_deletions).map(Some);
         self.state.overlay.file_changed();
         raised
     }

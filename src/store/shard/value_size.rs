@@ -26,20 +26,23 @@ impl Shard {
     /// The bytes of the committed value. Blocking. An unreadable row counts as 0, and the round that follows reports
     /// the error.
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
-        // `pending` is the key's committed frame in the overlay, if any. `moment` identifies the file's state, so that `remember` does not
-        // cache a row that has changed since. The result is the larger of the sizes in the overlay and in the file (`filed`).
-        let (pending, moment) = self.state.overlay.look(Visibility::Protocol, key);
-        let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
-        let filed =
-            match self.check().and_then(|context| context.read_latency.read(|| self.file()?.reader()?.run(weigh))) {
-                Ok(ValueSize::Small(row)) => {
-                    self.state.overlay.remember(moment, key, &row);
-                    row.map_or(0, |row| bytes_of(&row.op))
-                }
-                Ok(ValueSize::Large(bytes)) => bytes,
-                Err(_) => 0,
-            };
-        filed.max(pending.map_or(0, |pending| bytes_of(&pending.op)))
+        // `pending` is the key's committed frame in the overlay, if any. `file_version` identifies the file's state, so that `cache_row`
+        // does not cache a row that has changed since. The result is the larger of the sizes in the overlay and in the file.
+        let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
+        let query =
+            |conn: &_| queries::row_if_small(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
+        let bytes_in_file = match self
+            .check_usable()
+            .and_then(|context| context.read_latency.read(|| self.file()?.reader()?.run(query)))
+        {
+            Ok(ValueSize::Small(row)) => {
+                self.state.overlay.cache_row(file_version, key, &row);
+                row.map_or(0, |row| bytes_of(&row.op))
+            }
+            Ok(ValueSize::Large(bytes)) => bytes,
+            Err(_) => 0,
+        };
+        bytes_in_file.max(pending.map_or(0, |pending| bytes_of(&pending.op)))
     }
 }
 

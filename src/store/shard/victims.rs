@@ -1,19 +1,19 @@
 //! Eviction for shards that are used as caches: measures the file, and picks the keys to evict (the *victims*).
 //!
-//! Keys with a time to live and keys without one lose the same share of their bytes. Among the former, those that expire soonest go
-//! first; among the latter, those that were written longest ago. No index has that order, so one selection reads the whole file and
-//! picks many keys.
+//! *Expiring* keys have a time to live, and *persistent* keys have none. Both kinds lose the same share of their bytes. Expiring keys go in
+//! the order of their expiry, and persistent ones in the order in which they were written. No index has that order, so one selection reads
+//! the whole file and picks many keys.
 //!
-//! A large collection counts with the rows of its tree (its *pages*). An *anchor* is an internal row that names the key to which a set of
-//! such pages belongs. Pages whose key is gone are *orphaned*: the garbage collector sweeps them, so they do not count.
+//! A large collection keeps its elements in internal rows, its *pages* (`orphans.rs`). Their bytes count for the collection's key. Pages
+//! whose collection is gone are *orphaned*, and do not count, because the garbage collector removes them.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
 use rusqlite::Connection;
 
 use super::Shard;
-use super::pages::owner_in;
-use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
+use super::orphans::Anchor;
+use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::sqlite::queries;
 use crate::store::{Error, ROW_OVERHEAD_BYTES};
 use crate::types::{Ballot, Key, Value};
@@ -26,7 +26,7 @@ const TOMBSTONE_OVERHEAD_BYTES: u64 = 32;
 /// How much space a shard's file uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
-    /// The bytes of the SQLite pages that are in use. These are not the pages of collections.
+    /// The size of the file, less the unused space in it.
     pub(crate) used_bytes: u64,
     /// The part of them that tombstones take up, about.
     pub(crate) tombstone_bytes: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Victim {
 struct Candidates {
     /// The keys to evict first, with their expiry or time of writing. The heap's top is the latest, which is dropped when memory is
     /// full.
-    first: BinaryHeap<(i64, Victim)>,
+    earliest: BinaryHeap<(i64, Victim)>,
     memory_bytes: u64,
     /// The bytes of all keys of this kind.
     total_bytes: u64,
@@ -55,32 +55,32 @@ struct Candidates {
 impl Candidates {
     /// Counts a key, and keeps it if its `time` is among the earliest.
     fn offer(&mut self, time: i64, key: &str, version: Ballot, bytes: u64) {
-        let memory = |key: &str| 2 * ROW_OVERHEAD_BYTES + key.len() as u64;
+        let memory_for = |key: &str| 2 * ROW_OVERHEAD_BYTES + key.len() as u64;
         self.total_bytes += bytes;
-        let is_full = self.memory_bytes + memory(key) > CANDIDATES_BYTES_MAX;
-        if is_full && self.first.peek().is_some_and(|(last, _)| time >= *last) {
+        let is_full = self.memory_bytes + memory_for(key) > CANDIDATES_BYTES_MAX;
+        if is_full && self.earliest.peek().is_some_and(|(last, _)| time >= *last) {
             return;
         }
         let Ok(parsed) = Key::parse_stored(key) else { return };
-        self.first.push((time, Victim { key: parsed, version, bytes }));
-        self.memory_bytes += memory(key);
+        self.earliest.push((time, Victim { key: parsed, version, bytes }));
+        self.memory_bytes += memory_for(key);
         while self.memory_bytes > CANDIDATES_BYTES_MAX
-            && let Some((_, last)) = self.first.pop()
+            && let Some((_, last)) = self.earliest.pop()
         {
-            self.memory_bytes -= memory(last.key.as_str());
+            self.memory_bytes -= memory_for(last.key.as_str());
         }
     }
 
     /// The earliest candidates that together make up `share` (0 to 1) of this kind's bytes, but no fewer than `at_least` keys.
     fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
-        let mut left = self.total_bytes as f64 * share;
-        let sorted = self.first.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
+        let mut bytes_left = self.total_bytes as f64 * share;
+        let sorted = self.earliest.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
         // A key is taken if at least half of its bytes fall within the share.
-        let is_due = move |(place, victim): &(usize, Victim)| {
-            left -= victim.bytes as f64;
-            *place < at_least || left + victim.bytes as f64 / 2.0 >= 0.0
+        let is_within_share = move |(index, victim): &(usize, Victim)| {
+            bytes_left -= victim.bytes as f64;
+            *index < at_least || bytes_left + victim.bytes as f64 / 2.0 >= 0.0
         };
-        sorted.take_while(is_due).map(|(_, victim)| victim)
+        sorted.take_while(is_within_share).map(|(_, victim)| victim)
     }
 }
 
@@ -97,10 +97,12 @@ impl Shard {
         bytes_max: u64,
         is_exempt: impl Fn(&str, bool) -> bool,
     ) -> Result<Option<Vec<Victim>>, Error> {
-        self.check()?;
-        let choose =
-            |conn: &Connection| choose(conn, bytes_max, is_exempt).map_err(Error::sqlite("evicting from", self.path()));
-        self.check_fatal(self.check_fatal(self.file()?.scanner())?.run(choose))
+        self.check_usable()?;
+        let reader = self.check_fatal(self.file()?.scanner())?;
+        let victims = reader.run(|conn| {
+            choose_victims(conn, bytes_max, is_exempt).map_err(Error::sqlite("evicting from", self.path()))
+        });
+        self.check_fatal(victims)
     }
 }
 
@@ -112,19 +114,19 @@ fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
 }
 
 /// The selection behind `Shard::victims`. Keys from `char(1)` on are those of clients; internal ones begin with a NUL.
-fn choose(
+fn choose_victims(
     conn: &Connection,
     bytes_max: u64,
     is_exempt: impl Fn(&str, bool) -> bool,
 ) -> rusqlite::Result<Option<Vec<Victim>>> {
-    let (Footprint { used_bytes, tombstone_bytes, .. }, (pages, orphaned_bytes)) =
-        (footprint(conn)?, pages_by_key(conn)?);
+    let Footprint { used_bytes, tombstone_bytes, .. } = footprint(conn)?;
+    let CollectionSizes { bytes_by_key, orphaned_bytes } = collection_sizes(conn)?;
     let live_bytes = used_bytes.saturating_sub(tombstone_bytes + orphaned_bytes);
     if live_bytes <= bytes_max {
         return Ok(None);
     }
     // Read every client key, and rank it by its expiry, or else by its version, which is its time of writing.
-    let (mut expiring, mut lasting) = (Candidates::default(), Candidates::default());
+    let (mut expiring, mut persistent) = (Candidates::default(), Candidates::default());
     let mut all = conn.prepare(
         "SELECT kv.key, kv.upd, octet_length(kv.value), e.expires FROM kv NOT INDEXED \
          LEFT JOIN outrigger_expiry AS e ON e.key = kv.key AND e.upd = kv.upd WHERE kv.key >= char(1)",
@@ -134,48 +136,52 @@ fn choose(
         // What another program has put there is left alone.
         let (Ok(key), Ok(version)) = (row.get_ref(0)?.as_str(), row.get::<_, i64>(1)) else { continue };
         let (value_bytes, expires) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<i64>>(3)?);
-        if !is_exempt(key, expires.is_some()) {
-            let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + pages.get(key).unwrap_or(&0);
-            if let Some(key) = (bytes > bytes_max && bytes_max > 0).then(|| Key::parse_stored(key).ok()).flatten() {
-                // This key alone exceeds the limit. It would evict all others and then be evicted too.
-                return Ok(Some(vec![Victim { key, version: Ballot(version), bytes }]));
-            }
-            let kind = if expires.is_some() { &mut expiring } else { &mut lasting };
-            kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
+        if is_exempt(key, expires.is_some()) {
+            continue;
         }
+        let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + bytes_by_key.get(key).unwrap_or(&0);
+        // A key that alone exceeds the limit goes first. Otherwise it would evict all others, and then be evicted too.
+        let is_oversized = bytes > bytes_max && bytes_max > 0;
+        if is_oversized && let Ok(key) = Key::parse_stored(key) {
+            return Ok(Some(vec![Victim { key, version: Ballot(version), bytes }]));
+        }
+        let kind = if expires.is_some() { &mut expiring } else { &mut persistent };
+        kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
     }
     // The fraction of the bytes that has to go.
     let share = (live_bytes - bytes_max) as f64 / live_bytes as f64;
     // The larger kind gives up at least one key, so that each selection makes progress.
-    let is_mostly_expiring = expiring.total_bytes > lasting.total_bytes;
-    let victims = expiring.take(share, is_mostly_expiring.into());
-    Ok(Some(victims.chain(lasting.take(share, (!is_mostly_expiring).into())).collect()))
+    let (expiring_min, persistent_min) = if expiring.total_bytes > persistent.total_bytes { (1, 0) } else { (0, 1) };
+    Ok(Some(expiring.take(share, expiring_min).chain(persistent.take(share, persistent_min)).collect()))
 }
 
-/// The bytes of the pages of each large collection, and of those pages whose collection is gone.
-fn pages_by_key(conn: &Connection) -> rusqlite::Result<(BTreeMap<String, u64>, u64)> {
+/// The bytes in the pages of large collections.
+#[derive(Default)]
+struct CollectionSizes {
+    bytes_by_key: BTreeMap<String, u64>,
+    orphaned_bytes: u64,
+}
+
+/// Adds up the pages of each large collection. It finds them by their *anchors*, the rows that link a set of pages to its key.
+fn collection_sizes(conn: &Connection) -> rusqlite::Result<CollectionSizes> {
     /// 1114111 is U+10FFFF, the highest character.
     const WITH_PREFIX: &str = "FROM kv WHERE key >= ?1 AND key < ?1 || char(1114111)";
-    let (mut by_key, mut orphaned_bytes) = (BTreeMap::new(), 0);
+    let mut sizes = CollectionSizes::default();
     let mut anchors = conn.prepare(&format!("SELECT key, CAST(value AS BLOB) {WITH_PREFIX}"))?;
     let mut size = conn.prepare(&format!("SELECT coalesce(sum(octet_length(value)), 0) {WITH_PREFIX}"))?;
     let mut rows = anchors.query([ANCHORS_PREFIX])?;
     while let Some(row) = rows.next()? {
-        let anchor = row.get_ref(0)?.as_str().ok().and_then(|key| Generation::of_anchor(&Key::parse_stored(key).ok()?));
-        // `life` is a *generation*: the id that all pages of one collection share. A row with a page number instead of `None` is no anchor,
-        // but a note on trimmed pages.
-        let (Some((life, None)), Some(owner)) = (anchor, owner_in(&Value::from(row.get::<_, Vec<u8>>(1)?))) else {
-            continue;
-        };
-        let bytes = size.query_row([life.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
-        // The pages are in use if the owner's key still holds this generation.
-        if queries::point(conn, &owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life) {
-            by_key.insert(owner.as_str().to_owned(), bytes);
+        let key = row.get_ref(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok());
+        let value = Value::from(row.get::<_, Vec<u8>>(1)?);
+        let Some(anchor) = key.and_then(|key| Anchor::parse(&key, &value)) else { continue };
+        let bytes = size.query_row([anchor.generation.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
+        if anchor.is_used_by(queries::row_by_key(conn, &anchor.owner)?.as_ref()) {
+            sizes.bytes_by_key.insert(anchor.owner.as_str().to_owned(), bytes);
         } else {
-            orphaned_bytes += bytes;
+            sizes.orphaned_bytes += bytes;
         }
     }
-    Ok((by_key, orphaned_bytes))
+    Ok(sizes)
 }
 
 #[cfg(test)]
@@ -185,7 +191,7 @@ mod tests {
     use crate::types::{Expiry, Key, Value};
 
     #[tokio::test]
-    async fn expiring_and_lasting_keys_lose_the_same_share_and_exempt_keys_stay() {
+    async fn expiring_and_persistent_keys_lose_the_same_share_and_exempt_keys_stay() {
         let (_dir, store, shard) = opened();
         let value = Value::from(vec![0; 30_000]);
         shard.put("lock/oldest", "holder").await.unwrap();
@@ -203,7 +209,7 @@ mod tests {
         assert_eq!(victims(used), None);
         // One byte too many: only the larger kind gives up a key. That is the expiring kind, whose key names are longer, and of those keys
         // number 7 expires first.
-        assert_eq!(victims(used - 1).unwrap(), "expiring 7", "its keys are the longer ones");
+        assert_eq!(victims(used - 1).unwrap(), "expiring 7", "the larger kind gives up its earliest key");
         assert_eq!(victims(used / 4 * 3).unwrap(), "expiring 7, expiring 6, lasting 0, lasting 1");
         assert_eq!(victims(0).unwrap().split(", ").count(), 16);
         shard.put("too large", vec![0; 900_000]).await.unwrap();

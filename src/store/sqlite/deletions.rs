@@ -13,7 +13,7 @@ use crate::types::Ballot;
 const DROPPED_AT_ONCE_MAX: usize = 8_192;
 
 /// The tombstones with a version above `?1` and up to `?2`.
-const SUMMED: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2";
+const TOMBSTONES_BETWEEN: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2";
 /// Up to `?3` tombstones after the key `?1` that the GC floor `?2` covers. `outrigger_ballot` has a row's ballot only if that is above its
 /// version.
 const DROPPABLE: &str = "\
@@ -36,12 +36,17 @@ const DROP_BALLOT: &str = "\
 pub(crate) struct Dropped {
     pub(crate) rows: u64,
     /// The last dropped key, if there may be more.
-    pub(crate) upto: Option<String>,
+    pub(crate) resume_after: Option<String>,
 }
 
 /// Adds the checksums of the tombstones with a version above `above` and up to `upto` to `digest`.
-pub(crate) fn sum(conn: &Connection, above: Ballot, upto: Ballot, digest: &mut Digest) -> rusqlite::Result<()> {
-    let mut statement = conn.prepare_cached(SUMMED)?;
+pub(crate) fn add_tombstones_to_digest(
+    conn: &Connection,
+    above: Ballot,
+    upto: Ballot,
+    digest: &mut Digest,
+) -> rusqlite::Result<()> {
+    let mut statement = conn.prepare_cached(TOMBSTONES_BETWEEN)?;
     queries::add_rows(digest, statement.query([above.0, upto.0])?, |key, upd| Sum::of(key, upd, false))
 }
 
@@ -69,5 +74,5 @@ pub(crate) fn drop_some(conn: &Connection, floor: Ballot, after: &str) -> rusqli
         drop_ballot.execute([key])?;
     }
     let (rows, is_full) = (keys.len() as u64, keys.len() == DROPPED_AT_ONCE_MAX);
-    Ok(Dropped { rows, upto: keys.into_iter().next_back().filter(|_| is_full) })
+    Ok(Dropped { rows, resume_after: keys.into_iter().next_back().filter(|_| is_full) })
 }

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 /// A read that takes longer than this has waited for the disk or for a busy CPU.
 const QUICK_MAX: Duration = Duration::from_micros(200);
 /// A read that takes longer found the disk stalled, and so would the next.
-const SLOW_MAX: Duration = Duration::from_millis(100);
+const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 /// One slow read outweighs this many quick ones, so files count as slow if more than one read in nine is. Waits for the CPU are
 /// rarer than that.
 const SLOW_WEIGHT: u32 = 8;
@@ -43,11 +43,11 @@ impl ReadLatency {
     /// Does a read of a row, and counts it.
     pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
         let began = self.clock.monotonic();
-        // `owed` is the time that a simulated disk charges for the read.
-        let (done, owed) = blocking::owing(read);
-        let took = self.clock.monotonic().saturating_sub(began) + owed;
+        // `simulated` is the time that a simulated disk charges for the read.
+        let (done, simulated) = blocking::owing(read);
+        let took = self.clock.monotonic().saturating_sub(began) + simulated;
         let score = self.score.load(Ordering::Relaxed);
-        let new = if took > SLOW_MAX {
+        let new = if took > STALL_THRESHOLD {
             SCORE_MAX
         } else if took > QUICK_MAX {
             (score + SLOW_WEIGHT).min(SCORE_MAX)
@@ -81,7 +81,7 @@ mod tests {
         assert!(!read(20));
         assert!(read(4));
         assert!(!read(20));
-        read_latency.read(|| clock.advance(SLOW_MAX * 2));
+        read_latency.read(|| clock.advance(STALL_THRESHOLD * 2));
         assert!(read_latency.is_slow(), "one read has met a stalled disk");
     }
 }

@@ -44,7 +44,7 @@ struct ReaderPool {
 }
 
 /// A connection that is checked out of the pool.
-pub(crate) struct LentReader<'a> {
+pub(crate) struct PooledReader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
     scan: Option<ScanPermit<'a>>,
@@ -75,14 +75,14 @@ impl Readers {
     }
 
     /// Lends a connection; blocks only while [`READERS_MAX`] are lent.
-    pub(crate) fn lend(&self) -> Result<LentReader<'_>, Error> {
+    pub(crate) fn check_out(&self) -> Result<PooledReader<'_>, Error> {
         let mut pool = self.pool.lock();
         loop {
             if pool.closed {
                 return Err(Error::Closed);
             }
             if let Some(conn) = pool.idle.pop() {
-                return Ok(LentReader { readers: self, conn: Some(conn), scan: None });
+                return Ok(PooledReader { readers: self, conn: Some(conn), scan: None });
             }
             if pool.open < READERS_MAX {
                 pool.open += 1;
@@ -92,7 +92,7 @@ impl Readers {
         }
         drop(pool);
         // Created first, so that dropping it frees the slot if opening fails.
-        let mut reader = LentReader { readers: self, conn: None, scan: None };
+        let mut reader = PooledReader { readers: self, conn: None, scan: None };
         let conn = schema::open_reader(&*self.disk, &self.path)?;
         schema::set_cache(&conn, self.cache_bytes).map_err(Error::sqlite("opening", &self.path))?;
         reader.conn = Some(conn);
@@ -100,13 +100,13 @@ impl Readers {
     }
 
     /// Lends a connection for a read of many rows; also blocks while [`SCAN_READERS_MAX`] such are under way.
-    pub(crate) fn lend_for_scan(&self) -> Result<LentReader<'_>, Error> {
+    pub(crate) fn check_out_for_scan(&self) -> Result<PooledReader<'_>, Error> {
         let mut pool = self.pool.lock();
         self.scan_ended.wait_while(&mut pool, |pool| pool.scans >= SCAN_READERS_MAX && !pool.closed);
         pool.scans += 1;
         drop(pool);
         let scan = ScanPermit(self);
-        let mut reader = self.lend()?;
+        let mut reader = self.check_out()?;
         reader.scan = Some(scan);
         Ok(reader)
     }
@@ -129,13 +129,13 @@ impl Readers {
     }
 }
 
-impl LentReader<'_> {
+impl PooledReader<'_> {
     pub(crate) fn run<T>(&self, read: impl FnOnce(&Connection) -> Result<T, Error>) -> Result<T, Error> {
         self.conn.as_ref().map_or(Err(Error::Closed), read)
     }
 }
 
-impl Drop for LentReader<'_> {
+impl Drop for PooledReader<'_> {
     fn drop(&mut self) {
         let mut pool = self.readers.pool.lock();
         match self.conn.take() {

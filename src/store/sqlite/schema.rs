@@ -56,7 +56,7 @@ const TABLES: [(&str, &str); 6] = [
 
 /// The meta key that marks the file as a complete copy of its shard: it has every row that its node has been sent. The value is the disk
 /// ID, because a node that starts over with a new ID may have lost some of those rows.
-const WHOLE: &str = "whole";
+const COMPLETE_KEY: &str = "whole";
 
 /// The facts that a shard file keeps about itself.
 #[derive(Debug)]
@@ -91,9 +91,9 @@ const DIGEST_FORMAT: u8 = 2;
 /// program's, are left as they are.
 pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(Connection, FileMeta), Error> {
     let fresh = matches!(disk.kind(path), Ok(None));
-    // `is_alone`: SQLite has left no log or other companion file with contents beside the file.
-    let is_alone = !fresh && files::is_alone(disk, path);
-    let log_bytes = if fresh || is_alone { 0 } else { files::bytes(disk, &files::wal_path(path)) };
+    // `is_self_contained`: SQLite has left no log or other companion file with contents beside the file.
+    let is_self_contained = !fresh && files::is_self_contained(disk, path);
+    let log_bytes = if fresh || is_self_contained { 0 } else { files::bytes(disk, &files::wal_path(path)) };
     let directory = path.parent().unwrap_or(root);
     if fresh {
         disk.create_directories(directory).map_err(|source| Error::io("creating", directory, source))?;
@@ -105,7 +105,7 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
     check_format(&conn, path)?;
     let mut meta = read_meta(&conn, fresh).map_err(Error::sqlite("reading", path))?;
     // The writer saves the digest when it syncs. So a saved digest, with no log left over, shows that the file was closed cleanly.
-    (meta.is_synced, meta.log_bytes) = (is_alone && meta.is_digest_saved, log_bytes);
+    (meta.is_synced, meta.log_bytes) = (is_self_contained && meta.is_digest_saved, log_bytes);
     if fresh {
         files::sync_directory(disk, directory)?;
         files::sync_directory(disk, root)?;
@@ -144,13 +144,13 @@ fn empty_file() -> rusqlite::Result<Vec<u8>> {
     /// The offsets of the write and read format versions in the file header, and the version that means WAL mode:
     /// <https://www.sqlite.org/fileformat.html#file_format_version_numbers>.
     const VERSIONS: std::ops::Range<usize> = 18..20;
-    const WITH_LOG: u8 = 2;
+    const WAL_MODE: u8 = 2;
     let mut conn = Connection::open_in_memory()?;
     // Incremental vacuum lets the file release free pages one by one, which needs almost no disk space.
     conn.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
     create_tables(&mut conn)?;
     let mut bytes = conn.serialize("main")?.to_vec();
-    bytes.get_mut(VERSIONS).into_iter().for_each(|versions| versions.fill(WITH_LOG));
+    bytes.get_mut(VERSIONS).into_iter().for_each(|versions| versions.fill(WAL_MODE));
     Ok(bytes)
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn rewrite(conn: &Connection) -> rusqlite::Result<()> {
 /// Opens a read-only connection. It never checkpoints, so it neither waits for the writer nor blocks it. That includes closing:
 /// by default, the last connection checkpoints and removes the log, even with `query_only`.
 pub(crate) fn open_reader(disk: &dyn Disk, path: &Path) -> Result<Connection, Error> {
-    files::check_is_there(disk, path)?;
+    files::check_exists(disk, path)?;
     let conn = connect(disk, path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     conn.pragma_update(None, "query_only", true).map_err(Error::sqlite("opening", path))?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(Error::sqlite("opening", path))?;
@@ -204,19 +204,19 @@ pub(crate) fn save_digest(conn: &Connection, digest: &Digest) -> rusqlite::Resul
 }
 
 /// Whether the file is marked as a complete copy of its shard, for this disk ID.
-pub(crate) fn is_complete(conn: &Connection, on: StorageId) -> rusqlite::Result<bool> {
+pub(crate) fn is_complete(conn: &Connection, disk_id: StorageId) -> rusqlite::Result<bool> {
     let mut get = conn.prepare_cached("SELECT 1 FROM outrigger_meta WHERE key = ?1 AND value = ?2")?;
-    get.exists((WHOLE, on.to_string()))
+    get.exists((COMPLETE_KEY, disk_id.to_string()))
 }
 
 /// Marks the file as a complete copy.
-pub(crate) fn mark_complete(conn: &Connection, on: StorageId) -> rusqlite::Result<()> {
-    set_meta(conn, WHOLE, on.to_string())
+pub(crate) fn mark_complete(conn: &Connection, disk_id: StorageId) -> rusqlite::Result<()> {
+    set_meta(conn, COMPLETE_KEY, disk_id.to_string())
 }
 
 /// Removes the mark of a complete copy.
 pub(crate) fn unmark_complete(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
+    conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [COMPLETE_KEY]).map(drop)
 }
 
 /// Sets the size of the connection's page cache.

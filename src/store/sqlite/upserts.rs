@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use super::{queries, schema};
 use crate::store::StoredRow;
 use crate::store::digest::Sum;
-use crate::store::memory::overlay::{Excerpt, PendingFrame};
+use crate::store::memory::overlay::{OverlayCopy, PendingFrame};
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
@@ -27,14 +27,14 @@ pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?
 const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VALUES(?1, ?2, ?3)";
 pub(crate) const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
 /// Records a ballot above the row's version (`upd`): a later round has chosen the same version again.
-pub(crate) const RAISE: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
+pub(crate) const RAISE_BALLOT: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
 
 /// A frame, and the rowid of the row that it overwrites, if that is known.
 #[derive(Clone, Copy)]
-pub(crate) struct PlacedFrame<'a> {
+pub(crate) struct FrameWithRowid<'a> {
     pub(crate) key: &'a Key,
     pub(crate) pending: &'a PendingFrame,
-    pub(crate) place: Option<i64>,
+    pub(crate) rowid: Option<i64>,
 }
 
 /// Sorts frames for writing. Overwrites come first, in rowid order if the table has rowids, so that each page is written only
@@ -43,28 +43,28 @@ pub(crate) fn in_file_order<'a>(
     conn: &mut Connection,
     frames: &'a [(Key, Arc<PendingFrame>)],
     has_rowids: bool,
-) -> rusqlite::Result<Vec<PlacedFrame<'a>>> {
-    let mut frames: Vec<_> = frames.iter().map(|(key, pending)| PlacedFrame { key, pending, place: None }).collect();
+) -> rusqlite::Result<Vec<FrameWithRowid<'a>>> {
+    let mut frames: Vec<_> = frames.iter().map(|(key, pending)| FrameWithRowid { key, pending, rowid: None }).collect();
     frames.sort_unstable_by_key(|frame| frame.key);
     if has_rowids {
         let tx = conn.transaction()?;
         for frame in frames.iter_mut().filter(|frame| frame.pending.op != Op::Del) {
-            frame.place = queries::place(&tx, frame.key)?;
+            frame.rowid = queries::rowid_of(&tx, frame.key)?;
         }
-        frames.sort_by_key(|frame| frame.place.unwrap_or(i64::MAX));
+        frames.sort_by_key(|frame| frame.rowid.unwrap_or(i64::MAX));
     }
     Ok(frames)
 }
 
 /// Applies a snapshot of the overlay to a backup copy of the file. The copy's saved digest no longer fits then, and is dropped.
-pub(crate) fn apply_overlay(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
+pub(crate) fn apply_overlay(conn: &mut Connection, overlay: &OverlayCopy, gc_floor: Ballot) -> rusqlite::Result<()> {
     if overlay.frames.is_empty() {
         return Ok(());
     }
     let tx = conn.transaction()?;
     for (key, pending) in &overlay.frames {
-        let stored = queries::point(&tx, key)?;
-        apply_one(&tx, PlacedFrame { key, pending, place: None }, stored, gc_floor)?;
+        let stored = queries::row_by_key(&tx, key)?;
+        apply_one(&tx, FrameWithRowid { key, pending, rowid: None }, stored, gc_floor)?;
     }
     schema::drop_digest(&tx)?;
     tx.commit()
@@ -73,7 +73,7 @@ pub(crate) fn apply_overlay(conn: &mut Connection, overlay: &Excerpt, gc_floor: 
 /// Applies one frame. Returns its change to the digest, or `None` if the `stored` row is newer.
 pub(crate) fn apply_one(
     conn: &Connection,
-    PlacedFrame { key, pending, place }: PlacedFrame<'_>,
+    FrameWithRowid { key, pending, rowid }: FrameWithRowid<'_>,
     stored: Option<StoredRow>,
     gc_floor: Ballot,
 ) -> rusqlite::Result<Option<Sum>> {
@@ -85,12 +85,12 @@ pub(crate) fn apply_one(
         _ if same => {}
         Op::Put(value) => {
             let (value, upd) = (value.as_bytes(), pending.upd.0);
-            // Overwrite by rowid (`place`) if it is known, which saves a lookup in the index.
-            let is_there = match place {
-                Some(place) => conn.prepare_cached(UPDATE)?.execute((place, value, upd, key.as_str()))? > 0,
+            // Overwrite by rowid if it is known, which saves a lookup in the index.
+            let was_updated = match rowid {
+                Some(rowid) => conn.prepare_cached(UPDATE)?.execute((rowid, value, upd, key.as_str()))? > 0,
                 None => false,
             };
-            if !is_there {
+            if !was_updated {
                 conn.prepare_cached(UPSERT)?.execute((key.as_str(), value, upd))?;
             }
             if stored.as_ref().is_some_and(|row| row.op == Op::Del) {
@@ -111,7 +111,7 @@ pub(crate) fn apply_one(
     }
     // The ballot has a row only while it is above the version.
     if pending.ballot > pending.upd {
-        conn.prepare_cached(RAISE)?.execute((key.as_str(), pending.ballot.0))?;
+        conn.prepare_cached(RAISE_BALLOT)?.execute((key.as_str(), pending.ballot.0))?;
     } else if stored.is_none_or(|row| row.ballot > row.upd) {
         run("DELETE FROM outrigger_ballot WHERE key = ?1")?;
     }

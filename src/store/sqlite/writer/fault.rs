@@ -14,7 +14,7 @@ pub(crate) enum FileFault {
     /// The disk is full: the frames wait until there is space.
     Full,
     /// A transient error, such as another program's lock: try again.
-    Passing,
+    Transient,
     /// The open file can no longer be trusted, so the shard fails.
     Fatal,
 }
@@ -29,13 +29,13 @@ impl FileFault {
                 std::io::ErrorKind::InvalidData => Self::Fatal,
                 _ if disk::is_full(source) => Self::Full,
                 // The process has too many open files.
-                _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
+                _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Transient,
                 // Any other error is put down to a full disk if almost no space is free.
                 _ if files::is_out_of_space(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,
             },
             // A file that this build may not use, such as a newer version's, waits for an operator.
-            Error::Rejected(_) | Error::UnusableFile { .. } => Self::Passing,
+            Error::Rejected(_) | Error::UnusableFile { .. } => Self::Transient,
             _ => Self::Fatal,
         }
     }
@@ -45,14 +45,14 @@ impl FileFault {
         match (error.code, error.extended_code) {
             // `SHMSIZE` means that SQLite could not enlarge the log's shared-memory file.
             (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
-            (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
+            (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Transient,
             (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_space(disk, path, 0) => {
                 Self::Full
             }
             // The last two codes mean that another program repeatedly won a race for the log's locks, or changed the
             // schema.
             (ErrorCode::CannotOpen | ErrorCode::FileLockingProtocolFailed | ErrorCode::SchemaChanged, _) => {
-                Self::Passing
+                Self::Transient
             }
             _ => Self::Fatal,
         }

@@ -1,6 +1,6 @@
 //! A flag that both threads and async tasks can wait on until it is cleared.
 //!
-//! It marks a shard's copy as inconsistent. It is unrelated to the latches that order Redis commands on a key.
+//! It marks a shard's copy as inconsistent.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 #[derive(Debug, Default)]
-pub(in crate::store) struct Latch {
+pub(in crate::store) struct WaitableFlag {
     is_set: Mutex<bool>,
     /// This and `tasks` wake the waiters when the flag is cleared.
     threads: Condvar,
     tasks: watch::Sender<()>,
 }
 
-impl Latch {
+impl WaitableFlag {
     pub(in crate::store) fn is_set(&self) -> bool {
         *self.is_set.lock()
     }
@@ -31,11 +31,11 @@ impl Latch {
     }
 
     /// Waits until the flag is cleared. It may be set again by the time this returns.
-    pub(in crate::store) async fn fallen(&self) {
-        let mut falls = self.tasks.subscribe();
+    pub(in crate::store) async fn cleared(&self) {
+        let mut clears = self.tasks.subscribe();
         if self.is_set() {
             // The sender lives as long as `self`.
-            let _ = falls.changed().await;
+            let _ = clears.changed().await;
         }
     }
 
@@ -45,7 +45,7 @@ impl Latch {
     }
 
     /// Blocks while the flag is set, at most for the given time.
-    pub(super) fn block(&self, within: Duration) {
-        self.threads.wait_while_for(&mut self.is_set.lock(), |is_set| *is_set, within);
+    pub(super) fn wait_until_clear(&self, timeout: Duration) {
+        self.threads.wait_while_for(&mut self.is_set.lock(), |is_set| *is_set, timeout);
     }
 }

@@ -1,8 +1,8 @@
-//! The *roster*: a durable list of the shards that have a file, to detect a file that was deleted or emptied. SQLite would treat that
-//! as a new database, and the node would vote as if it had never accepted anything (rule 13 in `docs/protocol.md`).
+//! A durable list of the shards that have a file, to detect a file that was deleted or emptied. SQLite would treat that as a new database,
+//! and the node would vote as if it had never accepted anything (rule 13 in `docs/protocol.md`).
 //!
 //! Each entry is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
-//! shard, and removed before the shard's file is discarded.
+//! shard, unless the disk is full: then it is created by a later sync. It is removed before the shard's file is discarded.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,23 +21,23 @@ const DIRECTORY: &str = "shards";
 const EXTENSION: &str = ".db.kept";
 
 #[derive(Debug)]
-pub(crate) struct FileRoster {
+pub(crate) struct ExpectedFiles {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// Each shard, and whether its entry is on disk yet. `None` until the roster is read: a store without a journal
+    /// Each shard, and whether its entry is on disk yet. `None` until the list is read: a store without a journal
     /// keeps none.
     shards: Mutex<Option<BTreeMap<ShardId, bool>>>,
     /// Held while its files change.
     writing: Mutex<()>,
 }
 
-impl FileRoster {
+impl ExpectedFiles {
     pub(crate) fn new(config: &StoreConfig) -> Self {
         let directory = config.root_dir.join(files::OWN_DIRECTORY).join(DIRECTORY);
         Self { disk: Arc::clone(&config.disk), directory, shards: Mutex::default(), writing: Mutex::default() }
     }
 
-    /// Reads the roster from disk and maintains it from now on. Returns the shards on it.
+    /// Reads the list from disk and maintains it from now on. Returns the shards on it.
     pub(crate) fn read(&self) -> Result<Vec<ShardId>, Error> {
         let mut shards = Vec::new();
         for org in files::names_in(&*self.disk, &self.directory)? {
@@ -52,9 +52,9 @@ impl FileRoster {
         self.shards.lock().as_ref().is_some_and(|shards| shards.contains_key(shard))
     }
 
-    /// Fails if the shard is on the roster and its file `db` is gone.
-    pub(crate) fn check(&self, shard: &ShardId, db: &Path) -> Result<(), Error> {
-        if self.has(shard) { files::check_is_there(&*self.disk, db) } else { Ok(()) }
+    /// Fails if the shard is on the list and its file `db` is gone.
+    pub(crate) fn check_exists(&self, shard: &ShardId, db: &Path) -> Result<(), Error> {
+        if self.has(shard) { files::check_exists(&*self.disk, db) } else { Ok(()) }
     }
 
     /// Notes that the shard has a file. The shard with the cluster's configuration is left out, because the repair of a lost file cannot
@@ -93,7 +93,7 @@ impl FileRoster {
         Ok(())
     }
 
-    /// Durably removes the shard from the roster.
+    /// Durably removes the shard from the list.
     pub(crate) fn remove(&self, shard: &ShardId) -> Result<(), Error> {
         let _writing = self.writing.lock();
         if !self.has(shard) {

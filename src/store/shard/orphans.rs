@@ -1,0 +1,109 @@
+//! Finds the pages of large collections that are gone, so that the garbage collector can delete them.
+//!
+//! - A large collection is a tree of *pages*, which are internal rows. Its *generation* is the ID that they share.
+//! - An *anchor* is an internal row that names the key that owns a generation. It is *orphaned* once that key has another value or none.
+//! - A *note* is a row beside the anchors that records a subtree of pages that was trimmed off a collection.
+//! - A *sweep* is the garbage collector's scan for orphaned anchors and for notes.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use super::Shard;
+use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
+use crate::store::error::Error;
+use crate::store::sqlite::queries::{KeyRange, ScanFor};
+use crate::store::{Item, StoredRow};
+use crate::types::{Key, Value};
+
+const ROWS_PER_SCAN: usize = 1_024;
+
+/// What an anchor says: the pages of `generation` belong to the key `owner`.
+pub(super) struct Anchor {
+    pub(super) generation: Generation,
+    pub(super) owner: Key,
+}
+
+impl Anchor {
+    /// `None` if the row is a note, or is unreadable.
+    pub(super) fn parse(key: &Key, value: &Value) -> Option<Self> {
+        let (generation, trimmed_page) = Generation::of_anchor(key)?;
+        if trimmed_page.is_some() {
+            return None;
+        }
+        Some(Self { generation, owner: owner_in(value)? })
+    }
+
+    /// Whether the owner's row still holds a collection of this generation.
+    pub(super) fn is_used_by(&self, owner_row: Option<&StoredRow>) -> bool {
+        owner_row.and_then(|row| row.op.value()).and_then(life_of) == Some(self.generation)
+    }
+}
+
+impl Shard {
+    /// Records that the file was opened and has anchors.
+    pub(super) fn note_paged_collections(&self) {
+        if !self.state.pages.has_pages.swap(true, Ordering::Relaxed) {
+            self.schedule_sweep();
+        }
+    }
+
+    /// Schedules a sweep, because any write may have removed a collection from its key.
+    pub(super) fn schedule_sweep(&self) {
+        let pages = &self.state.pages;
+        if pages.has_pages.load(Ordering::Relaxed) && !pages.is_sweep_scheduled.swap(true, Ordering::SeqCst) {
+            self.context().sweeps.lock().insert(self.id().clone());
+        }
+    }
+
+    /// Finds the orphaned anchors and the notes among the committed rows. Returns at most `limit` that pass `is_wanted`, and whether there
+    /// are others. Blocking.
+    pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
+        self.state.pages.is_sweep_scheduled.store(false, Ordering::SeqCst);
+        let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
+        loop {
+            // Read a chunk of anchors, then look up the key that each one names.
+            let mut anchors = Vec::new();
+            self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Committed, usize::MAX, |anchor| {
+                anchors.push(anchor);
+                if anchors.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            let is_last = anchors.len() < ROWS_PER_SCAN;
+            after = anchors.last().map(|anchor| anchor.key.clone());
+            for anchor in anchors {
+                if self.is_anchor_in_use(&anchor)? {
+                    continue;
+                }
+                if orphans.len() >= limit {
+                    return Ok((orphans, true));
+                }
+                if is_wanted(&anchor.key) { orphans.push(anchor) } else { has_others = true }
+            }
+            if is_last {
+                return Ok((orphans, has_others));
+            }
+        }
+    }
+
+    /// The keys of a generation's pages in this copy, up to `ROWS_PER_SCAN` of them. Blocking.
+    pub(crate) fn some_pages_of(&self, generation: Generation) -> Result<Vec<Key>, Error> {
+        let mut keys = Vec::new();
+        self.scan(&KeyRange::new(&generation.pages_prefix(), None), ScanFor::Committed, usize::MAX, |page| {
+            keys.push(page.key);
+            if keys.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(keys)
+    }
+
+    /// False for an orphaned anchor, and for a note.
+    fn is_anchor_in_use(&self, row: &Item) -> Result<bool, Error> {
+        let Some(anchor) = row.value.as_ref().and_then(|value| Anchor::parse(&row.key, value)) else {
+            return Ok(false);
+        };
+        Ok(anchor.is_used_by(self.stored(&anchor.owner)?.as_ref()))
+    }
+}
+
+/// The key that an anchor names.
+pub(crate) fn owner_in(anchor: &Value) -> Option<Key> {
+    Key::parse_stored(std::str::from_utf8(anchor.as_bytes()).ok()?).ok()
+}

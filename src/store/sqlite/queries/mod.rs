@@ -1,0 +1,136 @@
+//! The SQL that reads a shard file. `schema.rs` describes the tables. Keys below `char(1)` are internal ones.
+//!
+//! | file | what it reads |
+//! | --- | --- |
+//! | `rows` | the row of one key |
+//! | `snapshot`, `key_range` | ranges of keys, merged with the committed writes that are still in memory |
+//! | `digests` | checksums and versions, for comparisons with peers |
+//! | `expiry` | values that have expired |
+//!
+//! This file has the queries about the file as a whole, and the functions that decode columns.
+
+mod digests;
+mod expiry;
+mod key_range;
+mod rows;
+mod snapshot;
+
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, params_from_iter};
+
+pub use self::digests::Table;
+pub(super) use self::digests::add_rows;
+pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};
+pub use self::expiry::Expired;
+pub(crate) use self::expiry::{expired, expired_size, first_expiry_from};
+pub(crate) use self::key_range::KeyRange;
+pub(crate) use self::rows::{ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of};
+pub(crate) use self::snapshot::{KeyCounts, ScanEnd, ScanFor, Snapshot};
+use crate::collections::paged::ANCHORS_PREFIX;
+use crate::types::{Ballot, Expiry, Key, Value, ValueType};
+
+/// The most rows without a client's key that one step of a cursor walk skips.
+const SKIPPED_ROWS_MAX: usize = 4_096;
+
+/// Counts the clients' keys as all keys minus the internal ones, because counting all rows is faster than counting a range.
+const KEY_COUNT: &str = "SELECT (SELECT count(*) FROM kv) - (SELECT count(*) FROM kv WHERE key < char(1))";
+
+/// The first thing that SQLite finds wrong with the file, if it finds anything.
+pub(crate) fn integrity_check(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+    Ok(Some(found).filter(|found| found != "ok"))
+}
+
+/// Whether any collection has pages, or had. An *anchor* is an internal row that names the key to which a set of pages belongs.
+pub(crate) fn has_paged_collections(conn: &Connection) -> rusqlite::Result<bool> {
+    let anchors = KeyRange::new(ANCHORS_PREFIX, None).sql_bounds();
+    conn.prepare("SELECT 1 FROM kv WHERE key >= ?1 AND key < ?2")?.exists(params_from_iter(anchors))
+}
+
+pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
+    conn.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])
+}
+
+/// The file format that a backup of these rows needs if they include streams or internal keys, and otherwise `None`.
+pub(crate) fn format_of_rows(conn: &Connection) -> rusqlite::Result<Option<i64>> {
+    if conn.prepare("SELECT 1 FROM outrigger_type CROSS JOIN kv USING (key, upd) WHERE type = 'stream'")?.exists([])? {
+        return Ok(Some(super::schema::FORMAT_STREAMS));
+    }
+    Ok(has_internal_keys(conn)?.then_some(super::schema::FORMAT_PAGES))
+}
+
+/// Clients' rows with a value, expired or not.
+pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
+    conn.query_row(KEY_COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
+}
+
+/// Whether both row tables have rowids.
+pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
+    let count = "SELECT count(*) FROM pragma_table_list \
+        WHERE schema = 'main' AND name COLLATE NOCASE IN ('kv', 'tombstone') AND type = 'table' AND wr = 0";
+    conn.query_row(count, [], |row| Ok(row.get::<_, i64>(0)? == 2))
+}
+
+/// Keys that have a value, each with its expiry and its type.
+type LiveKeys = Vec<(Key, Option<Expiry>, ValueType)>;
+
+/// Up to `limit` clients' keys that have a value, in file order from rowid `from` downwards, and the rowid to continue at (`None` at the
+/// end).
+pub(crate) fn keys_with_values(
+    conn: &Connection,
+    from: i64,
+    limit: usize,
+) -> rusqlite::Result<(LiveKeys, Option<i64>)> {
+    let mut statement = conn.prepare_cached(
+        "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
+         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
+         FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC",
+    )?;
+    let mut rows = statement.query([from])?;
+    let (mut keys, mut skipped, mut last) = (Vec::new(), 0, i64::MIN);
+    while keys.len() < limit && skipped < SKIPPED_ROWS_MAX {
+        let Some(row) = rows.next()? else { return Ok((keys, None)) };
+        last = row.get(0)?;
+        if let Ok(key) = row.get_ref(1)?.as_str()
+            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+        {
+            keys.push((key, expires(row.get_ref(2)?), kind(row.get_ref(3)?)));
+        } else {
+            skipped += 1;
+        }
+    }
+    Ok((keys, last.checked_sub(1)))
+}
+
+/// The bytes of the file's SQLite pages, without the free ones.
+pub(crate) fn used_bytes(conn: &Connection) -> rusqlite::Result<u64> {
+    let number_from = |pragma: &str| conn.query_row(pragma, [], |row| row.get::<_, i64>(0));
+    let (pages, free) = (number_from("PRAGMA page_count")?, number_from("PRAGMA freelist_count")?);
+    let bytes = (pages - free).saturating_mul(number_from("PRAGMA page_size")?);
+    Ok(u64::try_from(bytes).unwrap_or(0))
+}
+
+/// Another program may have stored text or numbers where we store bytes; they read as the text that SQLite shows.
+pub(crate) fn value(stored: ValueRef<'_>) -> Value {
+    match stored {
+        ValueRef::Blob(bytes) | ValueRef::Text(bytes) => Value::from(bytes.to_vec()),
+        ValueRef::Integer(number) => Value::from(number.to_string().into_bytes()),
+        ValueRef::Real(number) => Value::from(number.to_string().into_bytes()),
+        ValueRef::Null => Value::default(),
+    }
+}
+
+/// The type of a value: a string, unless the table of types knows another.
+pub(crate) fn kind(stored: ValueRef<'_>) -> ValueType {
+    stored.as_bytes().ok().and_then(ValueType::named).unwrap_or_default()
+}
+
+/// A value's expiry, if the expiry table has one.
+fn expires(stored: ValueRef<'_>) -> Option<Expiry> {
+    stored.as_i64().ok().map(Expiry)
+}
+
+/// Another program may have stored a version that is no number; any write replaces it.
+fn version(stored: ValueRef<'_>) -> Ballot {
+    stored.as_i64().map_or(Ballot::ZERO, Ballot)
+}

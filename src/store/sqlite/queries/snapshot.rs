@@ -1,0 +1,308 @@
+//! Scans and counts a shard's rows as they are at one moment. They are in two places: in the file, and in the *overlay*, which holds the
+//! committed writes (*frames*) that have not reached the file yet.
+//!
+//! A snapshot first copies the overlay, and then begins a read transaction on the file. If the applier has taken and written a new batch
+//! of frames in between, the two do not fit together. So the file records the number of its last batch, and if that is too high, the
+//! snapshot starts over.
+//!
+//! A *live* row has a value, unlike a tombstone. A *pair* is a key and its version (`upd`).
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::types::Value as SqlValue;
+use rusqlite::{Connection, params_from_iter};
+
+use super::key_range::KeyRange;
+use super::rows::row_by_key;
+use super::{KEY_COUNT, expires, key_count, kind, value, version};
+use crate::store::digest::Buckets;
+use crate::store::error::Error;
+use crate::store::memory::overlay::{OverlayCopy, PendingFrame, Visibility};
+use crate::store::sqlite::schema;
+use crate::store::update::Op;
+use crate::store::{Item, Rejection};
+use crate::types::{Ballot, Expiry, Key, Value};
+
+/// How many times a snapshot starts over before the shard counts as too busy.
+const SNAPSHOT_TRIES_MAX: usize = 64;
+
+const ROWS: &str = "\
+    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value, \
+        (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
+    FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
+const KEYS: &str = "\
+    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
+    FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
+/// The bucket filter needs only the keys, which are in the index, so rows of other buckets are not read.
+const PAIRS: &str = "\
+    SELECT key, upd, NULL FROM kv WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) \
+    UNION ALL \
+    SELECT key, upd, NULL FROM tombstone WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) ORDER BY key";
+
+/// What a scan returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanFor<'a> {
+    /// Live rows with values.
+    Rows,
+    /// Committed live rows with values, without this node's uncommitted local writes.
+    Committed,
+    /// Live rows without values.
+    Keys,
+    /// The keys and versions in these buckets, including tombstones.
+    Pairs(&'a Buckets),
+}
+
+impl ScanFor<'_> {
+    /// Whether the scan has a client's view, which includes uncommitted local writes, or the protocol's, which does not.
+    pub(crate) fn visibility(self) -> Visibility {
+        match self {
+            Self::Rows | Self::Keys => Visibility::Client,
+            Self::Committed | Self::Pairs(_) => Visibility::Protocol,
+        }
+    }
+
+    /// The values for the placeholders in the scan's SQL.
+    fn parameters(self, range: &KeyRange) -> Vec<SqlValue> {
+        let mut parameters = range.sql_bounds();
+        if let Self::Pairs(buckets) = self {
+            parameters.push(SqlValue::Blob(buckets.to_bits()));
+        }
+        parameters
+    }
+
+    fn includes(&self, key: &Key) -> bool {
+        match self {
+            Self::Rows | Self::Committed | Self::Keys => true,
+            Self::Pairs(buckets) => buckets.hold(key),
+        }
+    }
+}
+
+/// How a scan ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ScanEnd {
+    /// At the end of the range, or where the receiver broke it off.
+    Complete,
+    /// After this key: the copy of the overlay went no further.
+    Truncated(Key),
+}
+
+/// A snapshot of a shard, open for as long as it lives.
+pub(crate) struct Snapshot<'a> {
+    conn: rusqlite::Transaction<'a>,
+    overlay_copy: OverlayCopy,
+    gc_floor: Ballot,
+    path: &'a Path,
+    /// What has expired by then is not shown, in Unix nanoseconds.
+    time: i64,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Opens a snapshot of the overlay, as `copy_overlay` copies it, and of the file at that same moment.
+    pub(crate) fn open(
+        conn: &'a Connection,
+        path: &'a Path,
+        time: i64,
+        mut copy_overlay: impl FnMut() -> OverlayCopy,
+    ) -> Result<Self, Error> {
+        for _ in 0..SNAPSHOT_TRIES_MAX {
+            let overlay_copy = copy_overlay();
+            let begin = || {
+                let tx = conn.unchecked_transaction()?;
+                let batch = schema::meta(&tx, "batch")?;
+                let gc_floor = Ballot(schema::meta(&tx, "gc_floor")?);
+                Ok((tx, u64::try_from(batch).unwrap_or(0), gc_floor))
+            };
+            let (tx, batch, gc_floor) = begin().map_err(Error::sqlite("reading", path))?;
+            if batch <= overlay_copy.batch {
+                return Ok(Self { conn: tx, overlay_copy, gc_floor, path, time });
+            }
+        }
+        Err(Rejection::Busy(format!("{}: no steady snapshot in {SNAPSHOT_TRIES_MAX} tries", path.display())).into())
+    }
+
+    /// The file's connection, the copy of the overlay, and the GC floor.
+    pub(crate) fn parts(&self) -> (&Connection, &OverlayCopy, Ballot) {
+        (&self.conn, &self.overlay_copy, self.gc_floor)
+    }
+
+    /// Passes the rows of `range` to `emit` in key order, until it breaks off. The copy of the overlay must cover the same range.
+    pub(crate) fn scan(
+        &self,
+        range: &KeyRange,
+        scan_for: ScanFor<'_>,
+        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<ScanEnd, Error> {
+        let sql = match scan_for {
+            ScanFor::Rows | ScanFor::Committed => ROWS,
+            ScanFor::Keys => KEYS,
+            ScanFor::Pairs(_) => PAIRS,
+        };
+        let failed = || Error::sqlite("listing", self.path);
+        let mut statement = self.conn.prepare_cached(sql).map_err(failed())?;
+        let mut rows = statement.query(params_from_iter(scan_for.parameters(range))).map_err(failed())?;
+        let mut next_file_row = || match rows.next().map_err(failed())? {
+            Some(row) => self.decode(row, scan_for).map(Some),
+            None => Ok(None),
+        };
+        let mut frames = self.overlay_copy.frames.iter().peekable();
+        let mut file_row: Option<FoundRow> = next_file_row()?;
+        // Merge the file's rows and the overlay's frames, which are both sorted by key. Each step takes the lower key.
+        loop {
+            let order = match (&file_row, frames.peek()) {
+                (_, None) if !self.overlay_copy.complete => {
+                    // What the file holds further on may be hidden by frames that were not copied.
+                    let last = self.overlay_copy.frames.last().map(|(key, _)| key.clone());
+                    return Ok(last.map_or(ScanEnd::Complete, ScanEnd::Truncated));
+                }
+                (None, None) => return Ok(ScanEnd::Complete),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                (Some(found), Some((key, _))) => found.item.key.cmp(key),
+            };
+            let item = if order == Ordering::Less {
+                // Only the file has this key.
+                std::mem::replace(&mut file_row, next_file_row()?)
+            } else {
+                // The overlay has this key. If the file has it too, the newer of the two counts.
+                let same_key_in_file = if order == Ordering::Equal { file_row.take() } else { None };
+                let Some((key, pending)) = frames.next() else { continue };
+                if !scan_for.includes(key) {
+                    continue;
+                }
+                if same_key_in_file.is_some() {
+                    file_row = next_file_row()?;
+                }
+                // A scan for pairs may find both a row and a tombstone of this key. Skip both: one item per key.
+                let is_for_pairs = matches!(scan_for, ScanFor::Pairs(_));
+                while is_for_pairs && file_row.as_ref().is_some_and(|found| found.item.key == *key) {
+                    file_row = next_file_row()?;
+                }
+                if self.supersedes_file_row(key, pending)? {
+                    row_of_frame(key, pending, scan_for)
+                } else {
+                    same_key_in_file
+                }
+            };
+            if let Some(FoundRow { item, expires }) = item
+                && expires.is_none_or(|expires| !expires.is_past(self.time))
+                && emit(item).is_break()
+            {
+                return Ok(ScanEnd::Complete);
+            }
+        }
+    }
+
+    /// Whether the frame is newer than the file's row. If so, the frame remembers that.
+    fn supersedes_file_row(&self, key: &Key, pending: &PendingFrame) -> Result<bool, Error> {
+        if pending.is_newer_than_file() {
+            return Ok(true);
+        }
+        let stored = row_by_key(&self.conn, key).map_err(Error::sqlite("reading", self.path))?;
+        let is_newer = pending.supersedes(stored.as_ref(), self.gc_floor);
+        if is_newer {
+            pending.set_newer_than_file(true);
+        }
+        Ok(is_newer)
+    }
+
+    /// Decodes a result row of `ROWS`, `KEYS` or `PAIRS`.
+    fn decode(&self, row: &rusqlite::Row<'_>, scan_for: ScanFor<'_>) -> Result<FoundRow, Error> {
+        let failed = || Error::sqlite("listing", self.path);
+        let key = row.get_ref(0).map_err(failed())?;
+        let key = key.as_bytes().ok().and_then(|bytes| std::str::from_utf8(bytes).ok()).map(Key::parse_stored);
+        let key = key
+            .unwrap_or(Err(crate::types::InvalidInput::KeyNotUtf8))
+            .map_err(|why| Error::UnreadableRow { path: self.path.to_owned(), why: why.to_string() })?;
+        let upd = version(row.get_ref(1).map_err(failed())?);
+        let expires = expires(row.get_ref(2).map_err(failed())?);
+        let value = matches!(scan_for, ScanFor::Rows | ScanFor::Committed)
+            .then(|| Ok(value(row.get_ref(3)?).of_kind(kind(row.get_ref(4)?)).expiring(expires)))
+            .transpose()
+            .map_err(failed())?;
+        Ok(FoundRow { item: Item { key, value, upd }, expires })
+    }
+
+    /// Keys with a value that has not expired, and the highest version of any row.
+    pub(crate) fn count(&self) -> Result<(u64, Ballot), Error> {
+        let failed = || Error::sqlite("counting the rows of", self.path);
+        let number_from = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed());
+        let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
+            WHERE e.expires <= ?1 AND e.key >= char(1)";
+        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(failed())?;
+        let mut keys = number_from(KEY_COUNT)? - expired;
+        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
+        let mut highest_version = number_from(
+            "SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))",
+        )?;
+        for (key, pending) in &self.overlay_copy.frames {
+            let stored = row_by_key(&self.conn, key).map_err(failed())?;
+            if pending.is_newer_than_file() || pending.supersedes(stored.as_ref(), self.gc_floor) {
+                let was_live = stored.is_some_and(|row| is_live(&row.op));
+                keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
+                highest_version = highest_version.max(pending.upd.0);
+            }
+        }
+        Ok((u64::try_from(keys).unwrap_or(0), Ballot(highest_version)))
+    }
+
+    /// Counts the clients' keys with a value that has not expired.
+    pub(crate) fn key_counts(&self) -> Result<KeyCounts, Error> {
+        let failed = || Error::sqlite("counting the rows of", self.path);
+        // Three columns: the values with a time to live, those of them that have not expired, and the milliseconds that they have left.
+        let sql = "SELECT count(*), count(*) FILTER (WHERE e.expires > ?1), total(max(e.expires / 1000000 - ?1 / 1000000, 0)) \
+            FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd WHERE e.key >= char(1)";
+        let (with_ttl, mut expiring, mut millis_left): (i64, i64, f64) =
+            self.conn.query_row(sql, [self.time], |row| row.try_into()).map_err(failed())?;
+        let expired = with_ttl - expiring;
+        let mut keys = key_count(&self.conn).map_err(failed())?.cast_signed() - expired;
+        for (key, pending) in &self.overlay_copy.frames {
+            let stored = row_by_key(&self.conn, key).map_err(failed())?;
+            if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
+                continue;
+            }
+            // Add the frame's value to the counts, and subtract the value that it replaces.
+            for (op, sign) in [(Some(&pending.op), 1), (stored.as_ref().map(|row| &row.op), -1)] {
+                let Some(value) = op.and_then(Op::value).filter(|value| !value.has_expired(self.time)) else {
+                    continue;
+                };
+                keys += sign;
+                if let Some(expires) = value.expires() {
+                    expiring += sign;
+                    millis_left += (sign * (expires.0 / 1_000_000 - self.time / 1_000_000)) as f64;
+                }
+            }
+        }
+        let [keys, expiring] = [keys, expiring].map(|count| u64::try_from(count).unwrap_or(0));
+        let mean_ttl = Duration::try_from_secs_f64(millis_left / 1_000.0 / expiring as f64).unwrap_or_default();
+        Ok(KeyCounts { keys, expiring, mean_ttl })
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct KeyCounts {
+    pub(crate) keys: u64,
+    /// Those of them with a time to live.
+    pub(crate) expiring: u64,
+    pub(crate) mean_ttl: Duration,
+}
+
+/// A row that a scan came to, and when it expires.
+struct FoundRow {
+    item: Item,
+    expires: Option<Expiry>,
+}
+
+/// What a scan returns for a frame. `None` for a deletion, unless the scan is for pairs.
+fn row_of_frame(key: &Key, pending: &PendingFrame, scan_for: ScanFor<'_>) -> Option<FoundRow> {
+    let value = pending.op.value();
+    if value.is_none() && !matches!(scan_for, ScanFor::Pairs(_)) {
+        return None;
+    }
+    let expires = value.and_then(Value::expires);
+    let value = value.filter(|_| matches!(scan_for, ScanFor::Rows | ScanFor::Committed)).cloned();
+    Some(FoundRow { item: Item { key: key.clone(), value, upd: pending.upd }, expires })
+}

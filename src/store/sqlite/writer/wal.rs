@@ -1,0 +1,140 @@
+//! Checkpoints, syncs and closes a shard file.
+//!
+//! SQLite appends each transaction to the file's write-ahead log (*WAL*). A *checkpoint* copies the WAL's pages into the file.
+
+use rusqlite::config::DbConfig;
+
+use super::Writer;
+use crate::store::directory::files;
+use crate::store::error::Error;
+use crate::store::sqlite::schema;
+use crate::store::sqlite::upserts::FrameWithRowid;
+
+/// The WAL is checkpointed after about this many bytes. Its file size is no guide, because it is reused from the start
+/// without shrinking.
+pub(super) const WAL_BYTES_SOFT_MAX: u64 = 4 * 1024 * 1024;
+/// A file that is evicted to open another keeps a WAL of up to this size, rather than wait for a checkpoint.
+const WAL_BYTES_LEFT_MAX: u64 = 256 * 1024;
+/// The page size, unless another program created the file.
+const PAGE_BYTES: u64 = 4096;
+/// What a frame or a commit adds to the WAL beside its value, roughly: a page of the table and one of its index.
+pub(super) const WAL_BYTES_PER_FRAME: u64 = 8 * 1024;
+
+/// A key in `outrigger_meta` that is written only to give the next checkpoint something to copy.
+const FORCE_SYNC_MARKER: &str = "brought_in";
+
+/// The write-ahead log that was left beside a closed shard file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum LeftoverWal {
+    /// Nothing, as far as is known.
+    #[default]
+    None,
+    /// A durable WAL, with the number of the last batch of frames in it. Another program that is the last to close the file checkpoints and
+    /// removes the WAL (<https://www.sqlite.org/wal.html>).
+    Synced(u64),
+    /// A WAL up to this batch, perhaps not durable yet.
+    Unsynced(u64),
+}
+
+impl Writer {
+    /// Counts what these frames added to the WAL, and checkpoints it once it is long.
+    pub(super) fn count_wal_bytes(&mut self, frames: &[FrameWithRowid<'_>]) -> Result<(), Error> {
+        let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.weight()).sum();
+        let writes = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_FRAME);
+        self.wal_bytes += writes * WAL_BYTES_PER_FRAME + u64::try_from(value_bytes).unwrap_or(0);
+        if self.wal_bytes > WAL_BYTES_SOFT_MAX {
+            // The estimate counts a page per row, but many rows may share one. Measure the real size.
+            self.wal_bytes = self.uncopied_wal_bytes().unwrap_or(self.wal_bytes);
+        }
+        if self.wal_bytes > WAL_BYTES_SOFT_MAX {
+            self.checkpoint_passive()?;
+        }
+        Ok(())
+    }
+
+    /// Records that another program has checkpointed the WAL, possibly without syncing.
+    pub(crate) fn mark_unsynced(&mut self) {
+        self.is_unsynced = true;
+        // `ensure_checkpoint_syncs` acts only if something was written since our own last checkpoint.
+        self.wal_bytes = self.wal_bytes.max(1);
+    }
+
+    /// How much of the WAL is not in the file yet, in bytes.
+    fn uncopied_wal_bytes(&self) -> rusqlite::Result<u64> {
+        // Column 1 is the number of pages in the WAL, and column 2 the number already copied into the file.
+        let pages = |row: &rusqlite::Row<'_>| Ok(row.get::<_, i64>(1)? - row.get::<_, i64>(2)?);
+        let pages = self.conn.query_row("PRAGMA wal_checkpoint(NOOP)", [], pages)?;
+        Ok(u64::try_from(pages).unwrap_or(0) * PAGE_BYTES)
+    }
+
+    /// Copies what it can of the WAL into the file without waiting for anyone. A full disk is no failure here: the
+    /// WAL keeps what could not be copied.
+    pub(super) fn checkpoint_passive(&mut self) -> Result<(), Error> {
+        self.wal_bytes = 0;
+        let done = self.conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+        self.if_possible("checkpointing", done).map(drop)
+    }
+
+    /// Empties the WAL into the file, waiting up to the busy timeout for readers. Returns false if a reader blocked it.
+    pub(crate) fn checkpoint_truncate(&mut self) -> Result<bool, Error> {
+        let busy = self.conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
+        busy.map(|busy| busy == 0).map_err(Error::sqlite("checkpointing", &self.path))
+    }
+
+    /// Makes every batch applied so far survive the loss of power.
+    ///
+    /// SQLite's checkpoint syncs the WAL before it copies from it, and the file before the WAL is reused; so what the
+    /// file lacks is in the WAL, and a synced WAL is enough.
+    pub(crate) fn sync(&mut self) -> Result<(), Error> {
+        if !self.is_unsynced {
+            return Ok(());
+        }
+        self.save_digest()?;
+        self.ensure_checkpoint_syncs()?;
+        self.checkpoint_passive()?;
+        files::sync_wal(&*self.disk, &self.path)?;
+        self.sync_directories()?;
+        self.is_unsynced = false;
+        Ok(())
+    }
+
+    /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). If it left nothing to copy, this writes one
+    /// more row, so that our next checkpoint syncs the whole file.
+    pub(super) fn ensure_checkpoint_syncs(&self) -> Result<(), Error> {
+        let to_copy = self.uncopied_wal_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
+        if self.wal_bytes > 0 && to_copy == 0 {
+            schema::set_meta(&self.conn, FORCE_SYNC_MARKER, 1).map_err(Error::sqlite("writing", &self.path))?;
+        }
+        Ok(())
+    }
+
+    /// Closes the file. A short WAL is left beside it, because a checkpoint takes several syncs.
+    pub(crate) fn close_leaving_wal(mut self) -> Result<LeftoverWal, Error> {
+        let is_short = (1..=WAL_BYTES_LEFT_MAX).contains(&self.wal_bytes);
+        if !is_short {
+            return self.sync().map(|()| LeftoverWal::None);
+        }
+        self.save_digest()?;
+        let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+        self.conn.set_db_config(no_checkpoint, true).map_err(Error::sqlite("closing", &self.path))?;
+        Ok(if self.is_unsynced { LeftoverWal::Unsynced(self.batch) } else { LeftoverWal::Synced(self.batch) })
+    }
+
+    /// Closes a file that failed: nothing more is written to it.
+    pub(crate) fn abandon(self) {
+        // If this fails too, SQLite tries to checkpoint on close. That does not matter, as the file is abandoned.
+        let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    }
+
+    /// Syncs the directory entries of the file and its WAL, once. A crashed process may have created them without
+    /// syncing.
+    pub(super) fn sync_directories(&mut self) -> Result<(), Error> {
+        if !self.is_directory_synced {
+            for directory in self.path.ancestors().skip(1).take(2) {
+                files::sync_directory(&*self.disk, directory)?;
+            }
+            self.is_directory_synced = true;
+        }
+        Ok(())
+    }
+}
