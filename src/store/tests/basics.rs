@@ -10,14 +10,14 @@ use crate::types::{InvalidInput, Org};
 
 #[tokio::test]
 async fn a_write_is_read_back_and_survives_a_restart() {
-    let (dir, manager, shard) = opened();
+    let (dir, store, shard) = opened();
     let upd = shard.put("k", "v").await.unwrap();
     assert_eq!(shard.get("k").await.unwrap().unwrap().upd, upd);
     assert!(shard.path().ends_with("_/a.db"));
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
 
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("_", "a")).await.unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let shard = store.get(&id("_", "a")).await.unwrap();
     let row = shard.get("k").await.unwrap().unwrap();
     assert_eq!((row.value.as_bytes(), row.upd), (&b"v"[..], upd));
     assert!(shard.put("k", "w").await.unwrap() > upd);
@@ -25,8 +25,8 @@ async fn a_write_is_read_back_and_survives_a_restart() {
 
 #[tokio::test]
 async fn an_answered_write_is_in_the_file_for_another_program() {
-    let (_dir, manager) = store();
-    let shard = manager.get(&id("acme", "a")).await.unwrap();
+    let (_dir, store) = new_store();
+    let shard = store.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
     shard.put("gone", "v").await.unwrap();
     assert!(shard.del("gone").await.unwrap());
@@ -55,22 +55,22 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
     theirs.close().await.unwrap();
     fs::create_dir(dir.path().join("data")).unwrap();
     symlink(dir.path().join("data"), dir.path().join("volume")).unwrap();
-    let manager = Store::new(dir.path().join("volume")).unwrap();
-    manager.get(&id("own", "a")).await.unwrap().put("k", "v").await.unwrap();
+    let store = Store::new(dir.path().join("volume")).unwrap();
+    store.get(&id("own", "a")).await.unwrap().put("k", "v").await.unwrap();
     let root = dir.path().join("data");
     symlink(elsewhere.path().join("acme"), root.join("acme")).unwrap();
     symlink(elsewhere.path().join("acme/a.db"), root.join("own/b.db")).unwrap();
     symlink(elsewhere.path().join("new.db"), root.join("own/c.db")).unwrap();
 
     for linked in [id("acme", "a"), id("acme", "new"), id("own", "b"), id("own", "c")] {
-        let error = manager.get(&linked).await.map(drop).unwrap_err().to_string();
+        let error = store.get(&linked).await.map(drop).unwrap_err().to_string();
         assert!(error.contains("symbolic link"), "{error}");
     }
     assert!(!elsewhere.path().join("acme/new.db").exists() && !elsewhere.path().join("new.db").exists());
-    let orgs: Vec<String> = manager.orgs().unwrap().into_iter().map(String::from).collect();
+    let orgs: Vec<String> = store.orgs().unwrap().into_iter().map(String::from).collect();
     assert_eq!(orgs, ["own"]);
-    assert_eq!(manager.shards_of(&Org::parse("own").unwrap()).unwrap(), [id("own", "a")]);
-    manager.close().await.unwrap();
+    assert_eq!(store.shards_of(&Org::parse("own").unwrap()).unwrap(), [id("own", "a")]);
+    store.close().await.unwrap();
     // Only the owner may read a directory that this store has created.
     let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(root.join("own")).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
@@ -78,14 +78,14 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
 
 /// Each pair of org and namespace has its own keys. The empty org is the default one, whose directory is `_`.
 #[tokio::test]
-async fn orgs_and_namespaces_are_apart() {
-    let (dir, manager) = store();
+async fn orgs_and_namespaces_are_isolated() {
+    let (dir, store) = new_store();
     for (org, namespace) in [("", "a"), ("acme", "a"), ("acme", "b"), ("zeta", "a")] {
-        let shard = manager.get(&id(org, namespace)).await.unwrap();
+        let shard = store.get(&id(org, namespace)).await.unwrap();
         shard.put("k", format!("{org}/{namespace}")).await.unwrap();
     }
     for (org, namespace) in [("", "a"), ("acme", "a"), ("acme", "b"), ("zeta", "a")] {
-        let shard = manager.get(&id(org, namespace)).await.unwrap();
+        let shard = store.get(&id(org, namespace)).await.unwrap();
         assert_eq!(value_of(&shard, "k").unwrap(), format!("{org}/{namespace}").into_bytes());
     }
     // Other files and directories are not taken for shards.
@@ -94,29 +94,29 @@ async fn orgs_and_namespaces_are_apart() {
     fs::create_dir_all(dir.path().join("acme/dir.db")).unwrap();
     fs::write(dir.path().join("acme/notes.txt"), "x").unwrap();
     fs::write(dir.path().join("acme/-bad.db"), "x").unwrap();
-    let orgs: Vec<String> = manager.orgs().unwrap().into_iter().map(String::from).collect();
+    let orgs: Vec<String> = store.orgs().unwrap().into_iter().map(String::from).collect();
     assert_eq!(orgs, ["_", "acme", "zeta"]);
     let acme = Org::parse("acme").unwrap();
-    assert_eq!(manager.shards_of(&acme).unwrap(), [id("acme", "a"), id("acme", "b")]);
+    assert_eq!(store.shards_of(&acme).unwrap(), [id("acme", "a"), id("acme", "b")]);
     let names: Vec<String> =
-        manager.list_shards(&acme).await.unwrap().iter().map(|shard| shard.namespace().to_string()).collect();
+        store.list_shards(&acme).await.unwrap().iter().map(|shard| shard.namespace().to_string()).collect();
     assert_eq!(names, ["a", "b"]);
 }
 
 #[tokio::test]
 async fn find_creates_no_file() {
-    let (_dir, manager) = store();
-    assert!(manager.find(&a()).await.unwrap().is_none());
-    assert!(!manager.shard_path(&a()).exists() && !manager.exists(&a()));
+    let (_dir, store) = new_store();
+    assert!(store.find(&shard_a()).await.unwrap().is_none());
+    assert!(!store.shard_path(&shard_a()).exists() && !store.exists(&shard_a()));
     // A frame for a shard that has no file yet makes it exist at once.
-    commit(&manager, &put(&a(), "k", "v", 5));
-    let shard = manager.find(&a()).await.unwrap().unwrap();
+    commit(&store, &put(&shard_a(), "k", "v", 5));
+    let shard = store.find(&shard_a()).await.unwrap().unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn what_is_too_large_or_malformed_is_refused() {
-    let (_dir, _manager, shard) = opened();
+    let (_dir, _store, shard) = opened();
     let invalid = |result: Result<Ballot, Error>| match result {
         Err(Error::Invalid(why)) => why,
         other => panic!("{other:?}"),
@@ -133,7 +133,7 @@ async fn what_is_too_large_or_malformed_is_refused() {
 /// A compare-and-swap fails with another version than the row's, and succeeds with the row's.
 #[tokio::test]
 async fn conditional_writes_see_the_row() {
-    let (_dir, _manager, shard) = opened();
+    let (_dir, _store, shard) = opened();
     let upd = shard.put("k", "1").await.unwrap();
     let cas = |condition| Update { condition, change: Change::Put(Value::from("2")) };
     let failed = shard.update(&key("k"), cas(Condition::UpdIs(Ballot(1))), None).await.unwrap();
@@ -145,12 +145,12 @@ async fn conditional_writes_see_the_row() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_from_many_tasks_all_count() {
-    let (_dir, manager) = store();
+    let (_dir, store) = new_store();
     let tasks: Vec<_> = (0..50)
         .map(|_| {
-            let manager = Arc::clone(&manager);
+            let store = Arc::clone(&store);
             tokio::spawn(async move {
-                let shard = manager.get(&a()).await.unwrap();
+                let shard = store.get(&shard_a()).await.unwrap();
                 shard.update(&key("n"), Update::always(Change::Add(1)), None).await.unwrap();
             })
         })
@@ -158,16 +158,16 @@ async fn increments_from_many_tasks_all_count() {
     for task in tasks {
         task.await.unwrap();
     }
-    assert_eq!(value_of(&manager.get(&a()).await.unwrap(), "n").unwrap(), b"50");
+    assert_eq!(value_of(&store.get(&shard_a()).await.unwrap(), "n").unwrap(), b"50");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     // A megabyte of values, which the list reads in several chunks. What is written during the first must not show in the last.
     for n in 0..1_000_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
-        commit(&manager, &frame(&a(), &format!("k{n:04}"), op, n + 1, n + 1));
+        commit(&store, &frame(&shard_a(), &format!("k{n:04}"), op, n + 1, n + 1));
     }
     let mut seen = Vec::new();
     let handle = tokio::runtime::Handle::current();
@@ -193,24 +193,24 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
 /// the file meanwhile, and must ignore a late frame with a lower ballot. A key that is marked as unsettled is refused at once.
 #[tokio::test]
 async fn batched_reads_see_every_commit_before_each_read() {
-    let (_dir, manager, shard) = opened();
-    let write = |name, ballot| frame(&a(), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
-    commit(&manager, &write("other", 1));
+    let (_dir, store, shard) = opened();
+    let write = |name, ballot| frame(&shard_a(), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
+    commit(&store, &write("other", 1));
     shard
         .reading(|reads| {
             let mut upd = |name| reads.get(&key(name), |row| row.map(|(_, upd)| upd.0)).unwrap();
             for n in (10..500).step_by(10) {
-                commit(&manager, &write("k", n));
+                commit(&store, &write("k", n));
                 if n % 30 == 0 {
                     // From memory into the file, behind the back of the transaction that the reads are in.
                     shard.wait_applied();
                 }
                 if n % 20 == 0 {
-                    commit(&manager, &write("k", n - 5));
+                    commit(&store, &write("k", n - 5));
                 }
                 assert_eq!((upd("k"), upd("other"), upd("none")), (Some(n), Some(1), None));
             }
-            commit(&manager, &frame(&a(), "k", Op::Del, 1_000, 1_000));
+            commit(&store, &frame(&shard_a(), "k", Op::Del, 1_000, 1_000));
             assert_eq!(upd("k"), None);
             shard.wait_applied();
             assert_eq!(upd("k"), None);
@@ -224,12 +224,12 @@ async fn batched_reads_see_every_commit_before_each_read() {
 /// `walk` passes the rows to a callback as they were when it began. Here the first call overwrites or deletes every key, and adds new ones.
 #[tokio::test]
 async fn what_is_written_under_a_walk_does_not_show_in_it() {
-    let (_dir, manager, shard) = opened();
-    let old = |n: i64| put(&a(), &format!("k{n:03}"), "old", n + 1);
-    (0..300).for_each(|n| commit(&manager, &old(n)));
+    let (_dir, store, shard) = opened();
+    let old = |n: i64| put(&shard_a(), &format!("k{n:03}"), "old", n + 1);
+    (0..300).for_each(|n| commit(&store, &old(n)));
     // Some rows are in the file, some still in memory.
     shard.wait_applied();
-    (300..600).for_each(|n| commit(&manager, &old(n)));
+    (300..600).for_each(|n| commit(&store, &old(n)));
     let after = Some(key("k009"));
     let query = ListQuery { after, keys_only: false, ..ListQuery::prefix("k") };
     let mut seen = Vec::new();
@@ -237,8 +237,8 @@ async fn what_is_written_under_a_walk_does_not_show_in_it() {
         if seen.is_empty() {
             for n in 0..600 {
                 let op = if n % 3 == 0 { Op::Del } else { Op::Put(Value::from("new")) };
-                commit(&manager, &frame(&a(), &format!("k{n:03}"), op, n + 1_000, n + 1_000));
-                commit(&manager, &put(&a(), &format!("k{n:03}+"), "new", n + 1_000));
+                commit(&store, &frame(&shard_a(), &format!("k{n:03}"), op, n + 1_000, n + 1_000));
+                commit(&store, &put(&shard_a(), &format!("k{n:03}+"), "new", n + 1_000));
             }
             shard.wait_applied();
         }
@@ -253,7 +253,7 @@ async fn what_is_written_under_a_walk_does_not_show_in_it() {
 
 #[tokio::test]
 async fn a_list_ends_with_its_callbacks_error() {
-    let (_dir, _manager, shard) = opened();
+    let (_dir, _store, shard) = opened();
     shard.put("a", "1").await.unwrap();
     shard.put("b", "1").await.unwrap();
     let mut calls = 0;
@@ -284,8 +284,8 @@ async fn a_file_of_another_program_opens_and_keeps_its_tables() {
         .unwrap();
     drop(theirs);
 
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.find(&id("acme", "legacy")).await.unwrap().unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let shard = store.find(&id("acme", "legacy")).await.unwrap().unwrap();
     assert_eq!(value_of(&shard, "text").unwrap(), b"as text");
     assert_eq!(value_of(&shard, "number").unwrap(), b"12");
     assert_eq!(value_of(&shard, "blob").unwrap(), [0, 0xff]);
@@ -296,7 +296,7 @@ async fn a_file_of_another_program_opens_and_keeps_its_tables() {
     assert!(shard.put("blob", "new").await.unwrap() > Ballot(9_000_000_000_000_000_000));
     shard.put("odd", "new").await.unwrap();
     shard.del("text").await.unwrap();
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
 
     let theirs = Connection::open(&path).unwrap();
     let kept: String = theirs.query_row("SELECT b FROM extra", [], |row| row.get(0)).unwrap();
@@ -321,18 +321,18 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
         }
         drop(theirs);
 
-        let manager = Store::new(dir.path()).unwrap();
-        let shard = manager.open(&id("acme", "a")).unwrap();
+        let store = Store::new(dir.path()).unwrap();
+        let shard = store.open(&id("acme", "a")).unwrap();
         let hold = shard.hold_applier();
-        commit(&manager, &frame(&id("acme", "a"), "k1", Op::Del, 2, 2));
+        commit(&store, &frame(&id("acme", "a"), "k1", Op::Del, 2, 2));
         // More rows than the applier writes in one transaction.
-        (0..2_500).for_each(|n| commit(&manager, &put(&id("acme", "a"), &format!("one of many {n}"), "new", 2)));
+        (0..2_500).for_each(|n| commit(&store, &put(&id("acme", "a"), &format!("one of many {n}"), "new", 2)));
         ["k0", "k3", "k4", "new", "also new"]
             .iter()
-            .for_each(|key| commit(&manager, &put(&id("acme", "a"), key, "new", 2)));
+            .for_each(|key| commit(&store, &put(&id("acme", "a"), key, "new", 2)));
         drop(hold);
-        manager.sync_all().unwrap();
-        manager.forget_cached(&id("acme", "a"));
+        store.sync_all().unwrap();
+        store.forget_cached(&id("acme", "a"));
         let rows = ["k0", "k1", "k2", "k3", "k4", "new", "also new"].map(|key| value_of(&shard, key));
         let [new, old] = ["new", "old"].map(|text| Some(text.as_bytes().to_vec()));
         assert_eq!(rows, [new.clone(), None, old, new.clone(), new.clone(), new.clone(), new], "{without}");
@@ -343,7 +343,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
 
 #[tokio::test]
 async fn a_key_that_is_not_utf8_fails_its_list_but_not_the_shard() {
-    let (_dir, _manager, shard) = opened();
+    let (_dir, _store, shard) = opened();
     shard.put("a", "1").await.unwrap();
     let theirs = Connection::open(shard.path()).unwrap();
     theirs.execute("INSERT INTO kv VALUES(CAST(x'62ff' AS TEXT), x'', 1)", []).unwrap();
@@ -354,19 +354,19 @@ async fn a_key_that_is_not_utf8_fails_its_list_but_not_the_shard() {
 
 #[tokio::test]
 async fn a_file_that_is_no_database_is_refused() {
-    let (_dir, manager) = store();
-    let path = manager.shard_path(&a());
+    let (_dir, store) = new_store();
+    let path = store.shard_path(&shard_a());
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, vec![7; 8192]).unwrap();
-    assert!(matches!(manager.get(&a()).await, Err(Error::Sqlite { .. })));
-    assert_eq!(manager.open_shard_count(), 0);
+    assert!(matches!(store.get(&shard_a()).await, Err(Error::Sqlite { .. })));
+    assert_eq!(store.open_shard_count(), 0);
 }
 
 /// A key is *unsettled* if its last write before a restart may or may not have been acknowledged. Local reads of it fail, and so do pages
 /// and lists whose range includes it. `stored`, which the protocol uses, still returns its row.
 #[tokio::test]
 async fn unsettled_keys_are_not_read_locally() {
-    let (_dir, _manager, shard) = opened();
+    let (_dir, _store, shard) = opened();
     for name in ["a", "m", "z"] {
         shard.put(name, "1").await.unwrap();
     }
@@ -377,7 +377,10 @@ async fn unsettled_keys_are_not_read_locally() {
     let first = shard.page(&PageQuery { limit: 1, ..PageQuery::prefix("") }).unwrap();
     assert_eq!(first.next, Some(key("a")));
     // With a limit of 2, the unsettled key is the last of the page.
-    assert!(matches!(shard.page(&PageQuery { limit: 2, ..PageQuery::prefix("") }), Err(Error::Unsettled)), "its last");
+    assert!(
+        matches!(shard.page(&PageQuery { limit: 2, ..PageQuery::prefix("") }), Err(Error::Unsettled)),
+        "a page that ends with the unsettled key must fail"
+    );
     assert!(shard.page(&PageQuery { after: Some(key("m")), ..PageQuery::prefix("") }).is_ok());
     assert!(matches!(shard.list("m", |_, _| Ok::<(), Error>(())).await, Err(Error::Unsettled)));
     shard.settle(&key("m"));
@@ -387,8 +390,8 @@ async fn unsettled_keys_are_not_read_locally() {
 
 #[tokio::test]
 async fn a_write_over_the_highest_possible_version_is_refused() {
-    let (_dir, manager, shard) = opened();
-    commit(&manager, &put(&a(), "k", "v", i64::MAX));
+    let (_dir, store, shard) = opened();
+    commit(&store, &put(&shard_a(), "k", "v", i64::MAX));
     assert!(matches!(shard.put("k", "w").await, Err(Error::Rejected(Rejection::Refused(_)))));
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
 }

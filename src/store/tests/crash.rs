@@ -8,12 +8,13 @@
 //!
 //! Another program uses the file before each sync, and opens every second crash image before the store does.
 //!
-//! The helpers are in the parent module. `a()` is the shard under test, whose file is `_/a.db`. An `Image` maps file names to contents.
+//! The helpers are in the parent module. `shard_a()` is the shard under test, whose file is `_/a.db`. An `Image` maps file names to
+//! contents.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::outsiders::{DEEDS, visit};
+use super::external_programs::{EXTERNAL_SQL, run_externally};
 use super::*;
 use crate::clock::OsClock;
 
@@ -25,7 +26,7 @@ const SAMPLE_ONE_IN: usize = 7;
 /// A store and the number of its last commit. Commit `n` has ballot `n`, and writes `n` as the value of key `n % KEYS`.
 struct Run {
     dir: TempDir,
-    manager: Arc<Store>,
+    store: Arc<Store>,
     last: i64,
 }
 
@@ -33,32 +34,31 @@ impl Run {
     fn start() -> Self {
         let dir = fast_dir();
         let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
-        let manager = Store::with_config(config, OsClock::shared()).unwrap();
+        let store = Store::with_config(config, OsClock::shared()).unwrap();
         // `Durable` is a stub replicator that claims to make writes durable, so the store does not sync each commit.
-        manager.with_replicator(Arc::new(Durable));
-        Self { dir, manager, last: 0 }
+        store.with_replicator(Arc::new(Durable));
+        Self { dir, store, last: 0 }
     }
 
     /// Commits `frames` frames, each in its own transaction, with `bytes` of padding in each value.
     fn commit(&mut self, frames: i64, bytes: usize) {
-        let shard = self.manager.open(&a()).unwrap();
+        let shard = self.store.open(&shard_a()).unwrap();
         for _ in 0..frames {
             self.last += 1;
             let mut value = self.last.to_le_bytes().to_vec();
             value.resize(8 + bytes, 7);
             let name = format!("k{}", self.last % KEYS);
-            commit(&self.manager, &frame(&a(), &name, Op::Put(Value::from(value)), self.last, self.last));
+            commit(&self.store, &frame(&shard_a(), &name, Op::Put(Value::from(value)), self.last, self.last));
             shard.wait_applied();
         }
     }
 
     /// Syncs, after another program has done one of the things that work on an open file.
     fn sync(&self) {
-        // `DEEDS` lists SQL that another program may run on the file, and `visit` runs one entry. The last entry is left out, because it
-        // works only if nobody else has the file open.
-        let deed = DEEDS[usize::try_from(self.last).unwrap() / 2 % (DEEDS.len() - 1)];
-        visit(&self.manager.shard_path(&a()), deed);
-        self.manager.sync_all().unwrap();
+        // The last entry is left out, because it works only if nobody else has the file open.
+        let sql = EXTERNAL_SQL[usize::try_from(self.last).unwrap() / 2 % (EXTERNAL_SQL.len() - 1)];
+        run_externally(&self.store.shard_path(&shard_a()), sql);
+        self.store.sync_all().unwrap();
     }
 
     fn image(&self) -> Image {
@@ -127,12 +127,12 @@ fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
 /// Opens an image, and asserts that it is undamaged, shows the state after one of the commits `synced..=last`, and takes new writes.
 fn check(image: &Image, synced: i64, last: i64) {
     // Write the image to a new directory. Its checksum decides whether another program opens it first, and what that does.
-    let dir = left_with(image);
-    let chance = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
-    if let Some(deed) = DEEDS.get(chance % (2 * DEEDS.len())) {
-        visit(&dir.path().join("_/a.db"), deed);
+    let dir = dir_from_image(image);
+    let image_hash = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
+    if let Some(sql) = EXTERNAL_SQL.get(image_hash % (2 * EXTERNAL_SQL.len())) {
+        run_externally(&file_of_a(dir.path()), sql);
     }
-    let (manager, shard) = opened_at(dir.path());
+    let (store, shard) = opened_at(dir.path());
     let held = |n: i64| {
         let value = value_of(&shard, &format!("k{n}"))?;
         Some(i64::from_le_bytes(value[..8].try_into().unwrap()))
@@ -145,13 +145,13 @@ fn check(image: &Image, synced: i64, last: i64) {
     assert!((synced..=last).any(|commit| found == as_of(commit)), "{found:?} is not of {synced}..={last}");
     // The shard's digest must match one computed from its rows. So a stale digest in the file must not have been used.
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard), "a digest of other rows was trusted");
-    commit(&manager, &put(&a(), "later", "v", last + 1));
+    commit(&store, &put(&shard_a(), "later", "v", last + 1));
     shard.wait_applied();
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     assert_eq!(value_of(&shard, "later").unwrap(), b"v");
     drop(shard);
-    drop(manager);
-    assert_eq!(integrity(&dir.path().join("_/a.db")), "ok");
+    drop(store);
+    assert_eq!(integrity(&file_of_a(dir.path())), "ok");
 }
 
 /// The result of SQLite's integrity check of the file: "ok" if it is undamaged.
@@ -204,13 +204,13 @@ fn crash_after_closing(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(3));
     // Only one shard may be open, so opening another closes the shard under test.
     let close = |run: &Run| {
-        run.manager.open(&id("other", "b")).unwrap();
-        assert!(run.manager.cached(&a()).is_none());
+        run.store.open(&id("other", "b")).unwrap();
+        assert!(run.store.cached(&shard_a()).is_none());
     };
     for _ in 0..2 {
         run.commit(5, 100);
         close(&run);
-        run.manager.sync_all().unwrap();
+        run.store.sync_all().unwrap();
         let (before, safe) = (run.image(), run.last);
         assert!(!before[Path::new("a.db-wal")].is_empty());
         run.commit(2, 40);
@@ -236,12 +236,12 @@ fn a_checkpoint_cut_short_loses_nothing_in_any_image() {
 fn crash_in_a_checkpoint(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(2));
     // With this many rows, the digest is written only when the file is synced or closed.
-    commit_many(&run.manager, &a());
+    commit_many(&run.store, &shard_a());
     run.commit(5, 100);
-    run.manager.sync_all().unwrap();
+    run.store.sync_all().unwrap();
     run.commit(5, 6_000);
     let before = run.image();
-    run.manager.sync_all().unwrap();
+    run.store.sync_all().unwrap();
     let after = run.image();
     // First the digest gets into the log, and the log is synced; only then is anything written to the file.
     let log = Path::new("a.db-wal");
@@ -260,7 +260,7 @@ fn crash_in_a_checkpoint(one_in: usize) {
 fn the_index_of_the_log_is_never_trusted_after_a_crash() {
     let mut run = Run::start();
     run.commit(9, 100);
-    run.manager.sync_all().unwrap();
+    run.store.sync_all().unwrap();
     let (image, index) = (run.image(), fs::read(run.dir.path().join("_/a.db-shm")).unwrap());
     for index in [None, Some(Vec::new()), Some(vec![0; index.len()]), Some(vec![0xff; index.len()]), Some(index)] {
         let mut image = image.clone();

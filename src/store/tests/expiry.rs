@@ -1,7 +1,7 @@
 //! Values that expire: what clients see of them, and what the file keeps.
 //!
-//! The helpers are in `mod.rs`, and `NOON` is the time at which the test clock starts. `wait_applied` followed by `file_changed` moves all
-//! rows into the file and invalidates the row cache, so that the next read has to use the file.
+//! The helpers are in `mod.rs`, and `START_TIME` is the time at which the test clock starts. `wait_applied` followed by `file_changed`
+//! moves all rows into the file and invalidates the row cache, so that the next read has to use the file.
 
 use super::*;
 use crate::store::expiry::Expired;
@@ -13,14 +13,14 @@ const SECOND: i64 = 1_000_000_000;
 
 /// Writes a value that expires this many seconds after the clock's start.
 async fn put_for(shard: &Shard, name: &str, seconds: i64) {
-    let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
+    let value = Value::from("v").expiring(Some(Expiry(START_TIME + seconds * SECOND)));
     shard.update(&key(name), Update::put(value), None).await.unwrap();
 }
 
 #[tokio::test]
 async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
-    let (dir, clock, manager) = store_at_noon();
-    let shard = manager.get(&a()).await.unwrap();
+    let (dir, clock, store) = store_with_manual_clock();
+    let shard = store.get(&shard_a()).await.unwrap();
     for (name, seconds) in [("early", 10), ("late", 20)] {
         put_for(&shard, name, seconds).await;
     }
@@ -48,31 +48,31 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
         listed
     };
     assert_eq!(shown(&shard).await, ["early", "late", "never"]);
-    assert!(manager.shards_with_expired().is_empty());
+    assert!(store.shards_with_expired().is_empty());
     clock.advance(Duration::from_millis(10_001));
     assert_eq!(shown(&shard).await, ["late", "never"], "from memory");
     shard.wait_applied();
     shard.overlay().file_changed();
     assert_eq!(shown(&shard).await, ["late", "never"], "from the file");
     drop(shard);
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
 
     // After a restart, the store learns of the expired value when it opens the shard. The row is still stored (6 bytes of key and value).
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-    assert!(manager.shards_with_expired().is_empty(), "not opened yet");
-    let shard = manager.get(&a()).await.unwrap();
+    let store = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    assert!(store.shards_with_expired().is_empty(), "not opened yet");
+    let shard = store.get(&shard_a()).await.unwrap();
     assert_eq!(shown(&shard).await, ["late", "never"]);
-    assert_eq!(manager.shards_with_expired(), [a()]);
+    assert_eq!(store.shards_with_expired(), [shard_a()]);
     assert_eq!(
         shard.expired(10).unwrap(),
-        [Expired { key: key("early"), expires: Expiry(NOON + 10 * SECOND), bytes: 6 }]
+        [Expired { key: key("early"), expires: Expiry(START_TIME + 10 * SECOND), bytes: 6 }]
     );
     // An update that only reads finds no value, and replaces the expired row with a tombstone. `late` has not expired yet.
     let outcome = shard.update(&key("early"), Update::read(), None).await.unwrap();
     assert_eq!((outcome.verdict, outcome.before), (Verdict::Unchanged, None));
     assert_eq!(shard.stored(&key("early")).unwrap().unwrap().op, Op::Del);
     assert_eq!(shard.expired(10).unwrap(), []);
-    assert!(manager.shards_with_expired().is_empty(), "the next expires later");
+    assert!(store.shards_with_expired().is_empty(), "the next expires later");
 
     // With its expiry removed, `late` outlives its 20 seconds.
     let outcome = shard.update(&key("late"), Update::always(Change::Expire(None)), None).await.unwrap();
@@ -87,11 +87,11 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
 /// Frames that wait for the file override its rows: for the reads behind `SCAN` and `DBSIZE`, and for the time of the next check.
 #[test]
 fn frames_in_memory_decide_what_has_expired() {
-    let (_dir, clock, manager) = store_at_noon();
-    let shard = manager.open(&a()).unwrap();
+    let (_dir, clock, store) = store_with_manual_clock();
+    let shard = store.open(&shard_a()).unwrap();
     let put = |name, seconds: i64, upd| {
-        let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
-        commit(&manager, &frame(shard.id(), name, Op::Put(value), upd, upd));
+        let value = Value::from("v").expiring(Some(Expiry(START_TIME + seconds * SECOND)));
+        commit(&store, &frame(shard.id(), name, Op::Put(value), upd, upd));
     };
     for (name, seconds) in [("renewed", 1), ("filed", 2), ("shortened", 100)] {
         put(name, seconds, 1);
@@ -111,19 +111,19 @@ fn frames_in_memory_decide_what_has_expired() {
     let expired: Vec<_> = shard.expired(10).unwrap().into_iter().map(|value| value.key).collect();
     assert_eq!(expired, ["shortened", "filed", "new"].map(key));
     // `expired` has returned all that is due, so the shard needs no check until `renewed` expires, at 5 s.
-    assert!(manager.shards_with_expired().is_empty());
+    assert!(store.shards_with_expired().is_empty());
     clock.advance(Duration::from_secs(1));
-    assert_eq!(manager.shards_with_expired(), [a()]);
+    assert_eq!(store.shards_with_expired(), [shard_a()]);
 }
 
 #[tokio::test]
 async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
-    let (_dir, clock, manager) = store_at_noon();
-    let shard = manager.get(&a()).await.unwrap();
+    let (_dir, clock, store) = store_with_manual_clock();
+    let shard = store.get(&shard_a()).await.unwrap();
     put_for(&shard, "k", 10).await;
-    manager.close_shard(&shard).await.unwrap();
+    store.close_shard(&shard).await.unwrap();
     // The shard's count of keys, and whether it has any value.
-    let listed = || (manager.figures(&a()).unwrap().unwrap().stats.keys, manager.is_filled(&a()));
+    let listed = || (store.figures(&shard_a()).unwrap().unwrap().stats.keys, store.is_filled(&shard_a()));
     assert_eq!(listed(), (1, true));
     clock.advance(Duration::from_secs(10));
     assert_eq!(listed(), (0, false));
@@ -132,17 +132,17 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
 /// `value_bytes` reads a value of up to 4,096 bytes in full, and caches its row. The Paxos round that follows relies on that cached row.
 #[tokio::test]
 async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
-    let (_dir, manager, shard) = opened();
-    let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(NOON))));
+    let (_dir, store, shard) = opened();
+    let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(START_TIME))));
     for (name, op, bytes) in [("small", of(4096), 4096), ("large", of(4097), 4097), ("deleted", Op::Del, 0)] {
-        commit(&manager, &frame(shard.id(), name, op, 1, 2));
+        commit(&store, &frame(shard.id(), name, op, 1, 2));
         shard.wait_applied();
         let row = shard.stored(&key(name)).unwrap();
         shard.overlay().file_changed();
         assert_eq!(shard.value_bytes(&key(name)), bytes);
         // The row cache now has the row, unless it is the large one.
         assert_eq!(
-            shard.overlay().in_file(shard.overlay().moment(), &key(name)).known(),
+            shard.overlay().cached_row(shard.overlay().file_version(), &key(name)).known(),
             (name != "large").then_some(row)
         );
     }
@@ -152,11 +152,11 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
 /// the highest known ballot, whose timestamp is a lower bound on the time.
 #[tokio::test]
 async fn time_follows_the_cluster() {
-    let (_dir, _clock, manager) = store_at_noon();
-    assert_eq!(manager.time(), NOON);
-    manager.set_time(-5 * SECOND, Ballot::ZERO);
-    assert_eq!(manager.time(), NOON - 5 * SECOND, "the clock is five seconds ahead of the others'");
-    let hour = Ballot::at(NOON + 3_600 * SECOND, crate::types::Slot::new(0).unwrap());
-    manager.set_time(0, hour);
-    assert_eq!(manager.time(), hour.nanos(), "the cluster's numbers are an hour ahead");
+    let (_dir, _clock, store) = store_with_manual_clock();
+    assert_eq!(store.time(), START_TIME);
+    store.set_time(-5 * SECOND, Ballot::ZERO);
+    assert_eq!(store.time(), START_TIME - 5 * SECOND, "the clock is five seconds ahead of the others'");
+    let hour = Ballot::at(START_TIME + 3_600 * SECOND, crate::types::Slot::new(0).unwrap());
+    store.set_time(0, hour);
+    assert_eq!(store.time(), hour.nanos(), "the time must follow a ballot that is an hour ahead");
 }

@@ -10,25 +10,25 @@ use crate::store::sqlite::readers::{READERS_MAX, SCAN_READERS_MAX};
 /// Listing shards must not open each closed one every time, which would evict those in use.
 #[tokio::test]
 async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
-    let (_dir, clock, manager) = store_at_noon();
+    let (_dir, clock, store) = store_with_manual_clock();
     let shard = id("acme", "a");
-    assert!(manager.figures(&shard).unwrap().is_none());
-    let figures = || manager.figures(&shard).unwrap().unwrap();
+    assert!(store.figures(&shard).unwrap().is_none());
+    let figures = || store.figures(&shard).unwrap().unwrap();
     for (keys, name) in [(1, "a"), (2, "b")] {
-        commit(&manager, &put(&shard, name, "v", 1));
+        commit(&store, &put(&shard, name, "v", 1));
         assert_eq!(figures().stats.keys, keys);
-        manager.close_shard(&manager.open(&shard).unwrap()).await.unwrap();
-        assert_eq!((figures().stats.keys, manager.open_shard_count()), (keys, 0));
+        store.close_shard(&store.open(&shard).unwrap()).await.unwrap();
+        assert_eq!((figures().stats.keys, store.open_shard_count()), (keys, 0));
         // A second request must come from the cache. If it opened the file, the shard's time of last use would move to now.
         clock.advance(Duration::from_secs(1));
         assert_eq!(figures().stats.keys, keys);
-        assert!(manager.shard(&shard).last_used() < clock.now().monotonic, "it was opened again");
+        assert!(store.shard(&shard).last_used() < clock.now().monotonic, "it was opened again");
     }
     // A new time of the last scrub must replace the cached one too.
-    let open = manager.open(&shard).unwrap();
+    let open = store.open(&shard).unwrap();
     assert_eq!(figures().scrubbed, 0);
     open.set_scrubbed(7).unwrap();
-    manager.close_shard(&open).await.unwrap();
+    store.close_shard(&open).await.unwrap();
     assert_eq!(figures().scrubbed, 7);
 }
 
@@ -36,9 +36,9 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
 /// all clients.
 #[test]
 fn scans_leave_a_reader_for_single_keys() {
-    let (_dir, manager) = store();
-    commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
-    let shard = manager.open(&id("acme", "a")).unwrap();
+    let (_dir, store) = new_store();
+    commit(&store, &put(&id("acme", "a"), "k", "v", 1));
+    let shard = store.open(&id("acme", "a")).unwrap();
     let (gate, (begun, scanning)) = (parking_lot::RwLock::new(()), std::sync::mpsc::channel());
     // Each scan reports its first row, and then keeps its reader until the test releases `gate`.
     let stall = |_| {
@@ -64,8 +64,8 @@ fn scans_leave_a_reader_for_single_keys() {
 /// One broken file must not fail the list of all shards.
 #[test]
 fn a_file_that_cannot_be_read_has_no_figures() {
-    let (_dir, manager) = store();
-    manager.open(&id("acme", "sound")).unwrap();
-    fs::write(manager.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
-    assert!(manager.figures(&id("acme", "broken")).unwrap().is_none());
+    let (_dir, store) = new_store();
+    store.open(&id("acme", "sound")).unwrap();
+    fs::write(store.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
+    assert!(store.figures(&id("acme", "broken")).unwrap().is_none());
 }

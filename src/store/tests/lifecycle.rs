@@ -3,7 +3,7 @@
 //! A shard is *held* while a caller has a handle on its file. Committed changes (*frames*) *gather* in memory for some seconds before an
 //! applier writes them, if the replicator is durable (the stub `Durable`). The *backlog* is the number of frames that wait.
 //!
-//! The helpers are in `mod.rs`. `manager` is the `Store`, and `a()` is the usual shard, whose file is `_/a.db`. A file's *log* is SQLite's
+//! The helpers are in `mod.rs`. `shard_a()` is the usual shard, whose file is `_/a.db`. A file's *log* is SQLite's
 //! write-ahead log. The last argument of `put` is the frame's ballot and version. `cached` returns a shard only if its file is open, and
 //! `open_others` evicts files by opening many other shards.
 
@@ -18,80 +18,80 @@ async fn appliers_are_idle() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_opens_get_one_object() {
-    let (_dir, manager) = store();
+    let (_dir, store) = new_store();
     let opens: Vec<_> = (0..32)
         .map(|n| {
-            let manager = Arc::clone(&manager);
-            tokio::spawn(async move { if n % 2 == 0 { manager.get(&a()).await } else { manager.open(&a()) } })
+            let store = Arc::clone(&store);
+            tokio::spawn(async move { if n % 2 == 0 { store.get(&shard_a()).await } else { store.open(&shard_a()) } })
         })
         .collect();
-    let first = manager.get(&a()).await.unwrap();
+    let first = store.get(&shard_a()).await.unwrap();
     for open in opens {
         assert!(Arc::ptr_eq(&open.await.unwrap().unwrap(), &first));
     }
-    assert_eq!(manager.open_shard_count(), 1);
+    assert_eq!(store.open_shard_count(), 1);
 }
 
 #[tokio::test]
 async fn everything_is_closed_after_close() {
-    let (dir, manager, shard) = opened();
+    let (dir, store, shard) = opened();
     shard.put("k", "v").await.unwrap();
-    manager.close().await.unwrap();
-    manager.close().await.unwrap();
-    assert_eq!(manager.open_shard_count(), 0);
-    assert!(matches!(manager.get(&a()).await, Err(Error::Closed)));
-    assert!(matches!(manager.open(&id("", "b")), Err(Error::Closed)));
-    assert!(matches!(manager.find(&a()).await, Err(Error::Closed)));
-    assert!(matches!(manager.orgs(), Err(Error::Closed)));
-    assert!(matches!(manager.sync_all(), Err(Error::Closed)));
-    assert!(manager.cached(&a()).is_none());
+    store.close().await.unwrap();
+    store.close().await.unwrap();
+    assert_eq!(store.open_shard_count(), 0);
+    assert!(matches!(store.get(&shard_a()).await, Err(Error::Closed)));
+    assert!(matches!(store.open(&id("", "b")), Err(Error::Closed)));
+    assert!(matches!(store.find(&shard_a()).await, Err(Error::Closed)));
+    assert!(matches!(store.orgs(), Err(Error::Closed)));
+    assert!(matches!(store.sync_all(), Err(Error::Closed)));
+    assert!(store.cached(&shard_a()).is_none());
     assert!(matches!(shard.put("k", "w").await, Err(Error::Closed)));
     assert!(matches!(shard.get("k").await, Err(Error::Closed)));
     assert!(matches!(shard.page(&PageQuery::prefix("")), Err(Error::Closed)));
-    manager.close_shard(&shard).await.unwrap();
+    store.close_shard(&shard).await.unwrap();
     // The log was folded into the file.
     assert!(!dir.path().join("_/a.db-wal").exists());
 }
 
 #[tokio::test]
 async fn a_closed_shard_opens_anew() {
-    let (_dir, manager, old) = opened();
-    commit(&manager, &put(&a(), "k", "v", 5));
-    manager.close_shard(&old).await.unwrap();
-    manager.close_shard(&old).await.unwrap();
+    let (_dir, store, old) = opened();
+    commit(&store, &put(&shard_a(), "k", "v", 5));
+    store.close_shard(&old).await.unwrap();
+    store.close_shard(&old).await.unwrap();
     assert!(matches!(old.get("k").await, Err(Error::Closed)));
-    let new = manager.get(&a()).await.unwrap();
+    let new = store.get(&shard_a()).await.unwrap();
     assert!(!Arc::ptr_eq(&old, &new));
     assert_eq!(value_of(&new, "k").unwrap(), b"v");
     // The handle of the closed one does not close the new one.
-    manager.close_shard(&old).await.unwrap();
+    store.close_shard(&old).await.unwrap();
     assert_eq!(value_of(&new, "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn idle_shards_are_closed_and_others_are_not() {
-    let (dir, clock, manager) = store_at_noon();
+    let (dir, clock, store) = store_with_manual_clock();
     for namespace in ["idle", "used", "held"] {
-        manager.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
+        store.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
     }
     // Mark the key as *unsettled*: its last write may or may not have been chosen, so local reads fail until it is settled.
-    manager.cached(&id("", "idle")).unwrap().unsettle([key("k")]);
-    let held = manager.get(&id("", "held")).await.unwrap();
+    store.cached(&id("", "idle")).unwrap().unsettle([key("k")]);
+    let held = store.get(&id("", "held")).await.unwrap();
     clock.advance(IDLE_EVICT_AFTER / 2);
-    assert!(manager.cached(&id("", "used")).is_some());
+    assert!(store.cached(&id("", "used")).is_some());
     clock.advance(IDLE_EVICT_AFTER / 2 - Duration::from_nanos(1));
-    manager.evict_idle();
-    assert_eq!(manager.open_shard_count(), 3);
+    store.evict_idle();
+    assert_eq!(store.open_shard_count(), 3);
     clock.advance(Duration::from_nanos(1));
-    manager.evict_idle();
-    assert_eq!(manager.open_shard_count(), 2);
-    assert!(manager.cached(&id("", "idle")).is_none());
+    store.evict_idle();
+    assert_eq!(store.open_shard_count(), 2);
+    assert!(store.cached(&id("", "idle")).is_none());
     assert!(!dir.path().join("_/idle.db-wal").exists());
     // A caller that held a shard across the eviction keeps using it.
     assert_eq!(value_of(&held, "k").unwrap(), b"v");
-    assert!(Arc::ptr_eq(&held, &manager.get(&id("", "held")).await.unwrap()));
+    assert!(Arc::ptr_eq(&held, &store.get(&id("", "held")).await.unwrap()));
     // The key is still unsettled after its file was closed and reopened.
-    let reopened = manager.get(&id("", "idle")).await.unwrap();
+    let reopened = store.get(&id("", "idle")).await.unwrap();
     assert!(matches!(reopened.get("k").await, Err(Error::Unsettled)));
     reopened.settle(&key("k"));
     assert_eq!(value_of(&reopened, "k").unwrap(), b"v");
@@ -101,7 +101,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
 #[tokio::test]
 async fn a_store_closes_its_idle_shards_by_itself_and_ends_with_its_owner() {
     let (dir, clock, idle_evict_after) =
-        (tempfile::tempdir().unwrap(), ManualClock::new(NOON), Duration::from_millis(100));
+        (tempfile::tempdir().unwrap(), ManualClock::new(START_TIME), Duration::from_millis(100));
     let config = StoreConfig { idle_evict_after, ..StoreConfig::at(dir.path()) };
     let store = Store::with_config(config, clock.clone()).unwrap();
     store.get(&id("", "idle")).await.unwrap().put("k", "v").await.unwrap();
@@ -118,47 +118,47 @@ async fn a_store_closes_its_idle_shards_by_itself_and_ends_with_its_owner() {
 
 #[tokio::test]
 async fn a_shard_with_frames_to_apply_is_not_evicted() {
-    let (_dir, clock, manager) = store_at_noon();
-    let shard = manager.get(&a()).await.unwrap();
+    let (_dir, clock, store) = store_with_manual_clock();
+    let shard = store.get(&shard_a()).await.unwrap();
     // While this guard lives, the applier cannot write, so the frame stays in memory.
     let hold = shard.hold_applier();
-    commit(&manager, &put(&a(), "k", "v", 5));
+    commit(&store, &put(&shard_a(), "k", "v", 5));
     clock.advance(IDLE_EVICT_AFTER * 2);
-    manager.evict_idle();
-    assert_eq!(manager.open_shard_count(), 1);
-    assert_eq!(manager.apply_backlog(), 1);
+    store.evict_idle();
+    assert_eq!(store.open_shard_count(), 1);
+    assert_eq!(store.apply_backlog(), 1);
     drop(hold);
-    manager.sync_all().unwrap();
-    assert_eq!(manager.apply_backlog(), 0);
+    store.sync_all().unwrap();
+    assert_eq!(store.apply_backlog(), 0);
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn open_files_are_bounded() {
-    let (_dir, manager) = store();
+    let (_dir, store) = new_store();
     let name = |n: usize| id("", &format!("n{n}"));
     for n in 0..OPEN_SHARDS_MAX + 3 {
-        manager.get(&name(n)).await.unwrap();
-        assert!(manager.open_shard_count() <= OPEN_SHARDS_MAX);
+        store.get(&name(n)).await.unwrap();
+        assert!(store.open_shard_count() <= OPEN_SHARDS_MAX);
     }
-    assert!(manager.cached(&name(0)).is_none(), "the least recently used goes first");
-    assert!(manager.cached(&name(OPEN_SHARDS_MAX)).is_some());
+    assert!(store.cached(&name(0)).is_none(), "the least recently used goes first");
+    assert!(store.cached(&name(OPEN_SHARDS_MAX)).is_some());
 
     // If all open shards are held, none can be evicted, and opening one more is refused.
     let mut held = Vec::new();
     for n in 0..OPEN_SHARDS_MAX {
-        held.push(manager.get(&name(n)).await.unwrap());
+        held.push(store.get(&name(n)).await.unwrap());
     }
-    let refused = manager.get(&name(OPEN_SHARDS_MAX)).await;
+    let refused = store.get(&name(OPEN_SHARDS_MAX)).await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
     // Frames for that shard are still written, because the applier may open a file beyond the limit.
-    commit(&manager, &put(&name(OPEN_SHARDS_MAX), "k", "v", 5));
-    manager.sync_all().unwrap();
+    commit(&store, &put(&name(OPEN_SHARDS_MAX), "k", "v", 5));
+    store.sync_all().unwrap();
     drop(held);
-    let shard = manager.get(&name(OPEN_SHARDS_MAX)).await.unwrap();
+    let shard = store.get(&name(OPEN_SHARDS_MAX)).await.unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
-    manager.evict_idle();
-    assert_eq!(manager.open_shard_count(), OPEN_SHARDS_MAX);
+    store.evict_idle();
+    assert_eq!(store.open_shard_count(), OPEN_SHARDS_MAX);
 }
 
 /// A client that writes to more shards than may be open must not be refused while their frames gather.
@@ -167,14 +167,14 @@ async fn a_shard_with_waiting_frames_is_flushed_to_free_its_slot() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
     // Its clock stands still: nothing is applied before a caller waits for it.
-    let manager = Store::with_config(config, ManualClock::new(NOON)).unwrap();
-    manager.with_replicator(Arc::new(Durable));
+    let store = Store::with_config(config, ManualClock::new(START_TIME)).unwrap();
+    store.with_replicator(Arc::new(Durable));
     for n in 0..16 {
         let name = id("", &format!("n{n}"));
-        commit(&manager, &put(&name, "k", "v", 5));
-        let shard = manager.get(&name).await.unwrap();
+        commit(&store, &put(&name, "k", "v", 5));
+        let shard = store.get(&name).await.unwrap();
         assert_eq!(value_of(&shard, "k").unwrap(), b"v");
-        assert!(manager.open_shard_count() <= 4);
+        assert!(store.open_shard_count() <= 4);
     }
 }
 
@@ -184,20 +184,20 @@ async fn a_shard_with_waiting_frames_is_flushed_to_free_its_slot() {
 async fn frames_do_not_gather_once_there_are_many() {
     blocking::run_inline();
     // Its clock stands still: nothing is applied because its time has come.
-    let (_dir, _clock, manager) = store_at_noon();
-    manager.with_replicator(Arc::new(Durable));
+    let (_dir, _clock, store) = store_with_manual_clock();
+    store.with_replicator(Arc::new(Durable));
     let write = |names: std::ops::Range<u64>, bytes| {
         for n in names {
             let op = Op::Put(Value::from(vec![0; bytes]));
-            commit(&manager, &frame(&a(), &format!("{bytes}-{n}"), op, 5, 5));
+            commit(&store, &frame(&shard_a(), &format!("{bytes}-{n}"), op, 5, 5));
         }
     };
     write(0..1, 1);
     appliers_are_idle().await;
-    assert_eq!(manager.apply_backlog(), 1, "little waits");
+    assert_eq!(store.apply_backlog(), 1, "little waits");
     for (count, bytes) in [(16, 1024 * 1024), (crate::store::GATHERED_FRAMES_MAX, 1)] {
         write(1..count + 1, bytes);
-        eventually("they are applied at once", || manager.apply_backlog() < count).await;
+        eventually("they are applied at once", || store.apply_backlog() < count).await;
     }
 }
 
@@ -207,12 +207,12 @@ async fn the_metrics_count_frames_as_they_come() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let _recording = metrics::set_default_local_recorder(&recorder);
     // Its clock stands still: nothing is applied.
-    let (_dir, _clock, manager) = store_at_noon();
-    manager.with_replicator(Arc::new(Durable));
+    let (_dir, _clock, store) = store_with_manual_clock();
+    store.with_replicator(Arc::new(Durable));
     for waiting in 1..4 {
-        commit(&manager, &put(&a(), &format!("k{waiting}"), "v", 5));
-        let told = recorder.handle().render();
-        assert!(told.contains(&format!("outrigger_apply_backlog_frames {waiting}\n")), "{told}");
+        commit(&store, &put(&shard_a(), &format!("k{waiting}"), "v", 5));
+        let rendered = recorder.handle().render();
+        assert!(rendered.contains(&format!("outrigger_apply_backlog_frames {waiting}\n")), "{rendered}");
     }
 }
 
@@ -220,44 +220,44 @@ async fn the_metrics_count_frames_as_they_come() {
 #[tokio::test(start_paused = true)]
 async fn frames_gather_for_five_seconds() {
     blocking::run_inline();
-    let (_dir, clock, manager) = store_at_noon();
-    manager.with_replicator(Arc::new(Durable));
+    let (_dir, clock, store) = store_with_manual_clock();
+    store.with_replicator(Arc::new(Durable));
     let (early, late) = (id("", "early"), id("", "late"));
     // The manual clock wakes nobody, but each new frame makes the appliers check the time.
-    let write = |to: &ShardId, upd| commit(&manager, &put(to, "k", "v", upd));
+    let write = |to: &ShardId, upd| commit(&store, &put(to, "k", "v", upd));
     write(&early, 5);
     clock.advance(Duration::from_secs(4));
     write(&late, 5);
     appliers_are_idle().await;
-    assert_eq!(manager.apply_backlog(), 2);
-    assert!(manager.cached(&early).is_none(), "nobody opened it");
+    assert_eq!(store.apply_backlog(), 2);
+    assert!(store.cached(&early).is_none(), "nobody opened it");
     clock.advance(Duration::from_secs(1));
     write(&late, 6);
-    eventually("the first is applied", || manager.apply_backlog() == 1).await;
+    eventually("the first is applied", || store.apply_backlog() == 1).await;
 }
 
 /// Otherwise each vote on a key of a closed shard would wait for its file, which takes seconds with thousands of shards.
 #[test]
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
-    let (_dir, manager) = store();
+    let (_dir, store) = new_store();
     // `ballot` is what the store knows of a key without opening a file: the row's ballot, 0 if there is no row, or `None` if unknown.
-    let known = |name| manager.known(&a(), &key(name)).unwrap();
+    let known = |name| store.known(&shard_a(), &key(name)).unwrap();
     let ballot = |name| known(name).map(|known| known.ballot().0);
     assert_eq!(ballot("k"), Some(0), "there is no file");
-    commit(&manager, &put(&a(), "k", "v", 5));
+    commit(&store, &put(&shard_a(), "k", "v", 5));
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(0)));
-    manager.sync_all().unwrap();
+    store.sync_all().unwrap();
     assert_eq!(ballot("k"), Some(5));
-    open_others(&manager);
-    assert!(manager.cached(&a()).is_none());
+    open_others(&store);
+    assert!(store.cached(&shard_a()).is_none());
     assert_eq!((ballot("k"), ballot("l")), (Some(5), None), "only the file can tell of the other");
-    commit(&manager, &put(&a(), "l", "v", 6));
-    manager.sync_all().unwrap();
-    open_others(&manager);
+    commit(&store, &put(&shard_a(), "l", "v", 6));
+    store.sync_all().unwrap();
+    open_others(&store);
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(6)), "it was opened for a batch meanwhile");
-    assert!(manager.cached(&a()).is_none());
+    assert!(store.cached(&shard_a()).is_none());
     // Once this node's copy of the shard is discarded, the key is known to have no row.
-    assert!(manager.discard(&a(), || true).unwrap());
+    assert!(store.discard(&shard_a(), || true).unwrap());
     assert_eq!(ballot("k"), Some(0));
 }
 
@@ -267,8 +267,8 @@ fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
 fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
-    let store = Store::with_config(config, ManualClock::new(NOON)).unwrap();
-    let shard = store.shard(&a());
+    let store = Store::with_config(config, ManualClock::new(START_TIME)).unwrap();
+    let shard = store.shard(&shard_a());
     commit(&store, &put(shard.id(), "k", "v", 5));
     store.sync_all().unwrap();
     store.open(&id("", "b")).unwrap();
@@ -288,15 +288,15 @@ fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
     store.renew(held.id()).unwrap_err();
     assert!(matches!(held.read(&key("k")), Err(Error::Rejected(Rejection::Busy(_)))));
     drop(held);
-    assert!(store.renew(&a()).unwrap());
+    assert!(store.renew(&shard_a()).unwrap());
 }
 
 #[tokio::test]
 async fn a_dropped_store_leaves_no_shard_in_memory() {
-    let (_dir, store) = store();
-    let state = Arc::downgrade(&store.open(&a()).unwrap().state);
+    let (_dir, store) = new_store();
+    let state = Arc::downgrade(&store.open(&shard_a()).unwrap().state);
     store.close().await.unwrap();
-    commit(&store, &put(&a(), "late", "v", 5));
+    commit(&store, &put(&shard_a(), "late", "v", 5));
     drop(store);
     assert!(state.upgrade().is_none());
 }
@@ -304,31 +304,31 @@ async fn a_dropped_store_leaves_no_shard_in_memory() {
 /// Closing a file with a checkpoint takes several syncs, which the next file to be opened would have to wait for.
 #[test]
 fn an_evicted_file_keeps_its_log_until_it_is_idle() {
-    let (dir, clock, manager) = store_at_noon();
+    let (dir, clock, store) = store_with_manual_clock();
     let log = dir.path().join("_/a.db-wal");
     let has_log = || fs::metadata(&log).is_ok_and(|log| log.len() > 0);
-    commit(&manager, &put(&a(), "k", "v", 5));
-    manager.open(&a()).unwrap().wait_applied();
-    open_others(&manager);
-    assert!(manager.cached(&a()).is_none() && has_log());
-    manager.sync_all().unwrap();
+    commit(&store, &put(&shard_a(), "k", "v", 5));
+    store.open(&shard_a()).unwrap().wait_applied();
+    open_others(&store);
+    assert!(store.cached(&shard_a()).is_none() && has_log());
+    store.sync_all().unwrap();
     // `sync_all` has synced the log in place, without a checkpoint.
     assert!(has_log(), "synced where it is");
-    let shard = manager.open(&a()).unwrap();
+    let shard = store.open(&shard_a()).unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     drop(shard);
-    open_others(&manager);
+    open_others(&store);
     clock.advance(IDLE_EVICT_AFTER);
-    manager.evict_idle();
+    store.evict_idle();
     assert!(!has_log());
-    assert_eq!(value_of(&manager.open(&a()).unwrap(), "k").unwrap(), b"v");
+    assert_eq!(value_of(&store.open(&shard_a()).unwrap(), "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn a_checkpoint_leaves_all_in_the_one_file() {
-    let (dir, manager, shard) = opened();
-    commit(&manager, &put(&a(), "k", "v", 5));
+    let (dir, store, shard) = opened();
+    commit(&store, &put(&shard_a(), "k", "v", 5));
     shard.checkpoint().await.unwrap();
     assert_eq!(fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len(), 0);
     let copy = dir.path().join("copy.db");
@@ -341,12 +341,12 @@ async fn a_checkpoint_leaves_all_in_the_one_file() {
 /// shards closed meanwhile included.
 #[tokio::test]
 async fn after_sync_all_the_files_alone_hold_everything() {
-    let (dir, manager) = store();
+    let (dir, store) = new_store();
     for n in 0..3_000_i64 {
-        commit(&manager, &put(&id("", ["a", "b", "c"][usize::try_from(n % 3).unwrap()]), &format!("k{n}"), "v", n + 1));
+        commit(&store, &put(&id("", ["a", "b", "c"][usize::try_from(n % 3).unwrap()]), &format!("k{n}"), "v", n + 1));
     }
-    manager.close_shard(&manager.get(&id("", "c")).await.unwrap()).await.unwrap();
-    manager.sync_all().unwrap();
+    store.close_shard(&store.get(&id("", "c")).await.unwrap()).await.unwrap();
+    store.sync_all().unwrap();
 
     let image = tempfile::tempdir().unwrap();
     let copied = std::process::Command::new("cp").arg("-r").arg(dir.path().join("_")).arg(image.path()).status();
@@ -361,19 +361,19 @@ async fn after_sync_all_the_files_alone_hold_everything() {
 /// `sync_all` may not wait for what comes after it: under endless rewriting of one key it would never return.
 #[tokio::test(flavor = "multi_thread")]
 async fn sync_all_ends_while_keys_are_rewritten() {
-    let (_dir, manager) = store();
+    let (_dir, store) = new_store();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let writer = {
-        let (manager, stop) = (Arc::clone(&manager), Arc::clone(&stop));
+        let (store, stop) = (Arc::clone(&store), Arc::clone(&stop));
         std::thread::spawn(move || {
             let mut n = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 n += 1;
-                commit(&manager, &put(&a(), "hot", "v", n));
+                commit(&store, &put(&shard_a(), "hot", "v", n));
             }
         })
     };
-    let syncing = Arc::clone(&manager);
+    let syncing = Arc::clone(&store);
     tokio::task::spawn_blocking(move || (0..5).for_each(|_| syncing.sync_all().unwrap())).await.unwrap();
     stop.store(true, std::sync::atomic::Ordering::Relaxed);
     writer.join().unwrap();
@@ -382,9 +382,9 @@ async fn sync_all_ends_while_keys_are_rewritten() {
 /// Checkpoints let SQLite reuse its log, so the log stays well below the 48 MiB that are written.
 #[test]
 fn the_log_is_used_anew_instead_of_growing() {
-    let (dir, manager, shard) = opened();
+    let (dir, store, shard) = opened();
     for n in 1..=48 {
-        commit(&manager, &frame(&a(), "k", Op::Put(Value::from(vec![0; 1024 * 1024])), n, n));
+        commit(&store, &frame(&shard_a(), "k", Op::Put(Value::from(vec![0; 1024 * 1024])), n, n));
         shard.wait_applied();
     }
     let mib = fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len() / (1024 * 1024);
@@ -398,13 +398,13 @@ async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is
         let path = root.join("_/a.db");
         crate::store::sqlite::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path).unwrap().1.is_synced
     };
-    let (dir, manager, shard) = opened();
-    commit(&manager, &put(&a(), "k", "v", 1));
+    let (dir, store, shard) = opened();
+    commit(&store, &put(&shard_a(), "k", "v", 1));
     shard.wait_applied();
     // A copy of the files while the shard is open, as a crash would leave them.
-    let crashed = left_with(&image(dir.path()));
+    let crashed = dir_from_image(&image(dir.path()));
     drop(shard);
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
     assert!(is_synced(dir.path()));
     assert!(!is_synced(crashed.path()));
 }

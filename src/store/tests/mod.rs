@@ -1,7 +1,7 @@
 //! Tests of the store's behaviour, through its public interface where possible.
 //!
 //! This file has the shared helpers. Most tests bypass replication, and hand the store committed changes (*frames*) directly:
-//! `commit(&manager, &put(&a(), "k", "v", 5))` writes `k` at version 5. `manager` is always the `Store`.
+//! `commit(&store, &put(&shard_a(), "k", "v", 5))` writes `k` at version 5.
 
 mod basics;
 mod compare;
@@ -9,11 +9,11 @@ mod copying;
 mod crash;
 mod discarding;
 mod expiry;
+mod external_programs;
 mod figures;
 mod lifecycle;
+mod local_writes;
 mod model;
-mod outsiders;
-mod own;
 mod scrubbing;
 mod tombstones;
 mod trouble;
@@ -34,39 +34,39 @@ use crate::replication::{Decision, Proposal, Replicator};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The arbitrary time at which manual clocks start, in Unix nanoseconds.
-const NOON: i64 = 1_700_000_000_000_000_000;
+const START_TIME: i64 = 1_700_000_000_000_000_000;
 /// Time enough on any machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn store() -> (TempDir, Arc<Store>) {
+fn new_store() -> (TempDir, Arc<Store>) {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    (dir, manager)
+    let store = Store::new(dir.path()).unwrap();
+    (dir, store)
 }
 
 /// A store whose clock stands still until it is advanced.
-pub(super) fn store_at_noon() -> (TempDir, Arc<ManualClock>, Arc<Store>) {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-    (dir, clock, manager)
+pub(super) fn store_with_manual_clock() -> (TempDir, Arc<ManualClock>, Arc<Store>) {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(START_TIME));
+    let store = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    (dir, clock, store)
 }
 
-/// A new store, and its shard [`a`].
+/// A new store, and its shard [`shard_a`].
 pub(super) fn opened() -> (TempDir, Arc<Store>, Arc<Shard>) {
     let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened_at(dir.path());
-    (dir, manager, shard)
+    let (store, shard) = opened_at(dir.path());
+    (dir, store, shard)
 }
 
 fn opened_at(root: &Path) -> (Arc<Store>, Arc<Shard>) {
-    let manager = Store::new(root).unwrap();
-    let shard = manager.open(&a()).unwrap();
-    (manager, shard)
+    let store = Store::new(root).unwrap();
+    let shard = store.open(&shard_a()).unwrap();
+    (store, shard)
 }
 
 /// Opens as many other shards as may be open, which evicts the files that are not held.
-fn open_others(manager: &Store) {
-    (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
+fn open_others(store: &Store) {
+    (0..OPEN_SHARDS_MAX).for_each(|n| drop(store.open(&id("other", &format!("n{n}"))).unwrap()));
 }
 
 /// A directory in memory, if there is one: these tests create and sync hundreds of disks.
@@ -74,7 +74,7 @@ fn fast_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// The contents of the files in `_`, the directory of the org of [`a`], by their names.
+/// The contents of the files in `_`, by their names. That is the directory of the default org, to which [`shard_a`] belongs.
 type Image = BTreeMap<PathBuf, Vec<u8>>;
 
 /// A snapshot of the files. It leaves out SQLite's `-shm` files, which are only shared memory.
@@ -85,11 +85,16 @@ fn image(root: &Path) -> Image {
 }
 
 /// A data directory with these files, as a crash leaves it.
-fn left_with(image: &Image) -> TempDir {
+fn dir_from_image(image: &Image) -> TempDir {
     let dir = fast_dir();
     fs::create_dir(dir.path().join("_")).unwrap();
     image.iter().for_each(|(name, bytes)| fs::write(dir.path().join("_").join(name), bytes).unwrap());
     dir
+}
+
+/// The file of shard [`shard_a`] in this data directory.
+fn file_of_a(root: &Path) -> PathBuf {
+    root.join("_/a.db")
 }
 
 fn bytes_of(copy: &ShardCopy) -> Vec<u8> {
@@ -102,14 +107,14 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-fn close(manager: &Store) {
-    runtime().block_on(manager.close()).unwrap();
+fn close(store: &Store) {
+    runtime().block_on(store.close()).unwrap();
 }
 
-/// Polls until `is_so`, and fails with `what` after the test timeout.
-async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+/// Polls until `condition`, and fails with `what` after the test timeout.
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -117,7 +122,7 @@ async fn eventually(what: &str, is_so: impl Fn() -> bool) {
 }
 
 /// The shard of most tests.
-fn a() -> ShardId {
+fn shard_a() -> ShardId {
     id("", "a")
 }
 
@@ -140,13 +145,13 @@ fn frame(shard: &ShardId, name: &str, op: Op, upd: i64, ballot: i64) -> Frame {
     Frame { shard: shard.clone(), seq: 0, key: key(name), op, upd, ballot }
 }
 
-fn commit(manager: &Arc<Store>, frame: &Frame) {
-    Subscriber::on_commit(&**manager, frame);
+fn commit(store: &Arc<Store>, frame: &Frame) {
+    Subscriber::on_commit(&**store, frame);
 }
 
 /// Commits enough rows that their digest is written only as the file is closed or synced.
-fn commit_many(manager: &Arc<Store>, shard: &ShardId) {
-    (0..64).for_each(|n| commit(manager, &put(shard, &format!("one of many {n}"), "v", 1)));
+fn commit_many(store: &Arc<Store>, shard: &ShardId) {
+    (0..64).for_each(|n| commit(store, &put(shard, &format!("one of many {n}"), "v", 1)));
 }
 
 fn value_of(shard: &Shard, name: &str) -> Option<Vec<u8>> {
@@ -182,7 +187,7 @@ impl Shard {
 
     /// Waits until everything committed before the call is in the file, whatever stands in the way meanwhile.
     fn wait_applied(&self) {
-        let _: Result<(), ()> = self.overlay().wait_past(self.overlay().last(), || Ok(()));
+        let _: Result<(), ()> = self.overlay().wait_until_applied(self.overlay().last(), || Ok(()));
     }
 
     fn overlay(&self) -> &super::memory::overlay::Overlay {

@@ -8,14 +8,13 @@ use proptest::prelude::*;
 use super::*;
 use crate::clock::OsClock;
 use crate::store::compare::ScanPosition;
-use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::{PageQuery, StoredRow};
 
 /// The characters that keys are made of. They cover the edge cases of key order: ASCII, the boundaries between UTF-8's encoded lengths,
 /// both sides of the surrogate gap, and the last code points.
-const PIECES: [&str; 12] = [
+const KEY_CHARACTERS: [&str; 12] = [
     "a",
     "b",
     "/",
@@ -32,8 +31,8 @@ const PIECES: [&str; 12] = [
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A frame: key, delete or not, how far its ballot is above its version.
-    Commit(String, bool, u8),
+    /// Commits a frame with a new version.
+    Commit { name: String, is_delete: bool, ballot_above_version: u8 },
     /// Commits an earlier frame again. The number is its index, modulo the number of frames.
     Repeat(usize),
     /// Blocks the applier, so that frames stay in memory until the next `Apply`, `Reopen` or `Evict`.
@@ -45,27 +44,29 @@ enum Step {
     /// Opens another shard, which closes this one's file, since only one may be open.
     Evict,
     /// Compares all reads with the model, listing this prefix in pages of this size.
-    Check(String, usize),
+    Check { prefix: String, limit: usize },
 }
 
 fn text(pieces: std::ops::Range<usize>) -> impl Strategy<Value = String> {
-    prop::collection::vec(prop::sample::select(&PIECES[..]), pieces).prop_map(|pieces| pieces.concat())
+    prop::collection::vec(prop::sample::select(&KEY_CHARACTERS[..]), pieces).prop_map(|pieces| pieces.concat())
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (text(1..4), prop::bool::weighted(0.3), prop_oneof![3 => Just(0_u8), 1 => 1..9_u8])
-            .prop_map(|(key, del, above)| Step::Commit(key, del, above)),
+            .prop_map(|(name, is_delete, ballot_above_version)| Step::Commit { name, is_delete, ballot_above_version }),
         2 => any::<prop::sample::Index>().prop_map(|index| Step::Repeat(index.index(64))),
         1 => Just(Step::Hold),
         1 => Just(Step::Apply),
         1 => Just(Step::Reopen),
         1 => Just(Step::Evict),
-        4 => (text(0..3), 1..5_usize).prop_map(|(prefix, limit)| Step::Check(prefix, limit)),
+        4 => (text(0..3), 1..5_usize).prop_map(|(prefix, limit)| Step::Check { prefix, limit }),
     ]
 }
 
 type Model = BTreeMap<String, StoredRow>;
+/// A key and its version, as peers exchange them to compare rows. Deleted keys have one too.
+type Pair = (Key, Ballot);
 
 fn check_digest(shard: &Shard, model: &Model) {
     let mut digest = Digest::new(Ballot::ZERO);
@@ -75,8 +76,18 @@ fn check_digest(shard: &Shard, model: &Model) {
     assert_eq!(shard.digest().unwrap(), digest);
 }
 
-/// Asserts that pages, pairs (keys with their versions), single reads and statistics all match the model.
-fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
+/// Asserts that every way of reading the shard matches the model.
+fn check_reads(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
+    let pairs: Vec<Pair> = model.iter().map(|(name, row)| (key(name), row.upd)).collect();
+    check_pages(shard, model, prefix, limit);
+    check_pairs(shard, &pairs, limit);
+    check_next_pairs(shard, &pairs, limit);
+    check_versions(shard, &pairs);
+    check_single_reads(shard, model);
+    check_stats(shard, model);
+}
+
+fn check_pages(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
     let live: Vec<(String, Vec<u8>, Ballot)> = model
         .iter()
         .filter(|(key, _)| key.starts_with(prefix))
@@ -102,51 +113,78 @@ fn check(shard: &Shard, model: &Model, prefix: &str, limit: usize) {
             .collect();
         assert_eq!(paged, expected, "prefix {prefix:?}");
     }
-    // `pairs` lists keys in order, tombstones included.
-    let mut pairs = Vec::new();
+}
+
+/// The digest buckets, into which keys are hashed, of the first two keys.
+fn first_two_buckets(pairs: &[Pair]) -> Buckets {
+    pairs.iter().take(2).map(|(key, _)| bucket_of(key.as_str())).collect()
+}
+
+fn pairs_in(buckets: &Buckets, pairs: &[Pair]) -> Vec<Pair> {
+    pairs.iter().filter(|(key, _)| buckets.contains(bucket_of(key.as_str()))).cloned().collect()
+}
+
+/// `Shard::pairs` lists the pairs of some buckets in key order.
+fn check_pairs(shard: &Shard, expected: &[Pair], limit: usize) {
+    let mut listed: Vec<Pair> = Vec::new();
     loop {
-        let after = pairs.last().map(|(key, _): &(Key, Ballot)| key.clone());
-        let more = shard.pairs(&Buckets::all(), after.as_ref(), limit).unwrap();
-        let ended = more.len() < limit;
-        pairs.extend(more);
-        if ended {
+        let after = listed.last().map(|(key, _)| key);
+        let chunk = shard.pairs(&Buckets::all(), after, limit).unwrap();
+        let is_last = chunk.len() < limit;
+        listed.extend(chunk);
+        if is_last {
             break;
         }
     }
-    let expected: Vec<_> = model.iter().map(|(name, row)| (key(name), row.upd)).collect();
-    assert_eq!(pairs, expected);
-    // `next_pairs` does the same for a set of digest buckets: try all, those of the first two keys, and all but those.
-    let few: Buckets = expected.iter().take(2).map(|(key, _)| bucket_of(key.as_str())).collect();
-    for some in [Buckets::all(), few.not(), few] {
-        // It returns keys in any order, and may return a key twice, once with an older version. So keep the newest of each.
-        let (mut place, mut newest) = (ScanPosition::Start, BTreeMap::new());
-        while place != ScanPosition::End {
-            for (key, upd) in shard.next_pairs(&some, &mut place, limit).unwrap() {
-                assert!(some.hold(&key));
-                let known = newest.entry(key).or_insert(upd);
-                *known = upd.max(*known);
+    assert_eq!(listed, expected);
+    let buckets = first_two_buckets(expected);
+    assert_eq!(shard.pairs(&buckets, None, usize::MAX).unwrap(), pairs_in(&buckets, expected));
+}
+
+/// `Shard::next_pairs` lists them in any order, and may return a key twice, once with an older version.
+fn check_next_pairs(shard: &Shard, expected: &[Pair], limit: usize) {
+    let few = first_two_buckets(expected);
+    for buckets in [Buckets::all(), few.not(), few] {
+        let (mut position, mut newest_by_key) = (ScanPosition::Start, BTreeMap::new());
+        while position != ScanPosition::End {
+            for (key, upd) in shard.next_pairs(&buckets, &mut position, limit).unwrap() {
+                assert!(buckets.contains(bucket_of(key.as_str())));
+                let newest = newest_by_key.entry(key).or_insert(upd);
+                *newest = upd.max(*newest);
             }
         }
-        let held = expected.iter().filter(|(key, _)| some.hold(key)).cloned();
-        assert_eq!(newest, held.collect());
+        assert_eq!(Vec::from_iter(newest_by_key), pairs_in(&buckets, expected));
     }
-    // `versions` loads as many whole buckets as fit into `rows_max`. Every version that it has loaded must be right.
-    for rows_max in [usize::MAX, 3] {
+}
+
+/// `Shard::versions` loads the versions of as many whole buckets as fit into a limit on rows.
+fn check_versions(shard: &Shard, expected: &[Pair]) {
+    // Checks every version that was loaded, and returns their number.
+    let count_loaded = |rows_max| {
         let versions = shard.versions(&Buckets::all(), rows_max).unwrap();
-        let known = expected.iter().filter_map(|(key, upd)| Some((versions.of(key)?, Some(*upd))));
-        let known: Vec<_> = known.collect();
-        assert!(known.len() <= rows_max && (rows_max == 3 || known.len() == expected.len()));
-        assert!(known.iter().all(|(here, expected)| here == expected), "{known:?}");
         assert_eq!(versions.of(&key("absent")).flatten(), None);
-    }
+        let mut count = 0;
+        for (key, upd) in expected {
+            // `None` means that the key's bucket was not loaded.
+            let Some(loaded) = versions.of(key) else { continue };
+            assert_eq!(loaded, Some(*upd), "{key:?}");
+            count += 1;
+        }
+        count
+    };
+    assert_eq!(count_loaded(usize::MAX), expected.len());
+    assert!(count_loaded(3) <= 3);
+}
+
+fn check_single_reads(shard: &Shard, model: &Model) {
     for (name, row) in model {
         assert_eq!(shard.stored(&key(name)).unwrap().as_ref(), Some(row), "{name:?}");
         assert_eq!(shard.read(&key(name)).unwrap(), row.clone().into_row(), "{name:?}");
     }
     assert_eq!(shard.read(&key("absent")).unwrap(), None);
-    let buckets: Buckets = model.keys().take(2).map(|name| bucket_of(name)).collect();
-    let expected: Vec<_> = expected.into_iter().filter(|(key, _)| buckets.hold(key)).collect();
-    assert_eq!(shard.pairs(&buckets, None, usize::MAX).unwrap(), expected);
+}
+
+fn check_stats(shard: &Shard, model: &Model) {
     let stats = shard.stats().unwrap();
     assert_eq!(stats.keys, u64::try_from(model.values().filter(|row| row.op != Op::Del).count()).unwrap());
     assert_eq!(stats.last_upd, model.values().map(|row| row.upd).max().unwrap_or_default());
@@ -160,12 +198,12 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let runtime = runtime();
         let _entered = runtime.enter();
-        let begin = || {
+        let open_store = || {
             let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
             Store::with_config(config, OsClock::shared()).unwrap()
         };
-        let mut manager = begin();
-        let mut shard = manager.open(&a()).unwrap();
+        let mut store = open_store();
+        let mut shard = store.open(&shard_a()).unwrap();
         let mut model = Model::new();
         let mut frames: Vec<Frame> = Vec::new();
         let mut ballot = 0;
@@ -179,18 +217,19 @@ proptest! {
             }
             while let Some(step) = steps.next_if(|step| !matches!(step, Step::Hold | Step::Apply | Step::Reopen | Step::Evict)) {
                 match step {
-                    Step::Commit(name, del, above) => {
-                        // More than `above` can be, so that each commit is newer than all earlier ones.
+                    Step::Commit { name, is_delete, ballot_above_version } => {
+                        // More than `ballot_above_version` can be, so that each commit is newer than all earlier ones.
                         ballot += 16;
-                        let op = if del { Op::Del } else { Op::Put(Value::from(ballot.to_string().into_bytes())) };
-                        let new = frame(&a(), &name, op, ballot, ballot + i64::from(above));
-                        commit(&manager, &new);
+                        let op = if is_delete { Op::Del } else { Op::Put(Value::from(ballot.to_string().into_bytes())) };
+                        let new = frame(&shard_a(), &name, op, ballot, ballot + i64::from(ballot_above_version));
+                        commit(&store, &new);
                         model.insert(name, StoredRow { op: new.op.clone(), upd: new.upd, ballot: new.ballot });
                         frames.push(new);
                     }
-                    Step::Repeat(nth) if !frames.is_empty() => commit(&manager, &frames[nth % frames.len()]),
-                    Step::Check(prefix, limit) => {
-                        check(&shard, &model, &prefix, limit);
+                    Step::Repeat(nth) if !frames.is_empty() => commit(&store, &frames[nth % frames.len()]),
+                    Step::Check { prefix, limit } => {
+                        check_reads(&shard, &model, &prefix, limit);
+                        // The digest needs the file's writer, which `hold` has locked.
                         if hold.is_none() {
                             check_digest(&shard, &model);
                         }
@@ -202,26 +241,27 @@ proptest! {
             match steps.next_if(|step| matches!(step, Step::Apply | Step::Reopen | Step::Evict)) {
                 Some(Step::Apply) => shard.wait_applied(),
                 Some(Step::Reopen) => {
-                    runtime.block_on(manager.close()).unwrap();
-                    manager = begin();
-                    shard = manager.open(&a()).unwrap();
+                    runtime.block_on(store.close()).unwrap();
+                    store = open_store();
+                    shard = store.open(&shard_a()).unwrap();
                 }
                 Some(Step::Evict) => {
                     shard.wait_applied();
                     drop(shard);
-                    manager.open(&id("other", "b")).unwrap();
-                    assert!(manager.cached(&a()).is_none());
-                    // With the file closed, `known` answers from memory or not at all. Any answer must match the model.
+                    store.open(&id("other", "b")).unwrap();
+                    assert!(store.cached(&shard_a()).is_none());
+                    // With the file closed, `Store::known` returns the committed row from memory or not at all. Any answer must match the
+                    // model.
                     for name in model.keys().map(String::as_str).chain(["absent"]) {
-                        let known = manager.known(&a(), &key(name)).unwrap();
+                        let known = store.known(&shard_a(), &key(name)).unwrap();
                         assert!(known.is_none_or(|known| known.row.as_ref() == model.get(name)), "{name:?}");
                     }
-                    shard = manager.open(&a()).unwrap();
+                    shard = store.open(&shard_a()).unwrap();
                 }
                 _ => {}
             }
         }
-        check(&shard, &model, "", 3);
+        check_reads(&shard, &model, "", 3);
         check_digest(&shard, &model);
         prop_assert_eq!(runtime.block_on(listed(&shard, "")).len(), model.values().filter(|r| r.op != Op::Del).count());
     }
@@ -231,11 +271,11 @@ proptest! {
 /// ahead. A page that mixed two moments would show another difference. The second key sorts first.
 #[test]
 fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     let [first, second] = ["z-first", "a-second"];
     let write = |name: &str, n: i64| {
         let op = Op::Put(Value::from(n.to_string().into_bytes()));
-        commit(&manager, &frame(&a(), name, op, n, n));
+        commit(&store, &frame(&shard_a(), name, op, n, n));
     };
     write(first, 1);
     write(second, 1);
@@ -266,100 +306,101 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
 /// A *revote* is a later round that chooses the same record again. The last two arguments of `frame` are version and ballot.
 #[test]
 fn a_revote_keeps_its_version_and_raises_its_ballot() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     let row = |value, upd, ballot| {
         Some(StoredRow { op: Op::Put(Value::from(value)), upd: Ballot(upd), ballot: Ballot(ballot) })
     };
     // How many rows have a separate ballot in the file, because it is above their version.
-    let beside = || {
-        let theirs = rusqlite::Connection::open(shard.path()).unwrap();
-        theirs.query_row("SELECT count(*) FROM outrigger_ballot", [], |row| row.get::<_, i64>(0)).unwrap()
+    let separate_ballot_count = || {
+        let external = rusqlite::Connection::open(shard.path()).unwrap();
+        external.query_row("SELECT count(*) FROM outrigger_ballot", [], |row| row.get::<_, i64>(0)).unwrap()
     };
-    commit(&manager, &put(&a(), "k", "v", 10));
+    commit(&store, &put(&shard_a(), "k", "v", 10));
     shard.wait_applied();
-    assert_eq!(beside(), 0);
-    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("v")), 10, 30));
+    assert_eq!(separate_ballot_count(), 0);
+    commit(&store, &frame(&shard_a(), "k", Op::Put(Value::from("v")), 10, 30));
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     shard.wait_applied();
-    assert_eq!((shard.stored(&key("k")).unwrap(), beside()), (row("v", 10, 30), 1));
+    assert_eq!((shard.stored(&key("k")).unwrap(), separate_ballot_count()), (row("v", 10, 30), 1));
     // A frame changes nothing if its ballot is below the row's (even if above the row's version), or equal to it.
-    for late in [put(&a(), "k", "late", 20), frame(&a(), "k", Op::Del, 10, 30)] {
-        commit(&manager, &late);
+    for late in [put(&shard_a(), "k", "late", 20), frame(&shard_a(), "k", Op::Del, 10, 30)] {
+        commit(&store, &late);
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
         shard.wait_applied();
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     }
     // A frame with an older version changes nothing, even with a higher ballot.
-    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("old")), 5, 40));
+    commit(&store, &frame(&shard_a(), "k", Op::Put(Value::from("old")), 5, 40));
     shard.wait_applied();
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
-    commit(&manager, &put(&a(), "k", "w", 50));
+    commit(&store, &put(&shard_a(), "k", "w", 50));
     shard.wait_applied();
-    assert_eq!((shard.stored(&key("k")).unwrap(), beside()), (row("w", 50, 50), 0));
+    assert_eq!((shard.stored(&key("k")).unwrap(), separate_ballot_count()), (row("w", 50, 50), 0));
 }
 
 #[test]
 fn pages_are_bounded_in_bytes() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     for (n, name) in ["a", "b", "c"].into_iter().enumerate() {
         let n = i64::try_from(n).unwrap() + 1;
-        commit(&manager, &frame(&a(), name, Op::Put(Value::from(vec![0; 100])), n, n));
+        commit(&store, &frame(&shard_a(), name, Op::Put(Value::from(vec![0; 100])), n, n));
     }
     // Each row counts 101 bytes, for its key and its value. A page has at least one row, however low the limit.
-    let sized = |bytes_max| shard.page(&PageQuery { bytes_max, ..PageQuery::prefix("") }).unwrap();
-    assert_eq!((sized(303).items.len(), sized(303).next), (3, None));
-    assert_eq!((sized(302).items.len(), sized(302).next), (2, Some(key("b"))));
-    assert_eq!((sized(1).items.len(), sized(1).next), (1, Some(key("a"))));
+    let page_within = |bytes_max| shard.page(&PageQuery { bytes_max, ..PageQuery::prefix("") }).unwrap();
+    assert_eq!((page_within(303).items.len(), page_within(303).next), (3, None));
+    assert_eq!((page_within(302).items.len(), page_within(302).next), (2, Some(key("b"))));
+    assert_eq!((page_within(1).items.len(), page_within(1).next), (1, Some(key("a"))));
 }
 
-/// A snapshot first copies the frames in memory (the excerpt), and then opens the file. A batch that reaches the file in between may hold
+/// A snapshot first copies the frames in memory (the overlay), and then opens the file. A batch that reaches the file in between may hold
 /// later frames without earlier ones, so the snapshot has to start over.
 #[test]
-fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
-    let (_dir, manager, shard) = opened();
-    commit(&manager, &put(&a(), "k", "v", 1));
+fn a_snapshot_starts_over_if_the_file_is_newer_than_its_copy_of_the_overlay() {
+    const BEFORE_ANY_EXPIRY: i64 = i64::MIN;
+    let (_dir, store, shard) = opened();
+    commit(&store, &put(&shard_a(), "k", "v", 1));
     shard.wait_applied();
     let conn = schema::open_reader(&crate::disk::OsDisk, shard.path()).unwrap();
     let range = KeyRange::new("", None);
     let mut tries = 0;
-    // The closure takes the excerpt. On the first two tries a newer frame then reaches the file, so only the third try counts.
-    let snapshot = Snapshot::open(&conn, shard.path(), i64::MIN, || {
+    // The closure copies the overlay. On the first two tries a newer frame then reaches the file, so only the third try counts.
+    let snapshot = Snapshot::open(&conn, shard.path(), BEFORE_ANY_EXPIRY, || {
         tries += 1;
-        let excerpt = range.of(Visibility::Protocol, shard.overlay(), usize::MAX, || ());
+        let overlay_copy = shard.overlay().copy_all_committed();
         if tries <= 2 {
-            commit(&manager, &put(&a(), "k", "v", 1 + tries));
+            commit(&store, &put(&shard_a(), "k", "v", 1 + tries));
             shard.wait_applied();
         }
-        excerpt
+        overlay_copy
     });
-    let mut upds = Vec::new();
+    let mut scanned_versions = Vec::new();
     let emit = |item: crate::store::Item| {
-        upds.push(item.upd);
+        scanned_versions.push(item.upd);
         std::ops::ControlFlow::Continue(())
     };
     snapshot.unwrap().scan(&range, ScanFor::Rows, emit).unwrap();
-    assert_eq!((tries, upds), (3, vec![Ballot(3)]));
+    assert_eq!((tries, scanned_versions), (3, vec![Ballot(3)]));
 }
 
 /// Below the GC floor, what is absent was deleted: a late frame must not bring it back, in memory or in the file.
 #[test]
 fn frames_below_the_gc_floor_do_not_bring_a_row_back() {
-    let (_dir, manager, shard) = opened();
-    commit(&manager, &put(&a(), "old", "v", 50));
+    let (_dir, store, shard) = opened();
+    commit(&store, &put(&shard_a(), "old", "v", 50));
     shard.wait_applied();
     let runtime = runtime();
-    runtime.block_on(manager.close_shard(&shard)).unwrap();
+    runtime.block_on(store.close_shard(&shard)).unwrap();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     file.execute("INSERT INTO outrigger_meta VALUES('gc_floor', 100)", []).unwrap();
     drop(file);
 
-    let shard = manager.open(&a()).unwrap();
+    let shard = store.open(&shard_a()).unwrap();
     assert_eq!(shard.gc_floor(), Ballot(100));
     let hold = shard.hold_applier();
-    commit(&manager, &put(&a(), "deleted", "v", 100));
-    commit(&manager, &put(&a(), "new", "v", 101));
-    commit(&manager, &put(&a(), "old", "w", 60));
-    let seen = || {
+    commit(&store, &put(&shard_a(), "deleted", "v", 100));
+    commit(&store, &put(&shard_a(), "new", "v", 101));
+    commit(&store, &put(&shard_a(), "old", "w", 60));
+    let assert_visible_rows = || {
         assert_eq!(shard.stored(&key("deleted")).unwrap(), None);
         assert_eq!(value_of(&shard, "old").unwrap(), b"w");
         let page = shard.page(&PageQuery::prefix("")).unwrap();
@@ -370,11 +411,11 @@ fn frames_below_the_gc_floor_do_not_bring_a_row_back() {
         );
         assert_eq!(shard.stats().unwrap().keys, 2);
     };
-    seen();
+    assert_visible_rows();
     drop(hold);
     shard.wait_applied();
-    seen();
-    // The next local write is above the floor.
+    assert_visible_rows();
+    // A new write gets a version above the floor.
     let upd = runtime.block_on(shard.put("deleted", "again")).unwrap();
     assert!(upd > Ballot(100));
 }

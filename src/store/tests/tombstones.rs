@@ -11,7 +11,7 @@ use crate::types::Expiry;
 
 /// A deletion with version `upd`, chosen at `ballot`. A higher ballot means that a later round chose it again.
 fn del(name: &str, upd: i64, ballot: i64) -> Frame {
-    frame(&a(), name, Op::Del, upd, ballot)
+    frame(&shard_a(), name, Op::Del, upd, ballot)
 }
 
 fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
@@ -21,55 +21,65 @@ fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
     keys.collect::<Result<_, _>>().unwrap()
 }
 
-/// Commits values below ("old") and above ("new") a floor of 100, and tombstones at it ("gone"), above it ("later"), and chosen again
-/// above it ("again") and below it ("twice").
-fn fill(manager: &Arc<Store>) {
-    let shard = a();
-    for frame in [put(&shard, "old", "v", 5), put(&shard, "new", "v", 500), put(&shard, "gone", "v", 6)] {
-        commit(manager, &frame);
+/// Commits two values and four tombstones. Their keys say where they lie relative to a GC floor of 100.
+fn fill(store: &Arc<Store>) {
+    let shard = shard_a();
+    for frame in
+        [put(&shard, "value_below", "v", 5), put(&shard, "value_above", "v", 500), put(&shard, "at_floor", "v", 6)]
+    {
+        commit(store, &frame);
     }
-    for frame in [del("gone", 100, 100), del("later", 101, 101), del("again", 90, 300), del("twice", 80, 95)] {
-        commit(manager, &frame);
+    for frame in [
+        del("at_floor", 100, 100),
+        del("above_floor", 101, 101),
+        del("rechosen_above", 90, 300),
+        del("rechosen_below", 80, 95),
+    ] {
+        commit(store, &frame);
     }
 }
 
 #[test]
 fn tombstones_up_to_the_gc_floor_are_removed() {
-    let (_dir, manager, shard) = opened();
-    fill(&manager);
+    let (_dir, store, shard) = opened();
+    fill(&store);
     let before = shard.digest().unwrap();
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 2);
-    // The ballot decides, not the version: "again" has version 90, but stays because it was chosen again at 300.
-    assert_eq!(rows_in_file(&shard, "tombstone"), ["again", "later"], "what was chosen again counts as that round");
-    assert_eq!(rows_in_file(&shard, "outrigger_ballot"), ["again"]);
-    assert_eq!(rows_in_file(&shard, "kv"), ["new", "old"]);
+    // The ballot decides, not the version: "rechosen_above" has version 90, but stays because it was chosen again at 300.
+    assert_eq!(
+        rows_in_file(&shard, "tombstone"),
+        ["above_floor", "rechosen_above"],
+        "tombstones with a ballot above the floor must stay"
+    );
+    assert_eq!(rows_in_file(&shard, "outrigger_ballot"), ["rechosen_above"]);
+    assert_eq!(rows_in_file(&shard, "kv"), ["value_above", "value_below"]);
     let after = shard.digest().unwrap();
     assert_eq!(after, digest_of_rows(&shard));
-    assert!(before.summary().agrees(&after.summary()), "live rows are the same");
-    assert_eq!(manager.summaries().unwrap()[&a()], after.summary());
-    // The count goes by version instead, so it has only "later".
+    assert!(before.summary().agrees(&after.summary()), "the checksum of the values must not change");
+    assert_eq!(store.summaries().unwrap()[&shard_a()], after.summary());
+    // The count goes by version instead, so it has only "above_floor".
     let counted = shard.tombstones().unwrap();
     assert_eq!((counted.count, counted.oldest), (1, Some(Ballot(101))));
     // A key without a row reports the floor as its ballot.
-    let known = |name: &str| shard.known(&key(name)).unwrap();
-    assert_eq!((known("gone").row, known("gone").ballot()), (None, Ballot(100)));
-    assert_eq!(known("again").ballot(), Ballot(300));
-    assert_eq!(known("old").ballot(), Ballot(5));
+    let committed = |name: &str| shard.known(&key(name)).unwrap();
+    assert_eq!((committed("at_floor").row, committed("at_floor").ballot()), (None, Ballot(100)));
+    assert_eq!(committed("rechosen_above").ballot(), Ballot(300));
+    assert_eq!(committed("value_below").ballot(), Ballot(5));
     // A late frame from below the floor does not bring a deleted key back.
-    commit(&manager, &put(&a(), "gone", "late", 99));
-    assert_eq!(value_of(&shard, "gone"), None);
+    commit(&store, &put(&shard_a(), "at_floor", "late", 99));
+    assert_eq!(value_of(&shard, "at_floor"), None);
     shard.wait_applied();
-    assert_eq!((value_of(&shard, "gone"), shard.digest().unwrap()), (None, after));
-    assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 0, "once is enough");
-    assert_eq!(shard.raise_floor(Ballot(50), &[]).unwrap(), 0, "it only rises");
+    assert_eq!((value_of(&shard, "at_floor"), shard.digest().unwrap()), (None, after));
+    assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 0, "the same floor again must remove nothing");
+    assert_eq!(shard.raise_floor(Ballot(50), &[]).unwrap(), 0, "a lower floor must be ignored");
     assert_eq!((shard.gc_floor(), shard.digest().unwrap().floor()), (Ballot(100), Ballot(100)));
 }
 
 /// Another program may leave a tombstone beside a live row. If the row's ballot went with it, an older round could replace the row.
 #[test]
 fn a_row_keeps_its_ballot_when_a_tombstone_beside_it_is_removed() {
-    let (_dir, manager, shard) = opened();
-    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("v")), 5, 50));
+    let (_dir, store, shard) = opened();
+    commit(&store, &frame(&shard_a(), "k", Op::Put(Value::from("v")), 5, 50));
     shard.wait_applied();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     file.execute("INSERT INTO tombstone VALUES('k', 3)", []).unwrap();
@@ -80,12 +90,12 @@ fn a_row_keeps_its_ballot_when_a_tombstone_beside_it_is_removed() {
 #[test]
 fn the_floor_and_the_digest_outlive_the_process() {
     for is_clean in [true, false] {
-        let (dir, manager, shard) = opened();
-        fill(&manager);
+        let (dir, store, shard) = opened();
+        fill(&store);
         shard.raise_floor(Ballot(100), &[]).unwrap();
         let digest = shard.digest().unwrap();
         if is_clean {
-            close(&manager);
+            close(&store);
         }
         // Open a copy of the files, which is like a crash if the store was not closed. `_` is the default org's directory.
         let copy = tempfile::tempdir().unwrap();
@@ -94,7 +104,7 @@ fn the_floor_and_the_digest_outlive_the_process() {
             let entry = entry.unwrap();
             fs::copy(entry.path(), copy.path().join("_").join(entry.file_name())).unwrap();
         }
-        let (_manager, shard) = opened_at(copy.path());
+        let (_store, shard) = opened_at(copy.path());
         assert_eq!((shard.gc_floor(), shard.digest().unwrap()), (Ballot(100), digest));
         assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     }
@@ -103,27 +113,27 @@ fn the_floor_and_the_digest_outlive_the_process() {
 /// Nodes with different GC floors agree if their values do. With the same floor, tombstones above it are compared too.
 #[test]
 fn what_lies_below_the_floor_is_not_compared() {
-    let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
-    fill(&first);
-    fill(&second);
+    let ((_dir, store_a, replica_a), (_other_dir, store_b, replica_b)) = (opened(), opened());
+    fill(&store_a);
+    fill(&store_b);
     // A late frame of the round that first chose this deletion. It changes nothing, since `fill` has committed a higher ballot.
-    commit(&second, &del("again", 90, 90));
-    let of = |shard: &Shard| -> Summary { shard.digest().unwrap().summary() };
-    one.raise_floor(Ballot(100), &[]).unwrap();
-    assert!(of(&one).agrees(&of(&other)), "between floors live rows alone are compared");
-    other.raise_floor(Ballot(100), &[]).unwrap();
-    assert_eq!(of(&one), of(&other));
-    commit(&second, &del("more", 700, 700));
-    assert!(!of(&one).agrees(&of(&other)), "above it they are");
+    commit(&store_b, &del("rechosen_above", 90, 90));
+    let summary = |shard: &Shard| -> Summary { shard.digest().unwrap().summary() };
+    replica_a.raise_floor(Ballot(100), &[]).unwrap();
+    assert!(summary(&replica_a).agrees(&summary(&replica_b)), "with different floors, only values are compared");
+    replica_b.raise_floor(Ballot(100), &[]).unwrap();
+    assert_eq!(summary(&replica_a), summary(&replica_b));
+    commit(&store_b, &del("more", 700, 700));
+    assert!(!summary(&replica_a).agrees(&summary(&replica_b)), "with the same floor, tombstones above it are compared");
 }
 
 #[test]
 fn more_tombstones_than_fit_into_one_transaction_are_removed() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     for n in 0..20_000 {
-        commit(&manager, &del(&format!("k{n:05}"), 1 + n % 10, 1 + n % 10));
+        commit(&store, &del(&format!("k{n:05}"), 1 + n % 10, 1 + n % 10));
     }
-    commit(&manager, &del("kept", 1_000, 1_000));
+    commit(&store, &del("kept", 1_000, 1_000));
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 20_000);
     assert_eq!(rows_in_file(&shard, "tombstone"), ["kept"]);
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
@@ -131,64 +141,66 @@ fn more_tombstones_than_fit_into_one_transaction_are_removed() {
 
 /// Rows whose deletion this node has missed are removed as the floor rises, with their expiry times. A row above the floor stays.
 #[test]
-fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
-    let (_dir, manager, shard) = opened();
-    fill(&manager);
-    let lent = Value::from("v").expiring(Some(Expiry(i64::MAX)));
-    commit(&manager, &frame(&a(), "lent", Op::Put(lent), 7, 7));
-    let watch = manager.feed().watch(&a(), vec![String::new()], None, Arc::default()).unwrap();
-    shard.raise_floor(Ballot(100), &["old", "new", "never", "lent"].map(key)).unwrap();
-    // The removals produce no events, so the shard's watchers are cut off.
-    assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "nobody can tell who watches what went");
+fn rows_that_were_deleted_elsewhere_are_removed_unless_above_the_floor() {
+    let (_dir, store, shard) = opened();
+    fill(&store);
+    let expiring = Value::from("v").expiring(Some(Expiry(i64::MAX)));
+    commit(&store, &frame(&shard_a(), "with_expiry", Op::Put(expiring), 7, 7));
+    let watch = store.feed().watch(&shard_a(), vec![String::new()], None, Arc::default()).unwrap();
+    shard.raise_floor(Ballot(100), &["value_below", "value_above", "never", "with_expiry"].map(key)).unwrap();
+    // The removals produce no events, so the feed has lost track of the shard.
+    assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "the watcher must be cut off");
     assert_eq!(rows_in_file(&shard, "outrigger_expiry"), [""; 0]);
-    assert_eq!((value_of(&shard, "old"), value_of(&shard, "new").is_some()), (None, true));
+    assert_eq!((value_of(&shard, "value_below"), value_of(&shard, "value_above").is_some()), (None, true));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
 /// What two replicas compare before they raise the GC floor: the rows up to some version, whatever came since.
 #[test]
 fn old_rows_are_compared_apart_from_new_ones() {
-    let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
-    fill(&first);
-    fill(&second);
-    commit(&second, &put(&a(), "newest", "v", 900));
-    commit(&second, &del("deleted lately", 901, 901));
-    // The digest of the rows with versions up to 400. Tombstones count only if they are above `above`.
-    let old = |shard: &Shard, above: i64| shard.digest_of_old(Ballot(above), Ballot(400)).unwrap();
-    assert_eq!(old(&one, 0), old(&other, 0));
-    commit(&second, &del("old", 399, 399));
-    assert_eq!(old(&one, 0).differing(&old(&other, 0)).iter().collect::<Vec<_>>(), [bucket_of("old")]);
+    let ((_dir, store_a, replica_a), (_other_dir, store_b, replica_b)) = (opened(), opened());
+    fill(&store_a);
+    fill(&store_b);
+    commit(&store_b, &put(&shard_a(), "newest", "v", 900));
+    commit(&store_b, &del("deleted lately", 901, 901));
+    // Both cover the rows with versions up to 400. The second leaves out the tombstones that a floor of 100 removes.
+    let digest = |shard: &Shard| shard.digest_of_old(Ballot::ZERO, Ballot(400)).unwrap();
+    let digest_above_floor = |shard: &Shard| shard.digest_of_old(Ballot(100), Ballot(400)).unwrap();
+    assert_eq!(digest(&replica_a), digest(&replica_b));
+    commit(&store_b, &del("value_below", 399, 399));
+    let differing_buckets = digest(&replica_a).differing(&digest(&replica_b));
+    assert_eq!(differing_buckets.iter().collect::<Vec<_>>(), [bucket_of("value_below")]);
     // After only one replica has raised its floor, the digests agree only if the tombstones up to that floor are left out.
-    commit(&first, &del("old", 399, 399));
-    one.raise_floor(Ballot(100), &[]).unwrap();
-    assert_ne!(old(&one, 0), old(&other, 0));
-    assert_eq!(old(&one, 100), old(&other, 100));
+    commit(&store_a, &del("value_below", 399, 399));
+    replica_a.raise_floor(Ballot(100), &[]).unwrap();
+    assert_ne!(digest(&replica_a), digest(&replica_b));
+    assert_eq!(digest_above_floor(&replica_a), digest_above_floor(&replica_b));
 }
 
 /// A file shrinks once its last tombstones are removed.
 #[test]
 fn a_file_without_rows_shrinks() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     let large = Value::from(vec![b'v'; 64 * 1024]);
     for n in 0..100 {
-        commit(&manager, &frame(&a(), &format!("k{n}"), Op::Put(large.clone()), 1, 1));
+        commit(&store, &frame(&shard_a(), &format!("k{n}"), Op::Put(large.clone()), 1, 1));
     }
     shard.wait_applied();
     for n in 0..100 {
-        commit(&manager, &del(&format!("k{n}"), 2, 2));
+        commit(&store, &del(&format!("k{n}"), 2, 2));
     }
-    manager.sync_all().unwrap();
+    store.sync_all().unwrap();
     let bytes = || fs::metadata(shard.path()).unwrap().len();
     assert!(bytes() > 100 * 64 * 1024);
     assert_eq!(shard.raise_floor(Ballot(1), &[]).unwrap(), 0);
     // The tombstones, at ballot 2, are still there, so the file has not shrunk.
-    assert!(bytes() > 100 * 64 * 1024, "deletions are remembered in it");
+    assert!(bytes() > 100 * 64 * 1024, "the file must not shrink while it has tombstones");
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 100);
     assert!(bytes() < 256 * 1024, "{} bytes", bytes());
     // The file is kept for its GC floor.
-    commit(&manager, &put(&a(), "k1", "late", 99));
-    commit(&manager, &put(&a(), "k2", "new", 101));
-    manager.sync_all().unwrap();
+    commit(&store, &put(&shard_a(), "k1", "late", 99));
+    commit(&store, &put(&shard_a(), "k2", "new", 101));
+    store.sync_all().unwrap();
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "k2")), (None, Some(b"new".to_vec())));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }

@@ -1,8 +1,9 @@
 //! Tests of the store on a full disk and after failed writes. A full disk loses nothing and is retried. A fatal error *spoils* (poisons)
 //! the shard, which then repeats that error to every caller.
 //!
-//! `commit` hands the store a chosen frame, as the replicator would; the numbers in `put` and `frame` are its version and ballot. `a()` is
-//! the usual test shard. `trouble()` is the store's public description of a fault, and `is_passing` says whether an error is transient.
+//! `commit` hands the store a chosen frame, as the replicator would; the numbers in `put` and `frame` are its version and ballot.
+//! `shard_a()` is the usual test shard. `trouble()` is the store's public description of a fault, and `is_passing` says whether an error is
+//! transient.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -19,11 +20,11 @@ impl SmallDisk {
     fn mount(size: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mut mount = Command::new("mount");
-        let said = mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(dir.path()).output();
-        if said.as_ref().is_ok_and(|said| said.status.success()) {
+        let mounted = mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(dir.path()).output();
+        if mounted.as_ref().is_ok_and(|mounted| mounted.status.success()) {
             return Some(Self(dir));
         }
-        eprintln!("skipped: cannot mount a small file system here: {said:?}");
+        eprintln!("skipped: cannot mount a small file system here: {mounted:?}");
         None
     }
 
@@ -48,21 +49,21 @@ fn fill(path: &Path) {
 #[test]
 fn a_full_disk_loses_nothing_and_is_retried() {
     let Some(disk) = SmallDisk::mount("4m") else { return };
-    let manager = Store::new(disk.path().join("data")).unwrap();
-    let shard = manager.open(&a()).unwrap();
-    commit(&manager, &put(&a(), "before", "v", 1));
-    manager.sync_all().unwrap();
+    let store = Store::new(disk.path().join("data")).unwrap();
+    let shard = store.open(&shard_a()).unwrap();
+    commit(&store, &put(&shard_a(), "before", "v", 1));
+    store.sync_all().unwrap();
     let ballast = disk.path().join("ballast");
     fill(&ballast);
     for n in 0..300_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
-        commit(&manager, &frame(&a(), &format!("k{n}"), op, n + 2, n + 2));
+        commit(&store, &frame(&shard_a(), &format!("k{n}"), op, n + 2, n + 2));
     }
     // A shard whose file cannot even be created.
-    commit(&manager, &put(&id("other", "b"), "k", "v", 1));
-    assert!(matches!(manager.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
-    assert!(matches!(manager.open(&id("other", "c")), Err(Error::Rejected(Rejection::DiskFull(_)))));
-    let trouble = manager.trouble().unwrap();
+    commit(&store, &put(&id("other", "b"), "k", "v", 1));
+    assert!(matches!(store.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
+    assert!(matches!(store.open(&id("other", "c")), Err(Error::Rejected(Rejection::DiskFull(_)))));
+    let trouble = store.trouble().unwrap();
     // The description is public, so it must name neither a file nor an org.
     assert!(trouble.contains("disk full") && !trouble.contains(".db") && !trouble.contains("other"), "{trouble}");
     assert_eq!(value_of(&shard, "k299").unwrap().len(), 1_000);
@@ -74,21 +75,21 @@ fn a_full_disk_loses_nothing_and_is_retried() {
 
     fs::remove_file(&ballast).unwrap();
     shard.wait_applied();
-    manager.open(&id("other", "b")).unwrap().wait_applied();
-    manager.sync_all().unwrap();
-    assert_eq!(manager.trouble(), None);
+    store.open(&id("other", "b")).unwrap().wait_applied();
+    store.sync_all().unwrap();
+    assert_eq!(store.trouble(), None);
     runtime.block_on(shard.put("new", "v")).unwrap();
-    runtime.block_on(manager.close()).unwrap();
-    let manager = Store::new(disk.path().join("data")).unwrap();
+    runtime.block_on(store.close()).unwrap();
+    let store = Store::new(disk.path().join("data")).unwrap();
     // The 300 keys that were committed on the full disk, plus `before` and `new`.
-    assert_eq!(manager.open(&a()).unwrap().stats().unwrap().keys, 302);
-    assert_eq!(value_of(&manager.open(&id("other", "b")).unwrap(), "k").unwrap(), b"v");
+    assert_eq!(store.open(&shard_a()).unwrap().stats().unwrap().keys, 302);
+    assert_eq!(value_of(&store.open(&id("other", "b")).unwrap(), "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn a_failed_write_spoils_the_shard_with_its_first_error() {
-    let (_dir, manager, shard) = opened();
-    let sound = manager.get(&id("", "b")).await.unwrap();
+    let (_dir, store, shard) = opened();
+    let healthy = store.get(&id("", "b")).await.unwrap();
     // Another connection adds a trigger that makes every insert fail.
     let theirs = rusqlite::Connection::open(shard.path()).unwrap();
     theirs.execute_batch("CREATE TRIGGER no BEFORE INSERT ON kv BEGIN SELECT RAISE(ABORT, 'broken'); END").unwrap();
@@ -97,39 +98,39 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     theirs.execute_batch("DROP TRIGGER no").unwrap();
     assert_eq!(shard.put("k", "v").await.unwrap_err().to_string(), first);
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
-    assert_eq!(manager.sync_all().unwrap_err().to_string(), first);
-    let trouble = manager.trouble().unwrap();
+    assert_eq!(store.sync_all().unwrap_err().to_string(), first);
+    let trouble = store.trouble().unwrap();
     // It is shown at the admin port and to clients of other shards, so it must name neither the shard nor its file.
     assert!(trouble.contains("broken") && !trouble.contains("a.db") && !trouble.contains("_/a"), "{trouble}");
     assert!(first.contains("a.db"), "{first}");
     // Closing and reopening the shard do not clear the error, because the store cannot know which changes its file lacks.
-    assert_eq!(manager.close_shard(&shard).await.unwrap_err().to_string(), first);
-    assert_eq!(manager.get(&a()).await.unwrap_err().to_string(), first);
-    sound.put("k", "v").await.unwrap();
-    assert_eq!(manager.close().await.unwrap_err().to_string(), first);
+    assert_eq!(store.close_shard(&shard).await.unwrap_err().to_string(), first);
+    assert_eq!(store.get(&shard_a()).await.unwrap_err().to_string(), first);
+    healthy.put("k", "v").await.unwrap();
+    assert_eq!(store.close().await.unwrap_err().to_string(), first);
 }
 
 #[tokio::test]
 async fn a_full_memory_refuses_writes() {
-    let (_dir, manager, shard) = opened();
+    let (_dir, store, shard) = opened();
     // Keep frames from reaching the file, and commit 257 MiB: more than the overlay's limit of 256 MiB.
     let hold = shard.hold_applier();
     let mib = Value::from(vec![0; 1024 * 1024]);
     for n in 0..=256_i64 {
-        commit(&manager, &frame(&a(), &format!("k{n}"), Op::Put(mib.clone()), n + 1, n + 1));
+        commit(&store, &frame(&shard_a(), &format!("k{n}"), Op::Put(mib.clone()), n + 1, n + 1));
     }
-    assert!(manager.is_overloaded());
+    assert!(store.is_overloaded());
     // `hold` is a blocking lock, so a write that waited for the file would hang here. This one is refused before that.
     assert!(matches!(shard.put("k", "v").await, Err(Error::Rejected(Rejection::Busy(_)))));
-    assert_eq!(manager.apply_backlog(), 257);
+    assert_eq!(store.apply_backlog(), 257);
     // Only a key's newest frame counts, so overwriting the keys with small values ends the overload.
     for n in 0..=256_i64 {
-        commit(&manager, &put(&a(), &format!("k{n}"), "small", n + 1_000));
+        commit(&store, &put(&shard_a(), &format!("k{n}"), "small", n + 1_000));
     }
-    assert!(!manager.is_overloaded());
+    assert!(!store.is_overloaded());
     drop(hold);
-    manager.sync_all().unwrap();
-    assert_eq!(manager.apply_backlog(), 0);
+    store.sync_all().unwrap();
+    assert_eq!(store.apply_backlog(), 0);
     assert_eq!(value_of(&shard, "k256").unwrap(), b"small");
 }
 
@@ -138,18 +139,18 @@ async fn a_full_memory_refuses_writes() {
 async fn a_new_file_ignores_the_log_of_a_removed_one() {
     let dir = tempfile::tempdir().unwrap();
     let (db, log) = (dir.path().join("acme/a.db"), dir.path().join("acme/a.db-wal"));
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("acme", "a")).await.unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let shard = store.get(&id("acme", "a")).await.unwrap();
     for n in 0..50 {
         shard.put(&format!("k{n}"), vec![b'v'; 1_000]).await.unwrap();
     }
     let left = fs::read(&log).unwrap();
     drop(shard);
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
     fs::remove_file(&db).unwrap();
     fs::write(&log, left).unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("acme", "a")).await.unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let shard = store.get(&id("acme", "a")).await.unwrap();
     assert_eq!(shard.get("k7").await.unwrap(), None);
     shard.put("k7", "new").await.unwrap();
     assert_eq!(value_of(&shard, "k7").unwrap(), b"new");
@@ -161,45 +162,45 @@ async fn a_new_file_ignores_the_log_of_a_removed_one() {
 async fn a_failed_sync_spoils_the_shard() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { idle_evict_after: Duration::ZERO, ..StoreConfig::at(dir.path()) };
-    let manager = Store::with_config(config, OsClock::shared()).unwrap();
-    let shard = manager.get(&id("acme", "a")).await.unwrap();
+    let store = Store::with_config(config, OsClock::shared()).unwrap();
+    let shard = store.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
-    let is_queued = || manager.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
+    let is_queued = || store.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
     eventually("the applier lets go of it", || !is_queued()).await;
     // Moving the org's directory away makes the sync fail. Moving it back must not clear the error.
     let [here, gone] = ["acme", "moved"].map(|name| dir.path().join(name));
     fs::rename(&here, &gone).unwrap();
-    let first = manager.sync_all().unwrap_err().to_string();
+    let first = store.sync_all().unwrap_err().to_string();
     assert!(first.contains("a.db-wal"), "{first}");
     fs::rename(&gone, &here).unwrap();
-    assert_eq!(manager.sync_all().unwrap_err().to_string(), first);
+    assert_eq!(store.sync_all().unwrap_err().to_string(), first);
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
-    assert_eq!(manager.failure().unwrap().to_string(), first);
+    assert_eq!(store.failure().unwrap().to_string(), first);
     // The error also outlasts the eviction of the idle shard.
     drop(shard);
-    manager.evict_idle();
-    assert_eq!(manager.open_shard_count(), 0);
-    assert_eq!(manager.get(&id("acme", "a")).await.unwrap_err().to_string(), first);
+    store.evict_idle();
+    assert_eq!(store.open_shard_count(), 0);
+    assert_eq!(store.get(&id("acme", "a")).await.unwrap_err().to_string(), first);
 }
 
 /// NFS reports a full disk at the sync. A retry would succeed without writing the pages.
 #[test]
 fn a_sync_that_fails_on_a_full_disk_is_not_retried() {
-    let (dir, manager) = store();
+    let (dir, store) = new_store();
     let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
-    assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
+    assert!(store.is_passing(&full("creating")) && !store.is_passing(&full(crate::store::error::SYNCING)));
 }
 
 /// SQLite reports an exceeded disk quota as a plain I/O error, so the store reads `errno` to tell it from a fatal one. A write to
 /// `/dev/full` sets the `errno` of a full disk, and a write to a directory sets another.
 #[test]
 fn errno_tells_a_full_disk_from_a_broken_one() {
-    let (dir, manager) = store();
+    let (dir, store) = new_store();
     for (written, is_full) in [(Path::new("/dev/full"), true), (dir.path(), false)] {
         let failure =
             rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_WRITE), None);
         fs::write(written, "x").unwrap_err();
-        assert_eq!(manager.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
+        assert_eq!(store.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
     }
 }
 
@@ -207,23 +208,23 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
 #[test]
 fn a_file_shrinks_with_almost_no_free_space() {
     let Some(disk) = SmallDisk::mount("16m") else { return };
-    let manager = Store::new(disk.path()).unwrap();
-    manager.with_replicator(Arc::new(Durable));
-    let (shard, large) = (a(), Op::Put(Value::from(vec![b'x'; 1 << 20])));
+    let store = Store::new(disk.path()).unwrap();
+    store.with_replicator(Arc::new(Durable));
+    let (shard, large) = (shard_a(), Op::Put(Value::from(vec![b'x'; 1 << 20])));
     // Write two values of 1 MiB and delete the first, which leaves free pages in the middle of the file.
     for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {
-        commit(&manager, &frame(&shard, name, op, n, n));
-        manager.sync_all().unwrap();
+        commit(&store, &frame(&shard, name, op, n, n));
+        store.sync_all().unwrap();
     }
-    let open = manager.open(&shard).unwrap();
+    let open = store.open(&shard).unwrap();
     open.with_writer(|writer| writer.checkpoint_truncate()).unwrap().unwrap();
     // Fill the disk, except for 200 kB.
     fs::write(disk.path().join("little"), vec![1; 200_000]).unwrap();
     fill(&disk.path().join("ballast"));
     fs::remove_file(disk.path().join("little")).unwrap();
     // Reserve space for deletions, and shrink every file as far as possible. Little more than the one value must remain.
-    manager.keep_margin(1 << 20);
-    manager.shrink_all_next().unwrap();
-    while manager.shrink() {}
+    store.keep_margin(1 << 20);
+    store.shrink_all_next().unwrap();
+    while store.shrink() {}
     assert!(open.bytes_on_disk() < 1_200_000, "{}", open.bytes_on_disk());
 }
