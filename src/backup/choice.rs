@@ -1,16 +1,18 @@
-//! Chooses the backups that a restore starts from. An unreadable history fails the restore only if it may hold a newer state.
+//! Chooses the backups that a restore starts from.
 //!
-//! A *history* is all backups of one cluster, and a repository may hold several. Each history offers its best candidate: a *restore point*,
-//! which is a backup and the changes logged after it. `precedence.rs` decides among those. If there is no candidate, this file also works
-//! out why, for example that the location is mistyped.
+//! A repository may hold several *histories*; each is all backups of one cluster. This file finds each history's best *candidate*: a backup
+//! and the changes logged after it, which together are a *restore point*. `precedence.rs` decides among the candidates.
+//!
+//! A history that cannot be read fails the restore only if it may hold a newer state. If there is no candidate at all, this file works out
+//! why, for example that the location is mistyped.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
+use super::ancestry::union_of_disks;
 use super::error::BackupError;
 use super::format::{BackupId, BackupName, histories, show_date};
-use super::lineage::joined;
 use super::point::RestorePoint;
-use super::precedence::{self, OfferedState, covers};
+use super::precedence::{self, CandidateSummary, covers};
 use super::repository::{REQUESTS_MAX, Repository};
 use crate::types::ShardId;
 
@@ -21,7 +23,7 @@ const SEARCHED_PAGES_MAX: usize = 10;
 #[derive(Debug, Clone, Default)]
 pub struct RestoreTarget {
     pub history: Option<BackupId>,
-    /// In Unix milliseconds.
+    /// The date to restore to, in Unix milliseconds.
     pub at: Option<i64>,
     /// An org, or `org/namespace`.
     pub only: Option<String>,
@@ -33,7 +35,7 @@ pub struct RestoreTarget {
 #[derive(Debug)]
 pub struct RestorePlan {
     pub base: RestorePoint,
-    /// Backups of fewer shards, which take precedence over the base. The narrowest is first.
+    /// Backups of one org or shard, which are newer than the base and take precedence over the base. The narrowest is first.
     pub partial: Vec<RestorePoint>,
     /// A note for each candidate backup that was not used.
     pub passed_over: Vec<String>,
@@ -49,8 +51,8 @@ impl RestorePlan {
     /// The storage ids by which a cluster that is restored from this plan recognizes its ancestors.
     pub(super) fn disks(&self) -> Vec<u64> {
         self.points()
-            .flat_map(|point| [&point.manifest.disks, &point.manifest.follows])
-            .fold(Vec::new(), |all, more| joined(&all, more))
+            .flat_map(|point| [&point.manifest.disks, &point.manifest.restored_from_disks])
+            .fold(Vec::new(), |all, more| union_of_disks(&all, more))
     }
 
     /// Whether `shard` is wanted, and `from` is the point that it is read from.
@@ -65,8 +67,8 @@ impl RestorePlan {
 struct RestoreCandidate {
     /// The backup to begin with.
     name: BackupName,
-    /// Why its manifest cannot be read.
-    fault: Option<BackupError>,
+    /// Set if the manifest of that backup cannot be read.
+    manifest_error: Option<BackupError>,
     /// The restore point of that backup, or else of an earlier one. Its shards are left out to save memory, as histories may be many.
     point: Option<RestorePoint>,
     keys: u64,
@@ -74,18 +76,30 @@ struct RestoreCandidate {
 
 impl RestoreCandidate {
     /// The date up to which the history has writes, in Unix milliseconds. A damaged backup counts too.
-    fn reach(&self) -> i64 {
-        let reach = self.point.as_ref().map_or(0, RestorePoint::reach);
-        if self.fault.is_some() { reach.max(self.name.ended) } else { reach }
+    fn last_write_date(&self) -> i64 {
+        let restorable_until = self.point.as_ref().map_or(0, RestorePoint::reach);
+        if self.manifest_error.is_some() { restorable_until.max(self.name.ended) } else { restorable_until }
     }
 
-    fn state(&self) -> Option<OfferedState<'_>> {
-        Some(OfferedState { name: self.name, manifest: &self.point.as_ref()?.manifest, reach: self.reach() })
+    /// What `precedence.rs` compares. `None` if no manifest can be read.
+    fn summary(&self) -> Option<CandidateSummary<'_>> {
+        let manifest = &self.point.as_ref()?.manifest;
+        Some(CandidateSummary { name: self.name, manifest, last_write_date: self.last_write_date() })
     }
 
-    fn shown(&self) -> String {
+    /// A damaged backup may have keys, even if the one before it had none.
+    fn may_have_keys(&self) -> bool {
+        self.manifest_error.is_some() || self.point.as_ref().is_some_and(|point| !point.manifest.never_had_keys)
+    }
+
+    fn describe(&self) -> String {
         let cluster = self.point.as_ref().map_or("", |point| &point.manifest.cluster);
-        format!("{} (cluster {cluster:?}, {} keys, until {})", self.name.history, self.keys, show_date(self.reach()))
+        format!(
+            "{} (cluster {cluster:?}, {} keys, until {})",
+            self.name.history,
+            self.keys,
+            show_date(self.last_write_date())
+        )
     }
 }
 
@@ -94,95 +108,112 @@ impl Repository {
     pub async fn choose(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
         let mut names = self.backups().await?;
         names.retain(|name| target.history.is_none_or(|history| name.history == history));
-        // Get each history's candidate. `unread` are those without any readable manifest. Drop those that never had a key.
-        let asked: Vec<_> = histories(&names).map(|names| self.offer(names, target.at)).collect();
-        let offers: Vec<_> = stream::iter(asked).buffered(REQUESTS_MAX).try_collect().await?;
-        let (mut offers, unread): (Vec<_>, Vec<_>) =
-            offers.into_iter().flatten().partition(|offer| offer.point.is_some());
-        offers.retain(|offer| offer.fault.is_some() || offer.state().is_some_and(|state| !state.manifest.is_blank));
+        let searches: Vec<_> = histories(&names).map(|names| self.best_candidate(names, target.at)).collect();
+        let found: Vec<_> = stream::iter(searches).buffered(REQUESTS_MAX).try_collect().await?;
+        let (mut candidates, unreadable): (Vec<_>, Vec<_>) =
+            found.into_iter().flatten().partition(|candidate| candidate.point.is_some());
+        candidates.retain(RestoreCandidate::may_have_keys);
 
-        // Decide among them. The result has indexes into `offers`: those taken, and those of unrelated clusters.
-        let states: Vec<_> = offers.iter().filter_map(RestoreCandidate::state).collect();
-        let shown =
-            |places: &[usize]| -> Vec<_> { places.iter().filter_map(|at| Some(offers.get(*at)?.shown())).collect() };
-        let decided = precedence::decide(&states, target.only.as_deref(), target.at.is_some()).map_err(|rivals| {
-            let (place, all) = (&self.place, shown(&rivals).join(", "));
+        let summaries: Vec<_> = candidates.iter().filter_map(RestoreCandidate::summary).collect();
+        let describe = |indexes: &[usize]| -> Vec<_> {
+            indexes.iter().filter_map(|index| candidates.get(*index)).map(RestoreCandidate::describe).collect()
+        };
+        let is_point_in_time = target.at.is_some();
+        let decision = precedence::decide(&summaries, target.only.as_deref(), is_point_in_time).map_err(|rivals| {
+            let (location, rivals) = (&self.place, describe(&rivals).join(", "));
             BackupError::Failed(format!(
-                "{place} has the backups of several clusters: {all}; restore one with --history"
+                "{location} has the backups of several clusters: {rivals}; restore one with --history"
             ))
         })?;
-        let strangers = shown(&decided.strangers).into_iter();
-        let mut passed_over: Vec<_> =
-            strangers.map(|it| format!("history {it} is passed over: it is another cluster's")).collect();
-        // Load the chosen points. The last covers the most shards, and is the base.
-        let mut partial = Vec::new();
-        for place in decided.taken {
-            if let Some(offer) = offers.get_mut(place) {
-                partial.extend(self.take(offer, &mut passed_over).await?);
+        let mut warnings = Vec::new();
+        for unrelated in describe(&decision.unrelated) {
+            warnings.push(format!("history {unrelated} is passed over: it is another cluster's"));
+        }
+
+        let mut points = Vec::new();
+        for index in decision.chosen {
+            if let Some(candidate) = candidates.get_mut(index) {
+                points.extend(self.load_point(candidate, &mut warnings).await?);
             }
         }
-        let base = partial.pop();
-        // A history that cannot be read may be skipped only if it is older than the base.
-        for offer in unread.into_iter().rev() {
-            passed_over.extend(skip_unreadable(offer, base.as_ref())?);
+        // The last point covers the most shards.
+        let base = points.pop();
+        for candidate in unreadable.into_iter().rev() {
+            warnings.extend(skip_unreadable(candidate, base.as_ref())?);
         }
         match base {
-            Some(base) => Ok(RestorePlan { base, partial, passed_over, target }),
-            None => Err(self.nothing_for(&target, &names).await),
+            Some(base) => Ok(RestorePlan { base, partial: points, passed_over: warnings, target }),
+            None => Err(self.no_backup_error(&target, &names).await),
         }
     }
 
     /// A history id for a cluster that has restored itself from this repository. It is above all dates so far, whatever the clocks say.
-    pub(super) async fn successor(&self, now: i64) -> Result<BackupId, BackupError> {
+    pub(super) async fn successor_history_id(&self, now: i64) -> Result<BackupId, BackupError> {
         let (names, mut date) = (self.backups().await?, now);
         for names in histories(&names) {
-            // If clocks were set back, the highest date is not that of the last backup.
-            if let Some(offer) = self.offer(names, Some(i64::MAX)).await? {
-                date = date.max(1 + offer.reach().max(offer.name.ended).max(offer.name.history.millis()));
+            // Ask for the highest date, not for the last backup: they differ if clocks were set back.
+            if let Some(candidate) = self.best_candidate(names, Some(i64::MAX)).await? {
+                let BackupName { history, ended, .. } = candidate.name;
+                let highest_date = candidate.last_write_date().max(ended).max(history.date_ms());
+                date = date.max(highest_date + 1);
             }
         }
         Ok(BackupId::new(date, rand::random()))
     }
 
     /// The candidate of the history whose backups are `names`, for a restore to the date `at`. `None` if no backup is that old.
-    async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<RestoreCandidate>, BackupError> {
+    async fn best_candidate(
+        &self,
+        names: &[BackupName],
+        at: Option<i64>,
+    ) -> Result<Option<RestoreCandidate>, BackupError> {
         let mut best: Option<RestoreCandidate> = None;
-        for start in precedence::starts(names, at) {
-            let Some(names @ [.., name]) = names.get(..=start) else { continue };
-            let (found, fault) = self.last_readable(names).await?;
-            let mut offer = RestoreCandidate { name: *name, fault, point: None, keys: 0 };
-            if let Some((name, mut manifest)) = found {
-                (offer.keys, manifest.shards) = (manifest.size().0, Vec::new());
-                offer.point = Some(self.follow(name, manifest, at).await?);
+        for start in precedence::possible_start_indexes(names, at) {
+            let Some(up_to_start @ [.., name]) = names.get(..=start) else { continue };
+            let (readable, manifest_error) = self.last_readable(up_to_start).await?;
+            let mut candidate = RestoreCandidate { name: *name, manifest_error, point: None, keys: 0 };
+            if let Some((name, mut manifest)) = readable {
+                let (keys, _bytes) = manifest.size();
+                candidate.keys = keys;
+                manifest.shards = Vec::new();
+                candidate.point = Some(self.with_logged_changes(name, manifest, at).await?);
             }
-            // Keep the candidate that reaches furthest.
-            // If a date occurred twice because clocks were set back, the later occurrence wins.
-            best = best.filter(|best| best.reach() > offer.reach().max(name.ended)).or(Some(offer));
+            // Keep the candidate with the latest writes. If a date occurred twice because clocks were set back, the later backup wins.
+            let date = candidate.last_write_date().max(name.ended);
+            if best.as_ref().is_none_or(|best| best.last_write_date() <= date) {
+                best = Some(candidate);
+            }
         }
         Ok(best)
     }
 
     /// The candidate's restore point, with its shards. An earlier backup replaces a damaged one if its changes reach past the damaged one.
-    async fn take(
+    async fn load_point(
         &self,
-        offer: &mut RestoreCandidate,
-        notes: &mut Vec<String>,
+        candidate: &mut RestoreCandidate,
+        warnings: &mut Vec<String>,
     ) -> Result<Option<RestorePoint>, BackupError> {
-        let Some(point) = offer.point.take() else { return Ok(None) };
-        if let Some(fault) = offer.fault.take() {
-            if !(point.name.ended..=point.reach()).contains(&offer.name.ended) {
+        let Some(point) = candidate.point.take() else { return Ok(None) };
+        if let Some(manifest_error) = candidate.manifest_error.take() {
+            let restorable_dates = point.name.ended..=point.reach();
+            if !restorable_dates.contains(&candidate.name.ended) {
                 let advice = format!("{} takes the backup before", point.flags_for(point.reach()));
-                return Err(if point.manifest.is_blank { fault } else { fault.advise(&advice) });
+                return Err(if point.manifest.never_had_keys {
+                    manifest_error
+                } else {
+                    manifest_error.advise(&advice)
+                });
             }
-            notes.push(format!("{fault}; the backup before it and the changes since then are used instead"));
+            warnings
+                .push(format!("{manifest_error}; the backup before it and the changes since then are used instead"));
         } else if point.at.is_none() {
-            notes.extend(Box::pin(self.sign_of_loss(&point)).await);
+            warnings.extend(Box::pin(self.data_loss_warning(&point)).await);
         }
         Ok(Some(RestorePoint { manifest: self.manifest(point.name).await?, ..point }))
     }
 
     /// The error that explains why none of the backups `names` matches `target`.
-    async fn nothing_for(&self, target: &RestoreTarget, names: &[BackupName]) -> BackupError {
+    async fn no_backup_error(&self, target: &RestoreTarget, names: &[BackupName]) -> BackupError {
         let why = match (names.iter().map(|name| name.ended).min(), &target.only) {
             (None, _) => "has no finished backup".to_owned(),
             (Some(first), _) if target.at.is_some_and(|at| at < first) => {
@@ -193,20 +224,20 @@ impl Repository {
         };
         if target.history.is_none()
             && (names.is_empty() || (target.at.is_none() && target.only.is_none()))
-            && let Err(error) = self.check_unused().await
+            && let Err(error) = self.check_never_used().await
         {
             return error;
         }
-        let of = target.history.map_or_else(String::new, |history| format!(", history {history},"));
-        BackupError::NoBackup(format!("{}{of} {why}", self.place))
+        let history_note = target.history.map_or_else(String::new, |history| format!(", history {history},"));
+        BackupError::NoBackup(format!("{}{history_note} {why}", self.place))
     }
 
     /// For a location that lists no backup: fails if there are signs that it has had some.
-    async fn check_unused(&self) -> Result<(), BackupError> {
-        let place = &self.place;
+    async fn check_never_used(&self) -> Result<(), BackupError> {
+        let location = &self.place;
         if self.objects.list("rows/".to_owned()).page().await?.is_some_and(|page| !page.is_empty()) {
             return Err(BackupError::Failed(format!(
-                "{place} has no finished backup, but rows of one: its manifests in backups/ are lost, or it was broken off"
+                "{location} has no finished backup, but rows of one: its manifests in backups/ are lost, or it was broken off"
             )));
         }
         self.check_location().await
@@ -218,7 +249,7 @@ impl Repository {
         let mut list = self.objects.list(String::new());
         for _ in 0..SEARCHED_PAGES_MAX {
             let page = list.page().await?.unwrap_or_default();
-            if let Some(why) = page.iter().find_map(|object| misplaced(&self.place, &object.name)) {
+            if let Some(why) = page.iter().find_map(|object| wrong_location_hint(&self.place, &object.name)) {
                 return Err(BackupError::Failed(why));
             }
         }
@@ -226,33 +257,39 @@ impl Repository {
     }
 }
 
-/// An error message if the object `name` shows that `place` is the wrong location.
-fn misplaced(place: &str, name: &str) -> Option<String> {
-    let whole = format!("{place}/{name}");
-    if let Some((folder, "_manifest.json" | "manifest.json")) = whole.rsplit_once('/') {
+/// An error message if the object `name` shows that `location` is the wrong location.
+fn wrong_location_hint(location: &str, name: &str) -> Option<String> {
+    let full_name = format!("{location}/{name}");
+    if let Some((folder, "_manifest.json" | "manifest.json")) = full_name.rsplit_once('/') {
         return Some(format!("{folder} is a plain backup and no repository: `outrigger restore {folder}` restores it"));
     }
-    let (root, rest) = whole.rsplit_once("/backups/")?;
-    let is_elsewhere = root != place && BackupName::parse(&format!("backups/{rest}")).is_some();
-    is_elsewhere.then(|| format!("{place} has no backups, but {root} has: name that place, or an empty one"))
+    let (root, rest) = full_name.rsplit_once("/backups/")?;
+    let is_elsewhere = root != location && BackupName::parse(&format!("backups/{rest}")).is_some();
+    is_elsewhere.then(|| format!("{location} has no backups, but {root} has: name that place, or an empty one"))
 }
 
-/// The note for a history without a readable manifest. Fails unless that history is older than `base`.
-fn skip_unreadable(offer: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
-    let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
-    let Some(base) = base else { return Err(fault) };
-    // The base's cluster descends from this history, and its manifest names this backup run or a later one.
-    let is_ancestor = base.manifest.ancestors.iter().any(|it| it.history == name.history && name.run <= it.run);
-    // The id of a successor's history is above all dates before it, even if clocks were wrong.
-    let date = |history: BackupId, date: i64| if base.at.is_none() { date.max(history.millis()) } else { date };
-    let reaches_target = base.at.is_none_or(|at| at == base.reach());
-    // The base's manifest lists the runs that already existed when it began, although their dates are later.
-    let is_misdated = reaches_target && base.manifest.misdated.contains(&name.run);
-    if is_ancestor && reaches_target {
-        Ok(None)
-    } else if is_misdated || date(name.history, name.ended) < date(base.name.history, base.reach()) {
-        Ok(Some(format!("the older history {} is passed over: {fault}", name.history)))
-    } else {
-        Err(fault.advise(&format!("{} restores an older state", base.flags_for(base.reach()))))
+/// Skips a history without a readable manifest, and returns the warning, if one is needed. Fails unless the history is older than `base`.
+fn skip_unreadable(candidate: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
+    let (name, Some(manifest_error)) = (candidate.name, candidate.manifest_error) else { return Ok(None) };
+    let Some(base) = base else { return Err(manifest_error) };
+    let base_reaches_target = base.at.is_none_or(|at| at == base.reach());
+    if base_reaches_target && base.manifest.descends_from(name) {
+        return Ok(None);
     }
+    // Clocks were wrong: the unreadable backup has a later date, but the base's manifest records that it existed first.
+    let existed_before_base = base_reaches_target && base.manifest.future_dated_runs.contains(&name.run);
+    if existed_before_base || is_dated_before(name, base) {
+        return Ok(Some(format!("the older history {} is passed over: {manifest_error}", name.history)));
+    }
+    Err(manifest_error.advise(&format!("{} restores an older state", base.flags_for(base.reach()))))
+}
+
+/// Whether the backup `name` has an earlier date than the state that `base` restores.
+fn is_dated_before(name: BackupName, base: &RestorePoint) -> bool {
+    if base.at.is_some() {
+        return name.ended < base.reach();
+    }
+    // For the latest state, the histories' ids count too. A restored cluster's id is above all earlier dates, even if its clocks are
+    // behind.
+    name.ended.max(name.history.date_ms()) < base.reach().max(base.name.history.date_ms())
 }

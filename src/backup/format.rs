@@ -6,12 +6,15 @@
 //!   changes/<history>/<term>/<n / 1000>/<n>-<ms>  a segment: what changed, in slices of a tenth of a second
 //! ```
 //!
-//! A *history* is the backups of one cluster, and only that cluster writes to it. A *run* makes one backup. It reuses the chunks of its
-//! *parent*, the previous backup, whose rows are unchanged. A *term* is one node's uninterrupted log of changes.
+//! - A *history* is the backups of one cluster. Only that cluster writes to it.
+//! - A *run* makes one backup. It reuses those chunks of its *parent*, the previous backup, whose rows are unchanged.
+//! - A *term* is one node's uninterrupted log of changes.
 //!
-//! `<ended>` and `<ms>` are dates, and are wrong if the clocks were. So order and age are taken from the ids of runs and terms instead.
-//! These hold the cluster's *running time*, which starts as the date, advances by the monotonic clock, and is inherited by a cluster that
-//! restores itself from the repository.
+//! There are two kinds of time, both in milliseconds:
+//!
+//! - A *date* is Unix time from the system clocks, and is wrong if they were. `<ended>`, `<ms>` and the id of a history are dates.
+//! - The cluster's *running time* starts as the date, advances by the monotonic clock, and is never adjusted. A cluster that restores
+//!   itself from the repository inherits it. The ids of runs and terms hold it, and so they decide order and age.
 //!
 //! No name is used twice and no object is modified. So an object that no backup needs is never needed again, and a paused node that deletes
 //! it late does no harm. Each object is MessagePack inside a [seal](super::seal), the envelope in which it is stored.
@@ -46,12 +49,21 @@ const MILLIS_MAX: i64 = 9_999_999_999_999;
 pub struct BackupId(i64, u32);
 
 impl BackupId {
-    /// `chance` is the random number.
-    pub(super) fn new(millis: i64, chance: u32) -> Self {
-        Self(millis.clamp(0, MILLIS_MAX), chance)
+    pub(super) fn new(millis: i64, random: u32) -> Self {
+        Self(millis.clamp(0, MILLIS_MAX), random)
     }
 
-    /// When it began, in milliseconds.
+    /// The start time in the id of a history, which is a date.
+    pub(super) fn date_ms(self) -> i64 {
+        self.0
+    }
+
+    /// The start time in the id of a run or a term, which is running time.
+    pub(super) fn running_time_ms(self) -> i64 {
+        self.0
+    }
+
+    /// The start time, of either kind.
     #[must_use]
     pub fn millis(self) -> i64 {
         self.0
@@ -60,9 +72,9 @@ impl BackupId {
     /// Parses the displayed form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (millis, chance) = text.split_at_checked(13)?;
-        let stamp = Self::new(millis.parse().ok()?, u32::from_str_radix(chance, 16).ok()?);
-        (stamp.to_string() == text).then_some(stamp)
+        let (millis, random) = text.split_at_checked(13)?;
+        let id = Self::new(millis.parse().ok()?, u32::from_str_radix(random, 16).ok()?);
+        (id.to_string() == text).then_some(id)
     }
 }
 
@@ -84,7 +96,7 @@ pub fn show_date(millis: i64) -> String {
 pub struct BackupName {
     pub history: BackupId,
     pub run: BackupId,
-    /// In Unix milliseconds.
+    /// The date at which the backup ended.
     pub ended: i64,
     /// The run of the parent backup, or the default id if there is none.
     pub(super) parent: BackupId,
@@ -130,7 +142,7 @@ impl ChunkName {
     }
 
     /// The full name of the object.
-    pub(super) fn within(self, history: BackupId) -> String {
+    pub(super) fn object_name(self, history: BackupId) -> String {
         format!("{}{}/{:08}", Self::folder(history), self.run, self.number)
     }
 
@@ -140,16 +152,16 @@ impl ChunkName {
     }
 }
 
-/// A position in the change log: a term, and a segment's number within it.
+/// Identifies a segment: its term, and its number within that term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct SegmentNumber {
+pub(super) struct SegmentId {
     pub(super) term: BackupId,
     pub(super) number: u64,
 }
 
-impl SegmentNumber {
-    /// The position of a scheduled backup that no changes follow. It sorts before all others.
-    pub(super) const NONE: Self = Self { term: BackupId(0, 0), number: 0 };
+impl SegmentId {
+    /// Stands in for the first segment in the manifest of a stopping node's final backup, which no segment follows.
+    pub(super) const NEVER_WRITTEN: Self = Self { term: BackupId(0, 0), number: 0 };
 
     pub(super) fn next(self) -> Self {
         Self { number: self.number.saturating_add(1), ..self }
@@ -167,22 +179,22 @@ impl SegmentNumber {
 /// The name of a segment within its history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
-    pub(super) place: SegmentNumber,
+    pub(super) place: SegmentId,
     /// The date of its last slice.
     pub(super) millis: i64,
 }
 
 impl SegmentName {
     /// The full name of the object.
-    pub(super) fn within(self, history: BackupId) -> String {
+    pub(super) fn object_name(self, history: BackupId) -> String {
         format!("{}{:010}-{:013}", self.place.folder(history), self.place.number, self.millis)
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
         let (number, millis) = parts.next()?.split_once('-')?;
-        let place = SegmentNumber { term: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
-        Some(Self { place, millis: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
+        let id = SegmentId { term: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
+        Some(Self { place: id, millis: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
     }
 }
 
@@ -194,11 +206,12 @@ pub(super) struct AncestorHistory {
     pub(super) run: BackupId,
     /// Its `backup.keep`, in milliseconds.
     pub(super) keep: Option<i64>,
-    /// None of its backups ever contained a key.
-    pub(super) is_blank: bool,
+    /// None of its backups ever contained a row.
+    #[serde(rename = "is_blank")]
+    pub(super) never_had_keys: bool,
     /// The ancestor has another `cluster.id`, so this cluster may be only a copy of it. Its history is not deleted.
-    #[serde(default)]
-    pub(super) is_foreign: bool,
+    #[serde(default, rename = "is_foreign")]
+    pub(super) has_other_cluster_id: bool,
 }
 
 /// The manifest of one backup. The program's first version neither writes nor reads the fields marked `serde(default)`.
@@ -208,28 +221,33 @@ pub struct BackupManifest {
     pub node: String,
     /// The version of the node's program.
     pub version: String,
-    /// The org or shard that it is limited to.
+    /// The org or shard that the backup is limited to. `None` if it has all shards.
     pub only: Option<String>,
-    /// The storage ids (disk ids) that the cluster's members have had. A reinstalled cluster has the same `cluster`, but none of these.
+    /// The storage ids (the random id of each data directory) that the cluster's members have had. A reinstalled cluster has the same
+    /// `cluster`, but none of these.
     pub(super) disks: Vec<u64>,
     /// The storage ids of the clusters that this one restored itself from.
-    pub(super) follows: Vec<u64>,
-    /// The histories of the clusters in `follows`, and earlier histories that never contained a key. Sorted.
+    #[serde(rename = "follows")]
+    pub(super) restored_from_disks: Vec<u64>,
+    /// The histories of those clusters, and earlier histories that never contained a row. Sorted.
     #[serde(default)]
     pub(super) ancestors: Vec<AncestorHistory>,
-    /// The last runs of other histories that already existed when this backup began, although their dates are later.
-    #[serde(default)]
-    pub(super) misdated: Vec<BackupId>,
+    /// When this backup began, these runs (each the last of its history) were dated in the future, because some clock was wrong. The list
+    /// tells a restore that they are older than this backup, whatever their dates say.
+    #[serde(default, rename = "misdated")]
+    pub(super) future_dated_runs: Vec<BackupId>,
     /// The date at which the backup began, in Unix milliseconds.
     #[serde(default)]
     pub(super) began: Option<i64>,
     /// `backup.keep`, in milliseconds.
     #[serde(default)]
     pub(super) keep: Option<i64>,
-    /// Neither this backup nor an earlier one contains a key.
-    pub(super) is_blank: bool,
-    /// The first segment that may have changes that this backup lacks. `None` for a manual backup.
-    pub(super) changes: Option<SegmentNumber>,
+    /// Neither this backup nor an earlier one of its history contains a row.
+    #[serde(rename = "is_blank")]
+    pub(super) never_had_keys: bool,
+    /// The first segment that a restore replays on top of this backup. `None` for a manual backup, which has no log of changes.
+    #[serde(rename = "changes")]
+    pub(super) changes: Option<SegmentId>,
     #[serde(deserialize_with = "at_most::<_, _, SAVED_SHARDS_MAX>")]
     pub(super) shards: Vec<SavedShard>,
 }
@@ -241,9 +259,19 @@ impl BackupManifest {
         self.changes.is_some()
     }
 
+    /// Whether this is the final backup of a node that stopped without a majority (`scheduler/stop.rs`).
+    pub(super) fn is_final(&self) -> bool {
+        self.changes == Some(SegmentId::NEVER_WRITTEN)
+    }
+
     /// The date at which the backup began. The first version stored it in the run's id.
     pub(super) fn began(&self, name: BackupName) -> i64 {
-        self.began.unwrap_or(name.run.millis())
+        self.began.unwrap_or(name.run.0)
+    }
+
+    /// Whether this backup's cluster descends from the history of `backup`, as of that backup or a later one.
+    pub(super) fn descends_from(&self, backup: BackupName) -> bool {
+        self.ancestors.iter().any(|ancestor| ancestor.history == backup.history && backup.run <= ancestor.run)
     }
 
     pub(super) fn chunks(&self) -> impl Iterator<Item = &SavedChunk> {
@@ -270,7 +298,8 @@ pub(super) struct SavedShard {
     pub(super) shard: ShardId,
     /// A checksum of the keys and versions, if those were known. A shard that still has this sum need not be read again.
     pub(super) sum: Option<u64>,
-    /// The saved rows include the term's changes up to this position in the change feed. A restore replays only the later ones.
+    /// A position in the term's change feed, which numbers the commits. The saved rows include all changes up to it. A restore replays only
+    /// the later ones.
     pub(super) position: u64,
     pub(super) chunks: Vec<SavedChunk>,
 }
@@ -308,30 +337,46 @@ fn is_zero(count: &u64) -> bool {
 #[serde(transparent)]
 pub(super) struct ChunkRows(#[serde(deserialize_with = "at_most::<_, _, CHUNK_ROWS_MAX>")] pub(super) Vec<SavedRow>);
 
-/// A key, its value or none for a deletion, its type, and the date at which it expires.
+/// One row. It is stored as an array, so its fields have no names: key, value, type, and the date at which it expires.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) ValueType, pub(super) Option<Expiry>);
 
 impl SavedRow {
     pub(super) fn new(key: Key, value: Option<Value>, clock_offset: ClockOffset) -> Self {
         let Some(value) = value else { return Self(key, None, ValueType::String, None) };
-        let (kind, expires) = (value.value_type(), value.expires().map(|expires| clock_offset.shown(expires)));
-        Self(key, Some(value.into_bytes()), kind, expires)
+        let value_type = value.value_type();
+        let expiry_date = value.expires().map(|expires| clock_offset.shown(expires));
+        Self(key, Some(value.into_bytes()), value_type, expiry_date)
     }
 
-    /// Whether it is a part of a paged collection.
+    pub(super) fn key(&self) -> &Key {
+        &self.0
+    }
+
+    /// `None` for a deletion.
+    pub(super) fn value(&self) -> Option<&Bytes> {
+        self.1.as_ref()
+    }
+
+    pub(super) fn value_type(&self) -> ValueType {
+        self.2
+    }
+
+    /// Whether the row is the head or a page of a large collection.
     pub(super) fn is_paged(&self) -> bool {
-        self.0.is_internal() || self.1.clone().is_some_and(|bytes| Value::from(bytes).of_kind(self.2).is_paged())
+        let is_head = |bytes: &Bytes| Value::from(bytes.clone()).of_kind(self.value_type()).is_paged();
+        self.key().is_internal() || self.value().is_some_and(is_head)
     }
 
     /// The lowest format version of an object that contains this row.
     pub(super) fn format(&self) -> u8 {
-        format_of(self.is_paged(), self.2 == ValueType::Stream)
+        format_of(self.is_paged(), self.value_type() == ValueType::Stream)
     }
 
     /// The row's approximate size in an object.
     pub(super) fn bytes(&self) -> usize {
-        self.0.as_str().len() + self.1.as_ref().map_or(0, Bytes::len) + 16
+        const OVERHEAD_BYTES: usize = 16;
+        self.key().as_str().len() + self.value().map_or(0, Bytes::len) + OVERHEAD_BYTES
     }
 }
 
@@ -339,10 +384,12 @@ impl SavedRow {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ChangeSlice {
     /// All of the slice's changes happened after this date.
+    #[serde(rename = "unchanged_until")]
     pub(super) unchanged_until: i64,
     /// All of the slice's changes had happened by this date.
+    #[serde(rename = "millis")]
     pub(super) millis: i64,
-    /// The latest change of each key, with its position in the term. A transaction is never split across slices.
+    /// The latest change of each key, with its position in the change feed. A transaction is never split across slices.
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
     pub(super) behind: Vec<ShardId>,
@@ -366,9 +413,9 @@ mod tests {
         assert_eq!(BackupName::parse(&format!("{backup}.partial")), None);
         assert_eq!(BackupName::parse("backups/../x"), None);
         let chunk = ChunkName { run, number: 3 };
-        assert_eq!(ChunkName::parse(&chunk.within(history)), Some(chunk));
-        let segment = SegmentName { place: SegmentNumber { term: run, number: 1234 }, millis: 9 };
-        assert_eq!(segment.within(history), format!("changes/{history}/{run}/0000001/0000001234-0000000000009"));
-        assert_eq!(SegmentName::parse(&segment.within(history)), Some(segment));
+        assert_eq!(ChunkName::parse(&chunk.object_name(history)), Some(chunk));
+        let segment = SegmentName { place: SegmentId { term: run, number: 1234 }, millis: 9 };
+        assert_eq!(segment.object_name(history), format!("changes/{history}/{run}/0000001/0000001234-0000000000009"));
+        assert_eq!(SegmentName::parse(&segment.object_name(history)), Some(segment));
     }
 }

@@ -2,7 +2,7 @@
 //! backups, all changes are logged too, so a restore can go to any moment. `format.rs` describes the layout.
 //!
 //! ```text
-//!   scheduler (on the lease holder) ──┐                                    ┌─► scheduler/fill: a new cluster
+//!   scheduler (on the lease holder) ──┐                                    ┌─► scheduler: a new cluster
 //!                                     ├─► run ─► repository ─► staging ────┤
 //!   `outrigger backup` ───────────────┘            │ seal                  └─► `outrigger restore`
 //!                                                  ▼
@@ -11,14 +11,14 @@
 //!
 //! `run` makes one backup, for the scheduler on the one node that holds the backup lease, or for the command. `repository` reads and writes
 //! objects, `seal` wraps each so that damage is detected, and `objects` talks to the store. `staging` assembles the rows to restore in a
-//! temporary file. From there the command writes them, or a new cluster restores itself (a *fill*). `retention` deletes expired objects.
+//! temporary file. From there the command writes them, or a new cluster restores itself. `retention` deletes expired objects.
 //!
 //! The plain directory of SQLite files that `outrigger backup DIR` writes is a different format, implemented in `cli/`.
 
+mod ancestry;
 mod choice;
 mod error;
 mod format;
-mod lineage;
 mod location;
 mod objects;
 mod packer;
@@ -37,10 +37,10 @@ mod tree;
 mod typos;
 mod verify;
 
+pub use ancestry::Maker;
 pub use choice::{RestorePlan, RestoreTarget};
 pub use error::BackupError;
 pub use format::{BackupId, BackupManifest, BackupName, show_date};
-pub use lineage::Maker;
 pub use location::{BackupConfig, Location};
 pub use objects::StoreRetries;
 pub use packer::ChunkPacker;

@@ -115,8 +115,11 @@ impl ChunkPacker {
         }
         let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
         // The object gets the newest format version that any of its rows needs.
-        let object =
-            keys.seal(&name.within(*history), &content, rows.0.iter().map(SavedRow::format).fold(FORMAT, u8::max))?;
+        let object = keys.seal(
+            &name.object_name(*history),
+            &content,
+            rows.0.iter().map(SavedRow::format).fold(FORMAT, u8::max),
+        )?;
         // Count the rows for the manifest. A `SavedRow` is (key, value, type, expiry).
         let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
         let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);

@@ -1,12 +1,10 @@
 //! Restore points: one backup, and the *segments* that follow it. A segment is a numbered object with a few seconds of logged changes, and
 //! a folder holds a thousand of them. This file finds a point's segments, and looks for signs that later data was lost.
 //!
-//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike a date is never set. A *run* is the
-//! making of one backup, and a *term* is one node's tenure of the backup lease. The id of each holds its start in running time. A segment's
-//! `place` is its term and its number in that term. A *chunk* is an object with a backup's rows.
+//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike the date is never adjusted.
 
 use super::error::BackupError;
-use super::format::{BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, show_date};
+use super::format::{BackupManifest, BackupName, ChunkName, SegmentId, SegmentName, show_date};
 use super::repository::Repository;
 
 /// A backup, and the changes that lead from it to a moment.
@@ -18,21 +16,22 @@ pub struct RestorePoint {
     pub(super) at: Option<i64>,
     /// The segments to replay. The last one may extend beyond `at`.
     pub(super) segments: Vec<SegmentName>,
-    /// Set if the next segment is missing although later ones exist.
-    pub(super) hole: Option<SegmentNumber>,
+    /// The segment after those, if it is missing although later ones exist.
+    pub(super) hole: Option<SegmentId>,
 }
 
 impl RestorePoint {
     /// The date up to which the point includes all writes, in Unix milliseconds.
     #[must_use]
     pub fn reach(&self) -> i64 {
-        let shipped = self.segments.last().map_or(0, |segment| segment.millis);
-        shipped.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
+        let last_change = self.segments.last().map_or(0, |segment| segment.millis);
+        last_change.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
     }
 
     /// The running time that corresponds to `reach`.
     pub(super) fn running_time(&self) -> i64 {
-        self.name.run.millis().saturating_add(self.reach().saturating_sub(self.manifest.began(self.name)))
+        let since_backup_began = self.reach().saturating_sub(self.manifest.began(self.name));
+        self.name.run.running_time_ms().saturating_add(since_backup_began)
     }
 
     /// The flags of `restore` that start from this backup and end at `date`.
@@ -44,65 +43,70 @@ impl RestorePoint {
 impl Repository {
     /// This backup, with the changes after it up to `at`.
     pub async fn point(&self, name: BackupName, at: Option<i64>) -> Result<RestorePoint, BackupError> {
-        self.follow(name, self.manifest(name).await?, at).await
+        self.with_logged_changes(name, self.manifest(name).await?, at).await
     }
 
     /// Lists the consecutive segments after a backup, folder by folder, up to the date `at` or the first missing one.
-    pub(super) async fn follow(
+    pub(super) async fn with_logged_changes(
         &self,
         name: BackupName,
         manifest: BackupManifest,
         at: Option<i64>,
     ) -> Result<RestorePoint, BackupError> {
-        // `manifest.changes` is the first segment after the backup, and `None` for a manual backup. `wanted` is the number of the segment
-        // that must come next. Each iteration lists the folder that would hold it.
-        let mut next = manifest.changes;
         let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
-        while let Some(mut wanted) = next.take() {
-            let folder = wanted.folder(name.history);
+        // A manual backup has no log of changes.
+        let Some(mut expected) = point.manifest.changes else { return Ok(point) };
+        loop {
+            let folder = expected.folder(name.history);
             for segment in self.segments_in(folder.clone()).await? {
-                if segment.place < wanted {
+                if segment.place < expected {
                     continue;
                 }
-                if segment.place > wanted {
-                    point.hole = Some(wanted);
+                if segment.place > expected {
+                    point.hole = Some(expected);
                     return Ok(point);
                 }
                 point.segments.push(segment);
                 if at.is_some_and(|at| segment.millis >= at) {
                     return Ok(point);
                 }
-                wanted = wanted.next();
+                expected = expected.next();
             }
-            // Go on only if this folder was full, so that the wanted segment belongs to the next one.
-            next = Some(wanted).filter(|wanted| wanted.folder(name.history) != folder);
-            // The last segments of a folder may be missing too. List it again first, as they may have been written meanwhile.
-            if next.is_none() && !self.segments_in(wanted.in_next_folder().folder(name.history)).await?.is_empty() {
-                let is_there = self.segments_in(folder).await?.iter().any(|segment| segment.place == wanted);
-                (next, point.hole) = if is_there { (Some(wanted), None) } else { (None, Some(wanted)) };
+            let is_folder_full = expected.folder(name.history) != folder;
+            if is_folder_full {
+                continue;
+            }
+            // The log ends in this folder, unless the next folder has segments.
+            if self.segments_in(expected.in_next_folder().folder(name.history)).await?.is_empty() {
+                return Ok(point);
+            }
+            // So the expected segment is either lost, or was written after this folder was listed.
+            let was_written_meanwhile = self.segments_in(folder).await?.iter().any(|segment| segment.place == expected);
+            if !was_written_meanwhile {
+                point.hole = Some(expected);
+                return Ok(point);
             }
         }
-        Ok(point)
     }
 
     /// For the latest point of a history: a warning if the objects show that there may have been a later one.
-    pub(super) async fn sign_of_loss(&self, point: &RestorePoint) -> Option<String> {
-        // `NONE` marks a scheduled backup that no changes follow, such as a stopping node's final one. That has a lower id than the
-        // unfinished backups that it replaces, so their objects prove nothing.
-        if point.manifest.changes == Some(SegmentNumber::NONE) {
+    pub(super) async fn data_loss_warning(&self, point: &RestorePoint) -> Option<String> {
+        // A stopping node gives its final backup the lowest free id, not the current running time. So an unfinished backup from before
+        // the stop has a higher id, and would be mistaken for a later one.
+        if point.manifest.is_final() {
             return None;
         }
         let BackupName { history, run, .. } = point.name;
-        // From an object's name: the running time at which a chunk's run began, or a segment's term.
-        let run_of = |name: &str| Some(ChunkName::parse(name)?.run.millis());
-        let term_of = |name: &str| Some(SegmentName::parse(name)?.place.term.millis());
-        // A scheduled backup ships a segment before its manifest.
-        let expects_changes = point.manifest.is_scheduled();
-        let sign = if self.has_later(format!("changes/{history}/"), run.millis(), term_of).await
-            || self.has_later(ChunkName::folder(history), point.running_time(), run_of).await
-        {
+        // An object's name tells when its writer began: the log of changes (*term*) of a segment, or the backup (*run*) of a chunk of rows.
+        let log_start = |name: &str| Some(SegmentName::parse(name)?.place.term.running_time_ms());
+        let backup_start = |name: &str| Some(ChunkName::parse(name)?.run.running_time_ms());
+        let has_later_objects = self.has_later(format!("changes/{history}/"), run.running_time_ms(), log_start).await
+            || self.has_later(ChunkName::folder(history), point.running_time(), backup_start).await;
+        // A scheduled backup uploads a segment before its manifest, so there must be at least one.
+        let lacks_segments = point.manifest.is_scheduled() && point.segments.is_empty() && point.hole.is_none();
+        let sign = if has_later_objects {
             "has objects of a later backup, which is unfinished or has lost its manifest"
-        } else if expects_changes && point.segments.is_empty() && point.hole.is_none() {
+        } else if lacks_segments {
             "has nothing in changes/ for its last backup"
         } else {
             return None;

@@ -1,7 +1,7 @@
-//! Decides which states a restore uses if a repository has several *histories* (each is the series of one cluster's backups). Pure.
+//! Decides which backups a restore uses if a repository has several *histories* (each is the series of one cluster's backups). Pure.
 //!
-//! Each history makes one *offer*: the newest state that it can restore, of all shards or of a few. An offer is dropped if a newer one
-//! covers its shards. Only related offers can be compared: those of one cluster, or of a cluster and one that restored itself from it.
+//! Each history has one *candidate*: the newest state that it can restore, of all shards or of a few. A candidate is dropped if a newer one
+//! covers its shards. Only related candidates can be compared: those of one cluster, or of a cluster and one that restored itself from it.
 //! Clusters are recognized by the ids of their members' disks.
 
 use super::format::{BackupManifest, BackupName};
@@ -12,27 +12,27 @@ pub(super) fn covers(outer: Option<&str>, inner: Option<&str>) -> bool {
     outer.is_none_or(|outer| is_below(outer).is_some())
 }
 
-/// The state that one history can restore.
+/// What the decision needs to know of one history's candidate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct OfferedState<'a> {
+pub(super) struct CandidateSummary<'a> {
     pub(super) name: BackupName,
     pub(super) manifest: &'a BackupManifest,
-    /// The date of the state, up to which the history can restore, in Unix milliseconds.
-    pub(super) reach: i64,
+    /// The date up to which the history has writes, in Unix milliseconds.
+    pub(super) last_write_date: i64,
 }
 
-/// The decision, as indexes into the offers.
+/// The decision, as indexes into the candidates.
 #[derive(Debug, Default)]
 pub(super) struct Precedence {
     /// A shard comes from the first of these that covers it.
-    pub(super) taken: Vec<usize>,
-    /// Ignored offers: another cluster's backups of a few shards.
-    pub(super) strangers: Vec<usize>,
+    pub(super) chosen: Vec<usize>,
+    /// These are ignored: another cluster's backups of a few shards.
+    pub(super) unrelated: Vec<usize>,
 }
 
-impl OfferedState<'_> {
+impl CandidateSummary<'_> {
     /// The org or shard that the backup is limited to. `None` for all shards.
-    fn only(&self) -> Option<&str> {
+    fn scope(&self) -> Option<&str> {
         self.manifest.only.as_deref()
     }
 
@@ -40,58 +40,89 @@ impl OfferedState<'_> {
         self.manifest.disks.iter().any(|disk| disks.contains(disk))
     }
 
-    /// Whether this state's cluster restored itself from `other`'s cluster, and that cluster has written nothing since: no change after
-    /// this history began, and no backup after the one that this manifest's `ancestors` lists for `other`'s history. `follows` has the
-    /// disks of the clusters that were restored from, and `run` identifies a backup and orders it within its history.
-    fn succeeds(&self, other: &Self) -> bool {
-        let noted = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
-        other.has_disk_among(&self.manifest.follows)
-            && other.reach <= self.name.history.millis()
-            && noted.is_none_or(|noted| other.name.run <= noted.run)
+    /// Whether this candidate's cluster restored itself from `other`'s cluster, which has written nothing since.
+    fn is_successor_of(&self, other: &Self) -> bool {
+        let was_restored_from_other = other.has_disk_among(&self.manifest.restored_from_disks);
+        let has_written_since = other.last_write_date > self.name.history.date_ms();
+        // The manifest records each ancestor's last backup. Its `run` id orders the backups of a history.
+        let recorded = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
+        let has_backed_up_since = recorded.is_some_and(|recorded| other.name.run > recorded.run);
+        was_restored_from_other && !has_written_since && !has_backed_up_since
     }
 }
 
-/// Picks the newest state of each shard of `wanted`. Offers of unrelated clusters are returned as the error, because neither can be
-/// preferred: the newest may be from the wrong cluster, and the oldest out of date. `has_moment` is true for a point-in-time restore.
+/// Compares the candidates of one restore by age.
+struct AgeOrder<'a> {
+    candidates: &'a [CandidateSummary<'a>],
+    is_point_in_time: bool,
+}
+
+impl AgeOrder<'_> {
+    /// The candidate's date, corrected if it is a manual backup whose clock was ahead.
+    ///
+    /// Suppose that such a backup is dated 15:00, and that another candidate, of 12:00, lists it as future-dated: it existed already. The
+    /// manual backup then counts as made just before 12:00. A point-in-time restore goes by the dates as they are.
+    fn effective_date(&self, candidate: &CandidateSummary<'_>) -> i64 {
+        if candidate.manifest.is_scheduled() || self.is_point_in_time {
+            return candidate.last_write_date;
+        }
+        let made_later =
+            self.candidates.iter().filter(|other| other.manifest.future_dated_runs.contains(&candidate.name.run));
+        made_later.map(|other| other.last_write_date - 1).fold(candidate.last_write_date, i64::min)
+    }
+
+    /// Whether `a` takes precedence over `b`. It is false both ways for unrelated clusters.
+    fn is_newer(&self, a: &CandidateSummary<'_>, b: &CandidateSummary<'_>) -> bool {
+        let sort_key = |it: &CandidateSummary<'_>| (self.effective_date(it), it.last_write_date, it.name);
+        let is_same_cluster = a.has_disk_among(&b.manifest.disks);
+        if is_same_cluster && sort_key(a) > sort_key(b) {
+            return true;
+        }
+        if !self.is_point_in_time {
+            return a.is_successor_of(b);
+        }
+        // Between a cluster and its successor the later date wins, and the successor wins a tie.
+        (a.is_successor_of(b) && a.last_write_date >= b.last_write_date)
+            || (b.is_successor_of(a) && a.last_write_date > b.last_write_date)
+    }
+
+    fn are_related(&self, a: &CandidateSummary<'_>, b: &CandidateSummary<'_>) -> bool {
+        self.is_newer(a, b) || self.is_newer(b, a)
+    }
+}
+
+/// Picks the newest state of each shard in the scope `wanted`.
+///
+/// Fails, with the indexes of the rivals, if unrelated clusters compete. Neither can be preferred: the newest may be from the wrong
+/// cluster, and the oldest out of date.
 pub(super) fn decide(
-    offers: &[OfferedState<'_>],
+    candidates: &[CandidateSummary<'_>],
     wanted: Option<&str>,
-    has_moment: bool,
+    is_point_in_time: bool,
 ) -> Result<Precedence, Vec<usize>> {
-    // The sort key by age. A manual backup is older than any backup that has seen it, whatever its date. `misdated` lists the backups
-    // that already existed when a backup began, although their dates are later.
-    let date = |offer: &OfferedState<'_>| {
-        let witnesses = offers.iter().filter(|other| other.manifest.misdated.contains(&offer.name.run));
-        let seen = witnesses.map(|other| other.reach - 1).filter(|_| !offer.manifest.is_scheduled() && !has_moment);
-        (seen.fold(offer.reach, i64::min), offer.reach, offer.name)
+    let order = AgeOrder { candidates, is_point_in_time };
+    let has_wanted_shards =
+        |candidate: &CandidateSummary<'_>| covers(candidate.scope(), wanted) || covers(wanted, candidate.scope());
+    let is_superseded = |candidate: &CandidateSummary<'_>| {
+        candidates.iter().any(|other| {
+            let can_replace = covers(other.scope(), candidate.scope()) || covers(other.scope(), wanted);
+            can_replace && order.is_newer(other, candidate)
+        })
     };
-    // Within one cluster the date decides. A successor wins over its ancestor, except that in a point-in-time restore the later date wins.
-    let is_newer = |a: &OfferedState<'_>, b: &OfferedState<'_>| {
-        (a.has_disk_among(&b.manifest.disks) && date(a) > date(b))
-            || (a.succeeds(b) && (!has_moment || a.reach >= b.reach))
-            || (b.succeeds(a) && has_moment && a.reach > b.reach)
-    };
-    let is_relevant = |offer: &OfferedState<'_>| covers(offer.only(), wanted) || covers(wanted, offer.only());
-    let is_superseded = |offer: &OfferedState<'_>| {
-        let has_all = |other: &&OfferedState<'_>| covers(other.only(), offer.only()) || covers(other.only(), wanted);
-        offers.iter().filter(has_all).any(|other| is_newer(other, offer))
-    };
-    // Keep the offers that have wanted shards, unless a newer offer has all of those.
-    let mut left: Vec<_> = offers.iter().enumerate().collect();
-    left.retain(|(_, offer)| is_relevant(offer) && !is_superseded(offer));
-    // Narrowest first, so that it takes precedence: of two overlapping offers, the narrower one is still here only if it is newer.
-    left.sort_by_key(|(_, offer)| std::cmp::Reverse(offer.only().map(str::len)));
-    let Some((widest_index, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
+    let mut remaining: Vec<_> = candidates.iter().enumerate().collect();
+    remaining.retain(|(_, candidate)| has_wanted_shards(candidate) && !is_superseded(candidate));
+    // Narrowest first, so that it takes precedence: of two overlapping candidates, the narrower one is still here only if it is newer.
+    remaining.sort_by_key(|(_, candidate)| std::cmp::Reverse(candidate.scope().map(str::len)));
+    let Some((widest_index, widest)) = remaining.last().copied() else { return Ok(Precedence::default()) };
     let mut precedence = Precedence::default();
-    // Take the widest offer and those related to it. An unrelated one is ignored if it has only a part of what is wanted, while the
-    // widest has all. Otherwise the choice is ambiguous.
-    for (index, offer) in left.iter().copied() {
-        if index == widest_index || is_newer(offer, widest) || is_newer(widest, offer) {
-            precedence.taken.push(index);
-        } else if covers(widest.only(), wanted) && !covers(offer.only(), wanted) {
-            precedence.strangers.push(index);
+    for (index, candidate) in remaining.iter().copied() {
+        if index == widest_index || order.are_related(candidate, widest) {
+            precedence.chosen.push(index);
+        } else if covers(widest.scope(), wanted) && !covers(candidate.scope(), wanted) {
+            // The widest has all that is wanted, and this one only a part.
+            precedence.unrelated.push(index);
         } else {
-            return Err(left.iter().map(|(index, _)| *index).collect());
+            return Err(remaining.iter().map(|(index, _)| *index).collect());
         }
     }
     Ok(precedence)
@@ -99,7 +130,7 @@ pub(super) fn decide(
 
 /// The indexes of one history's backups that a restore to the date `at` may start from. There are several if a clock was set back.
 /// Without `at`, it is the last backup.
-pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
+pub(super) fn possible_start_indexes(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
     let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
     // A backup that had ended by `at`, unless the next one ended between it and `at`.
     let is_start = |(index, name): &(usize, &BackupName)| {

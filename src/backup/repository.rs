@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{BackupError, run_blocking};
-use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentNumber};
+use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentId};
 use super::location::Location;
 use super::objects::{ObjectStore, StoreRetries};
 use super::seal::Keyring;
@@ -79,27 +79,27 @@ impl Repository {
     }
 
     /// The last of `names` whose manifest is readable, if any, and the error of the very last name if that one is not. The search goes
-    /// backwards. It skips damaged or archived manifests (`is_unsound`), and stops at one that is unreadable for another reason, such as a
+    /// backwards. It skips damaged or archived manifests, and stops at one that is unreadable for another reason, such as a
     /// wrong key.
     pub(super) async fn last_readable(
         &self,
         names: &[BackupName],
     ) -> Result<(Option<(BackupName, BackupManifest)>, Option<BackupError>), BackupError> {
-        let mut fault = None;
+        let mut first_error = None;
         for name in names.iter().rev().take(DAMAGED_MANIFESTS_MAX) {
             match self.manifest(*name).await {
-                Ok(manifest) => return Ok((Some((*name, manifest)), fault)),
-                Err(error) if error.is_unsound() => fault = fault.or(Some(error)),
-                Err(error) if error.is_unreadable() => return Ok((None, fault.or(Some(error)))),
+                Ok(manifest) => return Ok((Some((*name, manifest)), first_error)),
+                Err(error) if error.is_unsound() => first_error = first_error.or(Some(error)),
+                Err(error) if error.is_unreadable() => return Ok((None, first_error.or(Some(error)))),
                 Err(error) => return Err(error),
             }
         }
-        Ok((None, fault))
+        Ok((None, first_error))
     }
 
     /// Reads a chunk, and checks its number of rows against the manifest's entry, `chunk`.
     pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
-        let name = chunk.name.within(history);
+        let name = chunk.name.object_name(history);
         let rows: ChunkRows = self.read(name.clone()).await?;
         if rows.0.len() as u64 != chunk.keys.saturating_add(chunk.internal) {
             return Err(self.damaged(&name, "it does not have the rows that its manifest counts"));
@@ -109,12 +109,12 @@ impl Repository {
 
     pub(super) async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, BackupError> {
         let object = self.objects.get(&name).await?.ok_or_else(|| self.damaged(&name, "it is missing"))?;
-        let (keys, place) = (Arc::clone(&self.keys), self.place.clone());
+        let (keys, location) = (Arc::clone(&self.keys), self.place.clone());
         run_blocking(move || {
-            let content = keys.open(&place, &name, object)?;
+            let content = keys.open(&location, &name, object)?;
             let why = |why| format!("this version cannot read what it holds: {why}");
-            let unread = |error| BackupError::Damaged { object: format!("{place}/{name}"), why: why(error) };
-            messagepack::decode(&content).map_err(unread)
+            let decode_error = |error| BackupError::Damaged { object: format!("{location}/{name}"), why: why(error) };
+            messagepack::decode(&content).map_err(decode_error)
         })
         .await
     }
@@ -126,13 +126,14 @@ impl Repository {
         content: impl Serialize + Send + 'static,
         format: u8,
     ) -> Result<(), BackupError> {
-        let (keys, own) = (Arc::clone(&self.keys), name.clone());
-        let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
+        let (keys, object_name) = (Arc::clone(&self.keys), name.clone());
+        let seal =
+            move || keys.seal(&object_name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
         self.objects.put(&name, run_blocking(seal).await?).await
     }
 
-    pub(super) fn missing_segment(&self, history: BackupId, place: SegmentNumber) -> BackupError {
-        self.damaged(&format!("{}{:010}", place.folder(history), place.number), "it is missing")
+    pub(super) fn missing_segment(&self, history: BackupId, id: SegmentId) -> BackupError {
+        self.damaged(&format!("{}{:010}", id.folder(history), id.number), "it is missing")
     }
 
     pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {

@@ -9,14 +9,14 @@ use std::sync::atomic::AtomicU64;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
+use super::ancestry::{BackupKind, Maker};
 use super::error::{BackupError, run_blocking};
 use super::format::{
-    BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentNumber, histories,
+    BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentId, histories,
 };
-use super::lineage::Maker;
 use super::packer::{ChunkPacker, Packing, Spooled};
 use super::repository::{REQUESTS_MAX, Repository};
-use super::verify::unless_unsound;
+use super::verify::none_if_damaged;
 use crate::types::ShardId;
 
 /// The progress of a backup.
@@ -24,6 +24,7 @@ use crate::types::ShardId;
 pub struct RunFigures {
     /// The shards that are done.
     pub shards: u64,
+    /// How many keys they have.
     pub keys: u64,
     /// The size of their chunks.
     pub bytes: u64,
@@ -39,54 +40,78 @@ pub struct BackupRun {
     pub(super) latest: Option<BackupName>,
     parent: Option<BackupName>,
     /// The parent's shards, without the chunks that were found damaged.
-    before: HashMap<ShardId, SavedShard>,
+    parent_shards: HashMap<ShardId, SavedShard>,
     manifest: Mutex<BackupManifest>,
     figures: Mutex<RunFigures>,
 }
 
+/// What a new backup takes over from the previous one.
+struct ParentBackup {
+    name: BackupName,
+    never_had_keys: bool,
+    /// Its shards, with only those chunks that are intact.
+    shards: HashMap<ShardId, SavedShard>,
+}
+
+impl ParentBackup {
+    /// `None` if the manifest is damaged or archived.
+    async fn read(
+        repository: &Repository,
+        name: BackupName,
+        verifies_all_chunks: bool,
+    ) -> Result<Option<Self>, BackupError> {
+        let Some(manifest) = none_if_damaged(repository.manifest(name).await)? else { return Ok(None) };
+        let never_had_keys = manifest.never_had_keys;
+        let shards = repository.reusable_shards(name.history, manifest, verifies_all_chunks).await?;
+        let shards = shards.into_iter().map(|saved| (saved.shard.clone(), saved)).collect();
+        Ok(Some(Self { name, never_had_keys, shards }))
+    }
+}
+
+/// The runs of those backups that are dated in the future. The new manifest lists them, so that a restore knows that they are older.
+fn runs_dated_after(now: i64, backups: &[BackupName]) -> Vec<BackupId> {
+    backups.iter().filter(|name| name.ended.max(name.history.date_ms()) > now).map(|name| name.run).collect()
+}
+
 impl BackupRun {
-    /// Starts a backup. `maker` describes the cluster and what the backup covers. `now` is the date in Unix milliseconds. Chunks that await
-    /// upload are buffered in the directory `scratch`.
+    /// Starts a backup. `template` describes the cluster and what the backup covers. `now` is the date in Unix milliseconds. Chunks that
+    /// await upload are buffered in the directory `scratch`.
     pub async fn begin(
         repository: Arc<Repository>,
-        mut maker: Maker,
+        mut template: Maker,
         scratch: PathBuf,
         now: i64,
     ) -> Result<Self, BackupError> {
-        // Unless the history is known, look for the one that this cluster's manual backups continue, or begin a new one.
-        let history = match maker.history {
+        // The scheduler has found its history already. A manual backup looks for it here.
+        let history = match template.history {
             Some(history) => history,
-            None => maker.locate(&repository, false, now).await?,
+            None => template.find_history(&repository, BackupKind::Manual, now).await?,
         };
-        let mut manifest = BackupManifest { is_blank: true, began: Some(now), ..maker.manifest };
-        // The last backup of each history in the repository. Earlier clusters whose histories are gone are dropped from `ancestors`.
-        let heads: Vec<_> = histories(&repository.backups().await?).filter_map(<[_]>::last).copied().collect();
-        let head_of = |history| heads.iter().find(|head| head.history == history).copied();
-        manifest.ancestors.retain(|ancestor| head_of(ancestor.history).is_some());
-        // Note the backups that are dated in the future, so that a restore knows that they are older than this one.
-        manifest.misdated =
-            heads.iter().filter(|head| head.ended.max(head.history.millis()) > now).map(|head| head.run).collect();
-        // Find the parent, and which of its chunks are intact and can be reused. A history is blank while it has never had a key. If
-        // the last manifest is unreadable, assume that it had some.
-        let latest = head_of(history);
-        let (mut parent, mut before) = (None, Vec::new());
-        if let Some(name) = latest {
-            manifest.is_blank = false;
-            if let Some(found) = unless_unsound(repository.manifest(name).await)? {
-                manifest.is_blank = found.is_blank;
-                (parent, before) = (Some(name), repository.sound_part(history, found, maker.is_thorough).await?);
-            }
-        }
+        let last_backups: Vec<_> = histories(&repository.backups().await?).filter_map(<[_]>::last).copied().collect();
+        let last_backup_of = |history| last_backups.iter().find(|last| last.history == history).copied();
+        let latest = last_backup_of(history);
+        let parent = match latest {
+            Some(name) => ParentBackup::read(&repository, name, template.verifies_all_chunks).await?,
+            None => None,
+        };
+
+        let mut manifest = BackupManifest { began: Some(now), ..template.manifest };
+        // Forget the earlier clusters whose histories have been deleted.
+        manifest.ancestors.retain(|ancestor| last_backup_of(ancestor.history).is_some());
+        manifest.future_dated_runs = runs_dated_after(now, &last_backups);
+        // If the latest backup is unreadable, assume that it had keys.
+        manifest.never_had_keys = latest.is_none() || parent.as_ref().is_some_and(|parent| parent.never_had_keys);
+
         // The id must sort after the latest backup, whatever the clocks say.
-        let earliest = latest.map_or(0, |name| name.run.millis() + 1);
-        let run = BackupId::new(maker.running_time.unwrap_or(now).max(earliest), rand::random());
-        let keys = Arc::clone(&repository.keys);
+        let earliest = latest.map_or(0, |name| name.run.running_time_ms() + 1);
+        let run = BackupId::new(template.running_time.unwrap_or(now).max(earliest), rand::random());
+        let keyring = Arc::clone(&repository.keys);
         Ok(Self {
             repository,
-            packing: Arc::new(Packing { keys, history, run, scratch, next_number: AtomicU64::new(0) }),
+            packing: Arc::new(Packing { keys: keyring, history, run, scratch, next_number: AtomicU64::new(0) }),
             latest,
-            parent,
-            before: before.into_iter().map(|saved| (saved.shard.clone(), saved)).collect(),
+            parent: parent.as_ref().map(|parent| parent.name),
+            parent_shards: parent.map(|parent| parent.shards).unwrap_or_default(),
             manifest: Mutex::new(manifest),
             figures: Mutex::default(),
         })
@@ -99,7 +124,7 @@ impl BackupRun {
 
     /// A packer for the shard. Feed it the shard's rows, then pass it to [`BackupRun::save`].
     pub fn packer(&self, shard: &ShardId) -> ChunkPacker {
-        let chunks = self.before.get(shard).into_iter().flat_map(|saved| &saved.chunks);
+        let chunks = self.parent_shards.get(shard).into_iter().flat_map(|saved| &saved.chunks);
         ChunkPacker::new(Arc::clone(&self.packing), chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect())
     }
 
@@ -116,39 +141,39 @@ impl BackupRun {
         sum: Option<u64>,
         position: u64,
     ) -> Result<(), BackupError> {
-        // `cut` ends the last chunk. `chunks` are all of the shard's chunks, and `new` those that have to be uploaded.
+        // `chunks` are all of the shard's chunks, and `new` those that have to be uploaded.
         let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.cut().map(|()| packer)).await?;
         let uploads = stream::iter(new).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-        self.note(SavedShard { shard, sum, position, chunks })
+        self.add_shard(SavedShard { shard, sum, position, chunks })
     }
 
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
         let object = run_blocking(move || spooled.read()).await?;
         let bytes = object.len() as u64;
-        self.repository.objects.put(&name.within(self.packing.history), object).await?;
+        self.repository.objects.put(&name.object_name(self.packing.history), object).await?;
         self.figures.lock().uploaded_bytes += bytes;
         Ok(())
     }
 
     /// The shard in the parent backup, if it had this checksum there.
     pub(super) fn unchanged(&self, shard: &ShardId, sum: u64) -> Option<&SavedShard> {
-        self.before.get(shard).filter(|saved| saved.sum == Some(sum))
+        self.parent_shards.get(shard).filter(|saved| saved.sum == Some(sum))
     }
 
     /// How many shards the parent backup has. 0 if there is no parent.
-    pub(super) fn parent_shards(&self) -> usize {
-        self.before.len()
+    pub(super) fn parent_shard_count(&self) -> usize {
+        self.parent_shards.len()
     }
 
     /// Reuses the shard's chunks from the parent backup, if the shard had the checksum `sum` there. Returns whether it did.
     pub(super) fn carry_over(&self, shard: &ShardId, sum: u64, position: u64) -> Result<bool, BackupError> {
         let Some(saved) = self.unchanged(shard, sum) else { return Ok(false) };
-        self.note(SavedShard { position, ..saved.clone() }).map(|()| true)
+        self.add_shard(SavedShard { position, ..saved.clone() }).map(|()| true)
     }
 
     /// Adds a finished shard to the manifest and to the progress figures.
-    fn note(&self, saved: SavedShard) -> Result<(), BackupError> {
+    fn add_shard(&self, saved: SavedShard) -> Result<(), BackupError> {
         let (mut manifest, mut figures) = (self.manifest.lock(), self.figures.lock());
         if manifest.shards.len() == SAVED_SHARDS_MAX {
             return Err(BackupError::Failed(format!("a backup holds at most {SAVED_SHARDS_MAX} shards")));
@@ -156,32 +181,33 @@ impl BackupRun {
         figures.shards += 1;
         figures.keys += saved.chunks.iter().map(|chunk| chunk.keys).sum::<u64>();
         figures.bytes += saved.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
-        manifest.is_blank &= saved.chunks.is_empty();
+        manifest.never_had_keys &= saved.chunks.is_empty();
         manifest.shards.push(saved);
         Ok(())
     }
 
     /// Whether neither this backup, so far, nor an earlier one has a key.
-    pub(super) fn is_blank(&self) -> bool {
-        self.manifest.lock().is_blank
+    pub(super) fn never_had_keys(&self) -> bool {
+        self.manifest.lock().never_had_keys
     }
 
     /// Writes the manifest, which makes the backup valid.
     pub async fn finish(&self, now: i64) -> Result<BackupName, BackupError> {
-        self.finish_before(None, now).await
+        self.finish_with_log(None, now).await
     }
 
-    /// Like `finish`. `changes` is the first segment of shipped changes that a restore replays on top of this backup, or `None` for a
-    /// manual backup.
-    pub(super) async fn finish_before(
+    /// Like `finish`. `first_segment` is the first of the segments of logged changes that a restore replays on top of this backup, or
+    /// `None` for a manual backup.
+    pub(super) async fn finish_with_log(
         &self,
-        changes: Option<SegmentNumber>,
+        first_segment: Option<SegmentId>,
         now: i64,
     ) -> Result<BackupName, BackupError> {
         let Packing { history, run, .. } = *self.packing;
-        let mut manifest = BackupManifest { changes, ..self.manifest.lock().clone() };
+        let mut manifest = BackupManifest { changes: first_segment, ..self.manifest.lock().clone() };
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
+        // If the clock was set back meanwhile, the backup must not end before it began.
         manifest.began = manifest.began.min(Some(now));
         let name = BackupName { history, ended: now, run, parent };
         let format = manifest.format();

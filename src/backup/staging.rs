@@ -1,6 +1,6 @@
 //! Stages a restore: assembles the rows to restore in a temporary SQLite file, so that all objects are verified before any row is restored.
 //!
-//! `Staged::read` fills the file in two steps. It loads the backup's *chunks*, which hold each shard's rows as the backup read them. Then
+//! `Staged::read` fills the file. It loads the backup's *chunks*, which hold each shard's rows as the backup read them. Then
 //! it replays the *segments*, the log of later changes, up to the requested date. A segment is a list of *slices*, each with the changes
 //! of a tenth of a second. An unreadable object fails the restore, unless the user chose to skip damaged ones.
 //!
@@ -208,7 +208,7 @@ impl Staged {
         let positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
         let (at, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
-        let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.within(history));
+        let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.object_name(history));
         // Two at a time: one may be large.
         let mut segments = stream::iter(point.segments.clone()).map(read).buffered(2);
         // The last segment applied, and the shards whose changes the last slice lacks because the logging node was catching up.

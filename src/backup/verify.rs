@@ -12,7 +12,7 @@ use rand::seq::SliceRandom as _;
 
 use super::error::{BackupError, run_blocking};
 use super::format::{
-    BackupId, BackupManifest, BackupName, ChangeSlice, ChunkName, SavedChunk, SavedRow, SavedShard, SegmentNumber,
+    BackupId, BackupManifest, BackupName, ChangeSlice, ChunkName, SavedChunk, SavedRow, SavedShard, SegmentId,
 };
 use super::repository::{REQUESTS_MAX, Repository};
 use crate::collections;
@@ -25,7 +25,7 @@ fn warn_of(error: &BackupError) {
 }
 
 /// Turns the error of a damaged or archived object into a warning and `None`.
-pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+pub(super) fn none_if_damaged<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
     match read {
         Err(error) if error.is_unsound() => {
             warn_of(&error);
@@ -37,14 +37,14 @@ pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T
 
 impl Repository {
     /// The shards of a backup, with only those chunks that are safe to reuse. Otherwise damage would propagate to all later backups.
-    pub(super) async fn sound_part(
+    pub(super) async fn reusable_shards(
         &self,
         history: BackupId,
-        of: BackupManifest,
-        is_thorough: bool,
+        manifest: BackupManifest,
+        verifies_all_chunks: bool,
     ) -> Result<Vec<SavedShard>, BackupError> {
         // First check by listing: each chunk must exist, have the recorded size, and not be in cold storage.
-        let sizes: HashMap<ChunkName, u64> = of.chunks().map(|chunk| (chunk.name, chunk.bytes)).collect();
+        let sizes: HashMap<ChunkName, u64> = manifest.chunks().map(|chunk| (chunk.name, chunk.bytes)).collect();
         let (mut list, mut sound) = (self.objects.list(ChunkName::folder(history)), HashSet::new());
         while let Some(page) = list.page().await? {
             for object in page.iter().filter(|object| !object.is_archived) {
@@ -57,17 +57,17 @@ impl Repository {
                 "chunks of the backup before are missing, archived or of another size; they are uploaded anew"
             );
         }
-        // Then read a sample back, and all the rest if one is damaged or `is_thorough` is set. Sample only listed chunks: some stores
-        // answer a request for a missing object as if the credentials were wrong.
-        let mut sample: Vec<_> = of.chunks().filter(|chunk| sound.contains(&chunk.name)).cloned().collect();
+        // Then read a sample back, and all the rest if one is damaged or `verifies_all_chunks` is set. Sample only listed chunks: some
+        // stores answer a request for a missing object as if the credentials were wrong.
+        let mut sample: Vec<_> = manifest.chunks().filter(|chunk| sound.contains(&chunk.name)).cloned().collect();
         sample.shuffle(&mut rand::rng());
         let rest = sample.split_off(sample.len().min(SAMPLE_CHUNKS_MAX));
         let mut unsound = self.unsound_among(history, sample).await?;
-        if is_thorough || !unsound.is_empty() {
+        if verifies_all_chunks || !unsound.is_empty() {
             unsound.extend(self.unsound_among(history, rest).await?);
         }
         // A shard that loses a chunk also loses its checksum, so that the next backup reads it again instead of carrying it over.
-        let mut shards = of.shards;
+        let mut shards = manifest.shards;
         for saved in &mut shards {
             let count = saved.chunks.len();
             saved.chunks.retain(|chunk| sound.contains(&chunk.name) && !unsound.contains(&chunk.name));
@@ -101,7 +101,7 @@ impl Repository {
     pub(super) async fn verify(
         &self,
         name: BackupName,
-        end: SegmentNumber,
+        end: SegmentId,
         objects: &AtomicU64,
     ) -> Result<(), BackupError> {
         // The backup's manifest, and the consecutive segments after it up to the latest.
@@ -116,7 +116,7 @@ impl Repository {
             .map(|chunk| async move { check_rows(self.chunk(name.history, &chunk).await?.0, objects).await });
         reads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
         for segment in point.segments {
-            let slices: Vec<ChangeSlice> = self.read(segment.within(name.history)).await?;
+            let slices: Vec<ChangeSlice> = self.read(segment.object_name(name.history)).await?;
             let rows = slices.into_iter().flat_map(|slice| slice.shards).flat_map(|(_, rows)| rows);
             check_rows(rows.map(|(_, row)| row).collect(), objects).await?;
         }
@@ -128,8 +128,8 @@ impl Repository {
 async fn check_rows(rows: Vec<SavedRow>, objects: &AtomicU64) -> Result<(), BackupError> {
     objects.fetch_add(1, Ordering::Relaxed);
     run_blocking(move || {
-        // `row.1` is the value, or `None` for a deletion, and `row.2` is its type.
-        let mut values = rows.iter().filter(|row| !row.is_paged()).filter_map(|row| Some((row.2, row.1.as_ref()?)));
+        let mut values =
+            rows.iter().filter(|row| !row.is_paged()).filter_map(|row| Some((row.value_type(), row.value()?)));
         let checked = values.try_for_each(|(kind, bytes)| collections::check(kind, bytes));
         checked.map_err(|why| {
             BackupError::Failed(format!("a row cannot be restored: {why}; `outrigger restore --verify` names it"))

@@ -34,7 +34,7 @@ use super::selection::Selection;
 /// Manifests that a list reads at once.
 const READS_MAX: usize = 4;
 /// How long to wait for an unavailable store that has answered before.
-const STORE_AWAY_MAX: Duration = Duration::from_secs(15 * 60);
+const STORE_OUTAGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options for a repository")]
@@ -60,72 +60,75 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// The repository that `place` names as a URL, or `None` if it is a path.
-pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
-    match place.to_str().and_then(location_typo) {
-        Some(want) => {
-            Err(Failure::Usage(format!("that is no place: want {want}; a folder of just that name takes ./ before it")))
-        }
-        None => of_url(place),
-    }
+/// The repository that `argument` names as a URL, or `None` if it is a path. Fails if it looks like a mistyped URL.
+pub(super) fn named(argument: &Path) -> Result<Option<Location>, Failure> {
+    check_for_typo(argument)?;
+    parse_url(argument)
 }
 
-fn of_url(place: &Path) -> Result<Option<Location>, Failure> {
-    let Some(text) = place.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
+fn check_for_typo(argument: &Path) -> Result<(), Failure> {
+    let Some(expected) = argument.to_str().and_then(location_typo) else { return Ok(()) };
+    Err(Failure::Usage(format!("that is no place: want {expected}; a folder of just that name takes ./ before it")))
+}
+
+/// `None` if `argument` is a path.
+fn parse_url(argument: &Path) -> Result<Option<Location>, Failure> {
+    let Some(text) = argument.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
     Location::parse(text)
         .map(Some)
         .ok_or_else(|| Failure::Usage(format!("that is no place: want {}", Location::WANTED)))
 }
 
-/// Like `named`, but also recognizes a directory that holds a repository.
-pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
-    // A directory with the file `MANIFEST` is a plain backup, not a repository.
-    let is_one = || !place.join(MANIFEST).exists() && Repository::is_at(place);
-    // Skip the check for typos, so that backups that were once written to a misspelt location can be read.
-    let url = if place.exists() {
-        of_url(place)?
-    } else {
-        of_url(place)?.map_or_else(|| named(place), |url| Ok(Some(url)))?
-    };
-    Ok(url.or_else(|| is_one().then(|| Location::Directory(place.to_owned()))))
+/// The repository to read from: a URL, or a directory that holds a repository. `None` for any other path.
+///
+/// A valid URL or an existing path is not checked for typos, so that backups that were written to a misspelt location can be read.
+pub(super) fn found(argument: &Path) -> Result<Option<Location>, Failure> {
+    if let Some(location) = parse_url(argument)? {
+        return Ok(Some(location));
+    }
+    if !argument.exists() {
+        check_for_typo(argument)?;
+    }
+    let is_plain_backup = argument.join(MANIFEST).exists();
+    Ok((!is_plain_backup && Repository::is_at(argument)).then(|| Location::Directory(argument.to_owned())))
 }
 
 /// Parses `--at` into Unix milliseconds.
 pub(super) fn moment(text: &str) -> Result<i64, String> {
-    let wrong =
+    let invalid =
         || "want a date and time with its zone, as in 2027-01-31T12:00:00Z or 2027-01-31T13:00:00+01:00".to_owned();
     let (local, minutes_east) = match text.strip_suffix(['Z', 'z']) {
         Some(local) => (local, 0),
         None => {
             // The offset has six characters, as in `+01:00`.
-            let (local, zone) = text.split_at_checked(text.len().saturating_sub(6)).ok_or_else(wrong)?;
+            let (local, zone) = text.split_at_checked(text.len().saturating_sub(6)).ok_or_else(invalid)?;
             let sign =
                 [("+", 1), ("-", -1)].into_iter().find_map(|(mark, sign)| Some((zone.strip_prefix(mark)?, sign)));
-            let (zone, sign) = sign.ok_or_else(wrong)?;
-            let (hours, minutes) = zone.split_once(':').ok_or_else(wrong)?;
+            let (zone, sign) = sign.ok_or_else(invalid)?;
+            let (hours, minutes) = zone.split_once(':').ok_or_else(invalid)?;
             let number =
-                |text: &str| text.parse::<u8>().ok().filter(|number| *number < 60).map(i64::from).ok_or_else(wrong);
+                |text: &str| text.parse::<u8>().ok().filter(|number| *number < 60).map(i64::from).ok_or_else(invalid);
             (local, sign * (number(hours)? * 60 + number(minutes)?))
         }
     };
     let since =
         humantime::parse_rfc3339_weak(local).ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    Ok(since.and_then(|since| i64::try_from(since.as_millis()).ok()).ok_or_else(wrong)? - minutes_east * 60_000)
+    Ok(since.and_then(|since| i64::try_from(since.as_millis()).ok()).ok_or_else(invalid)? - minutes_east * 60_000)
 }
 
-/// Reads `--history`.
+/// Parses `--history`.
 pub(super) fn history(text: &str) -> Result<BackupId, String> {
     BackupId::parse(text).ok_or_else(|| "want a history as --list shows it".to_owned())
 }
 
 /// The current time in Unix milliseconds.
-fn date() -> i64 {
+fn now_ms() -> i64 {
     OsClock::shared().now().wall / 1_000_000
 }
 
 impl RepositoryOptions {
-    /// Fails if these options were given for a plain directory, which has one SQLite file per shard and is not a repository. It is never
-    /// encrypted, so a key must not be silently ignored.
+    /// Fails if `--key-file` or `--scratch` was given for a plain directory, which has one SQLite file per shard and is not a repository.
+    /// It is never encrypted, so a key must not be silently ignored.
     pub(super) fn refuse(&self) -> Result<(), Failure> {
         if self.key_file.is_none() && self.scratch.is_none() {
             return Ok(());
@@ -136,13 +139,17 @@ impl RepositoryOptions {
     /// Opens the repository. Failed requests are retried for `retry_for`. Without that, they are retried only once the store has answered,
     /// since a wrong address is the likelier cause before.
     pub(super) fn open(&self, location: &Location, retry_for: Option<Duration>) -> Result<Arc<Repository>, Failure> {
-        let of_node =
+        let key_file_from_env =
             || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
-        let of_instance = self.instance_credentials
+        let instance_credentials = self.instance_credentials
             || std::env::var("OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS").is_ok_and(|text| text == "true");
-        let repository = Repository::open(location, self.key_file.clone().or_else(of_node).as_deref(), of_instance)?;
+        let repository = Repository::open(
+            location,
+            self.key_file.clone().or_else(key_file_from_env).as_deref(),
+            instance_credentials,
+        )?;
         Ok(repository
-            .with_retries(retry_for.map_or_else(|| StoreRetries::once_answered(STORE_AWAY_MAX), StoreRetries::of)))
+            .with_retries(retry_for.map_or_else(|| StoreRetries::once_answered(STORE_OUTAGE_MAX), StoreRetries::of)))
     }
 
     /// The directory for scratch files. It falls back to the working directory: in a pod only volumes are writable, and the working
@@ -159,21 +166,27 @@ impl RepositoryOptions {
         }
         let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location, None)?);
         let (client, scratch, began, date_began) =
-            (global.client()?.build(), self.scratch(), clock.monotonic(), date());
+            (global.client()?.build(), self.scratch(), clock.monotonic(), now_ms());
         let shards = selection.to_back_up(client.copyable(selection.org()).await?.shards)?;
-        let (maker, count) = (Maker::of(client.cluster().await?, selection.name()), shards.len() as u64);
-        let begun = BackupRun::begin(Arc::clone(&repository), maker, scratch.clone(), date_began);
-        let run = show(&repository, || "backup: checking the backup before".to_owned(), begun).await?;
+        // The template describes the cluster, and what the backup covers.
+        let template = Maker::of(client.cluster().await?, selection.name());
+        let shard_count = shards.len() as u64;
+        let beginning = BackupRun::begin(Arc::clone(&repository), template, scratch.clone(), date_began);
+        let run = show(&repository, || "backup: checking the backup before".to_owned(), beginning).await?;
         let saved = futures_util::stream::iter(shards).map(async |shard| {
             let saved = save(&client, &run, &shard, &scratch).await;
             saved.map_err(|why| why.map(|why| format!("shard {shard}: {why}")))
         });
         let line = || {
             let RunFigures { shards, uploaded_bytes, .. } = run.figures();
-            format!("backup: {shards} of {}, {} uploaded", output::count(count, "shard"), output::bytes(uploaded_bytes))
+            format!(
+                "backup: {shards} of {}, {} uploaded",
+                output::count(shard_count, "shard"),
+                output::bytes(uploaded_bytes)
+            )
         };
         show(&repository, line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
-        let BackupName { history, ended, .. } = show(&repository, line, run.finish(date())).await?;
+        let BackupName { history, ended, .. } = show(&repository, line, run.finish(now_ms())).await?;
         let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
         let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
@@ -209,7 +222,9 @@ pub(super) fn show<T>(
 
 /// Checks every row of `staged`, and prints what a restore would bring.
 pub(super) async fn verify(staged: Staged, about: &str, json: bool) -> Result<(), Failure> {
-    staged.lacks.iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
+    for missing_data in &staged.lacks {
+        super::failure::complain(&format!("in this backup, {missing_data}"));
+    }
     let (shards, moment, checked) = (staged.shards.len() as u64, show_date(staged.moment), Arc::new(AtomicU64::new(0)));
     let (rows, counted) = (staged.shards.iter().map(|(_, keys)| keys).sum(), Arc::clone(&checked));
     let line = || format!("restore: checking {} of {}", checked.load(Ordering::Relaxed), output::count(rows, "row"));
@@ -243,8 +258,8 @@ async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path)
     let path = ScratchCopy(scratch.join(format!("copy-{:016x}.backup", rand::random::<u64>())));
     let failed = |error| cannot("write", &path.0, error);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path.0).map_err(failed)?;
-    while let Some(piece) = copy.next().await? {
-        file.write_all(&piece).map_err(failed)?;
+    while let Some(chunk) = copy.next().await? {
+        file.write_all(&chunk).map_err(failed)?;
     }
     drop(copy);
     let packer = run.packer(shard);
@@ -287,18 +302,20 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
     });
     let (mut lines, mut rows) = (lines.buffered(READS_MAX), Vec::new());
     // By history: how many cannot be read, and why the last cannot.
-    let mut unread = BTreeMap::new();
+    let mut unreadable = BTreeMap::new();
     while let Some((name, point)) = show(repository, line, lines.next()).await {
         let (history, ended) = (name.history.to_string(), show_date(name.ended));
         let point = match point {
             Err(error) if error.is_unreadable() => {
-                unread.insert(name.history, (unread.get(&name.history).map_or(1, |(count, _)| count + 1), error));
+                let earlier_count = unreadable.get(&name.history).map_or(0, |(count, _)| *count);
+                unreadable.insert(name.history, (earlier_count + 1, error));
                 continue;
             }
             point => point?,
         };
         let (manifest, (keys, bytes)) = (&point.manifest, point.manifest.size());
-        let until = manifest.is_scheduled().then(|| show_date(point.reach().max(name.ended)));
+        let last_change_date = point.reach();
+        let until = manifest.is_scheduled().then(|| show_date(last_change_date.max(name.ended)));
         if json {
             let line = json!({ "history": history, "cluster": manifest.cluster, "only": manifest.only, "ended": ended,
                 "changes_until": until, "keys": keys, "bytes": bytes });
@@ -310,19 +327,19 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
             rows.push((vec![history, cluster, ended, until, keys.to_string(), output::bytes(bytes)], Tone::Plain));
         }
     }
-    for (history, (count, why)) in &unread {
+    for (history, (count, why)) in &unreadable {
         super::failure::complain(&format!(
             "{} of history {history} cannot be read: {why}",
             output::count(*count, "backup")
         ));
     }
-    if !names.is_empty() && unread.values().map(|(count, _)| count).sum::<u64>() == names.len() as u64 {
+    if !names.is_empty() && unreadable.values().map(|(count, _)| count).sum::<u64>() == names.len() as u64 {
         return Err(Failure::other("none of the backups can be read"));
     }
     if !json {
         // `>` aligns a column to the right.
-        let heads = ["HISTORY", "CLUSTER", "BACKUP", "CHANGES UNTIL", ">KEYS", ">SIZE"];
-        output::print(&output::table(&heads, &rows, output::colours()))?;
+        let headings = ["HISTORY", "CLUSTER", "BACKUP", "CHANGES UNTIL", ">KEYS", ">SIZE"];
+        output::print(&output::table(&headings, &rows, output::colours()))?;
     }
     Ok(())
 }
@@ -336,8 +353,8 @@ mod tests {
         for noon in ["2027-01-31T12:00:00Z", "2027-01-31 13:30:00+01:30", "2027-01-31T07:00:00.000-05:00"] {
             assert_eq!(moment(noon).map(show_date).as_deref(), Ok("2027-01-31T12:00:00.000Z"), "{noon}");
         }
-        for wrong in ["2027-01-31T12:00:00", "2027-01-31", "yesterday", "", "ééééé"] {
-            assert!(moment(wrong).is_err(), "{wrong}");
+        for invalid in ["2027-01-31T12:00:00", "2027-01-31", "yesterday", "", "ééééé"] {
+            assert!(moment(invalid).is_err(), "{invalid}");
         }
     }
 }

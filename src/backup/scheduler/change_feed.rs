@@ -1,7 +1,9 @@
 //! The change feed for backups. On the node that makes the backups (the *lease holder*) the feed is open: it buffers the changes committed
-//! on this node until they are shipped to the repository. Other nodes only record that there was a change.
+//! on this node until they are uploaded to the repository. Each commit, of one key or of a whole transaction, gets the next *position*: a
+//! counter that starts again when the feed is opened.
 //!
-//! Each commit, of one key or of a whole transaction, gets the next *position*: a counter that starts again when the feed is opened.
+//! On every node, open or not, the feed also tracks *flush requests*. A stopping node writes such a request, as a key of the system shard.
+//! The lease holder then uploads its changes at once, and *answers* by recording the request's version in the lease.
 //!
 //! The watchers' feed (`store/feed/`) is not suitable: it covers only shards that are named in advance, and does not mark where a
 //! transaction ends.
@@ -26,7 +28,7 @@ const CHANGE_OVERHEAD_BYTES: usize = 160;
 pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
 
 pub(super) struct BackupFeed {
-    /// The buffer's limit. Beyond it the change log is interrupted, and a new backup has to close the gap.
+    /// The buffer's limit. Beyond it the feed closes, and a new backup has to make up for the lost changes.
     bytes_max: usize,
     store: Weak<Store>,
     is_open: AtomicBool,
@@ -34,29 +36,39 @@ pub(super) struct BackupFeed {
     requests: Mutex<FlushRequests>,
 }
 
-/// The flush requests that were committed here since the node started, by their versions. A stopping node writes such a request, as a key
-/// of the cluster's own shard, to make the lease holder ship its changes at once.
+/// The versions of the flush requests and changes that were committed here since the node started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FlushRequests {
+    /// The latest request.
     pub(super) latest: Option<Ballot>,
-    /// The first request after the last change. Once it is answered, all changes are shipped.
-    pub(super) covering: Option<Ballot>,
+    /// The first request after the last change. Once the holder has answered it, all changes are uploaded.
+    pub(super) first_after_last_change: Option<Ballot>,
     /// The highest version of a change.
     pub(super) last_change: Option<Ballot>,
 }
 
 impl FlushRequests {
-    fn note(&mut self, frame: &Frame) {
+    fn observe(&mut self, frame: &Frame) {
         let version = Some(frame.upd);
         if !frame.shard.is_system() {
-            (self.covering, self.last_change) = (None, self.last_change.max(version));
+            self.last_change = self.last_change.max(version);
+            self.first_after_last_change = None;
         } else if frame.key.as_str() == FLUSH_KEY {
             self.latest = self.latest.max(version);
-            // A request whose version is not above the last change's has arrived late. It may have been answered before that change
-            // was made, so it does not cover it.
-            self.covering = self.covering.or(version.filter(|_| version > self.last_change));
+            // Commits can arrive out of order. A request that is older than the last change may have been answered before that change.
+            if self.first_after_last_change.is_none() && version > self.last_change {
+                self.first_after_last_change = version;
+            }
         }
     }
+}
+
+/// What [`BackupFeed::take`] has removed from the feed.
+pub(super) struct TakenChanges {
+    pub(super) shards: Vec<ShardChanges>,
+    pub(super) bytes: usize,
+    /// The shards whose changes stay in the feed, because they are not ready.
+    pub(super) unready_shards: HashSet<ShardId>,
 }
 
 #[derive(Default)]
@@ -68,7 +80,7 @@ struct CollectedChanges {
     shards: HashMap<ShardId, HashMap<Key, (u64, Option<Value>)>>,
 }
 
-fn cost(key: &Key, value: Option<&Value>) -> usize {
+fn memory_bytes(key: &Key, value: Option<&Value>) -> usize {
     CHANGE_OVERHEAD_BYTES + key.as_str().len() + value.map_or(0, |value| value.as_bytes().len())
 }
 
@@ -84,8 +96,8 @@ impl BackupFeed {
         Self { store: Arc::downgrade(store), bytes_max: store.memory().backup_changes, ..Self::default() }
     }
 
-    /// Whether the store has a newer record of the key. One may be committed while a fetched row waits for the journal.
-    fn is_overtaken(&self, frame: &Frame) -> bool {
+    /// Whether the store has a newer record of the key. A row that repair fetched from a peer may be committed after a newer write.
+    fn is_superseded(&self, frame: &Frame) -> bool {
         let stored = self.store.upgrade().and_then(|store| store.known(&frame.shard, &frame.key).ok()?);
         stored.is_some_and(|stored| stored.ballot() > frame.ballot)
     }
@@ -111,7 +123,7 @@ impl BackupFeed {
         self.collected.lock().position
     }
 
-    pub(super) fn requests(&self) -> FlushRequests {
+    pub(super) fn flush_requests(&self) -> FlushRequests {
         *self.requests.lock()
     }
 
@@ -119,30 +131,26 @@ impl BackupFeed {
         self.collected.lock().shards.keys().cloned().collect()
     }
 
-    /// Takes the changes of the shards that are `ready`. `ready` is called under the lock, so no change arrives meanwhile. Returns the
-    /// changes, their size and the remaining shards, or `None` if the feed is closed. `clock_offset` converts expiry times to dates.
-    pub(super) fn take(
-        &self,
-        ready: impl Fn(&ShardId) -> bool,
-        clock_offset: ClockOffset,
-    ) -> Option<(Vec<ShardChanges>, usize, HashSet<ShardId>)> {
+    /// Takes the changes of the shards for which `is_ready` holds. It is called under the lock, so no change arrives meanwhile. Returns
+    /// `None` if the feed is closed. `clock_offset` converts expiry times to dates.
+    pub(super) fn take(&self, is_ready: impl Fn(&ShardId) -> bool, clock_offset: ClockOffset) -> Option<TakenChanges> {
         let mut collected = self.collected.lock();
         if !self.is_open() {
             return None;
         }
-        let taken: Vec<_> = collected.shards.extract_if(|shard, _| ready(shard)).collect();
-        let left = collected.shards.keys().cloned().collect();
+        let taken: Vec<_> = collected.shards.extract_if(|shard, _| is_ready(shard)).collect();
+        let unready_shards = collected.shards.keys().cloned().collect();
         // Unlock, so that the driver does not wait for the conversion below.
         drop(collected);
         let (mut bytes, mut shards) = (0, Vec::new());
         for (shard, changes) in taken {
-            bytes += changes.iter().map(|(key, (_, value))| cost(key, value.as_ref())).sum::<usize>();
+            bytes += changes.iter().map(|(key, (_, value))| memory_bytes(key, value.as_ref())).sum::<usize>();
             let rows =
                 changes.into_iter().map(|(key, (position, value))| (position, SavedRow::new(key, value, clock_offset)));
             shards.push((shard, rows.collect()));
         }
         self.collected.lock().bytes -= bytes;
-        Some((shards, bytes, left))
+        Some(TakenChanges { shards, bytes, unready_shards })
     }
 }
 
@@ -152,9 +160,9 @@ impl Subscriber for BackupFeed {
     }
 
     fn on_commit_together(&self, frames: &[Frame]) {
-        frames.iter().for_each(|frame| self.requests.lock().note(frame));
+        frames.iter().for_each(|frame| self.requests.lock().observe(frame));
         let Some(first) = frames.first().filter(|first| self.is_open() && !first.shard.is_system()) else { return };
-        let frames: Vec<_> = frames.iter().filter(|frame| !self.is_overtaken(frame)).collect();
+        let frames: Vec<_> = frames.iter().filter(|frame| !self.is_superseded(frame)).collect();
         if frames.is_empty() {
             return;
         }
@@ -163,9 +171,9 @@ impl Subscriber for BackupFeed {
         *position += 1;
         let changes = shards.entry(first.shard.clone()).or_default();
         for Frame { key, op, .. } in frames {
-            *bytes += cost(key, op.value());
+            *bytes += memory_bytes(key, op.value());
             if let Some((_, replaced)) = changes.insert(key.clone(), (*position, op.value().cloned())) {
-                *bytes -= cost(key, replaced.as_ref());
+                *bytes -= memory_bytes(key, replaced.as_ref());
             }
         }
         if *bytes > self.bytes_max {
@@ -188,16 +196,18 @@ mod tests {
     fn an_unready_shard_keeps_its_changes_and_only_the_latest_per_key() {
         let change_feed = BackupFeed::default();
         change_feed.open();
-        change_feed
-            .on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
-        change_feed.on_commit(&frame("whole", "a", Op::Del));
-        // Only the shard `whole` is ready. The changes of `torn` stay in the feed.
-        let (taken, _, left) =
-            change_feed.take(|shard| shard.namespace.as_str() == "whole", ClockOffset::NONE).unwrap();
-        assert_eq!((taken.len(), left.len()), (1, 1));
-        change_feed.on_commit(&frame("torn", "a", Op::Del));
-        let (taken, ..) = change_feed.take(|_| true, ClockOffset::NONE).unwrap();
-        let mut rows: Vec<_> = taken[0].1.iter().map(|(at, row)| (*at, row.0.as_str(), row.1.is_some())).collect();
+        change_feed.on_commit_together(&[
+            frame("unready", "a", Op::Put("1".into())),
+            frame("unready", "b", Op::Put("1".into())),
+        ]);
+        change_feed.on_commit(&frame("ready", "a", Op::Del));
+        let taken = change_feed.take(|shard| shard.namespace.as_str() == "ready", ClockOffset::NONE).unwrap();
+        assert_eq!((taken.shards.len(), taken.unready_shards.len()), (1, 1));
+        change_feed.on_commit(&frame("unready", "a", Op::Del));
+        let taken = change_feed.take(|_| true, ClockOffset::NONE).unwrap();
+        let (_, changes) = &taken.shards[0];
+        let mut rows: Vec<_> =
+            changes.iter().map(|(position, row)| (*position, row.key().as_str(), row.value().is_some())).collect();
         rows.sort_unstable();
         // Each row is (position, key, has a value). The deletion of `a`, the third commit, has replaced its put.
         assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
@@ -216,7 +226,13 @@ mod tests {
             let frame = Frame { upd: ballot, ballot, ..frame("a", "k", Op::Put("v".into())) };
             store.on_commit(&frame);
             change_feed.on_commit(&frame);
-            change_feed.take(|_| true, ClockOffset::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
+            change_feed
+                .take(|_| true, ClockOffset::NONE)
+                .unwrap()
+                .shards
+                .iter()
+                .map(|(_, rows)| rows.len())
+                .sum::<usize>()
         };
         // Version 1 arrives after version 2, and yields no row.
         assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);

@@ -1,17 +1,18 @@
 //! The backup scheduler, which makes the cluster's automatic backups. One voter holds a lease and does the work. Every node watches the
-//! lease, and shows the status that its holder reports in the lease's value, the *ledger*. A *tenure* is one node's time as the holder. A
-//! *term* is one uninterrupted log of changes within a tenure, with the backups made during it. To *fill* a new cluster is to restore it
-//! from the repository, and to *ship* changes is to upload them.
+//! lease, and shows the status that the holder writes into its value, the *lease record*.
 //!
 //! ```text
-//!   take the lease ─► fill a new cluster ─► term ─► term ─► …      until it is lost, or all fails for a minute
+//!   take the lease ─► restore a new cluster ─► term ─► term ─► …      until the lease is lost, or all fails for a minute
 //! ```
+//!
+//! - A *term* is one uninterrupted log of changes, with the backups made during it.
+//! - To *ship* changes is to upload them to the repository.
 
 mod change_feed;
+mod context;
 mod dates;
-mod fill;
+mod initial_restore;
 mod lease;
-mod parts;
 mod shipper;
 mod snapshot;
 mod stop;
@@ -27,17 +28,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::change_feed::BackupFeed;
-pub(crate) use self::fill::give_up_fill;
-use self::lease::{BackupLease, Filling, LEASE, LeaseError, Ledger, RENEW_EVERY};
-pub(crate) use self::parts::{BackupHealth, SchedulerParts};
+pub(crate) use self::context::{BackupHealth, SchedulerParts};
+pub(crate) use self::initial_restore::give_up_fill;
+use self::lease::{BackupLease, InitialRestore, LEASE, LeaseError, LeaseRecord, RENEW_EVERY, RUNNING_TIME_UNKNOWN};
 use self::term::Term;
+use super::ancestry::BackupKind;
 use super::error::BackupError;
 use crate::cluster::status::Role;
 use crate::replication::Replicator as _;
 use crate::telemetry;
-use crate::types::Ballot;
 
-/// How often each node reads the ledger.
+/// How often each node reads the lease record.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The initial and maximum back-off of a node that has failed as holder, before it competes for the lease again.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -55,37 +56,37 @@ pub(crate) struct BackupScheduler {
 }
 
 struct SchedulerState {
-    /// The parts of the node that the scheduler uses. `parts.news` is the backups' health, as this node reports it.
-    parts: SchedulerParts,
+    context: SchedulerParts,
     /// Receives the changes that are committed on this node.
     change_feed: Arc<BackupFeed>,
-    /// Cancelled when the node starts waiting for its last changes to be shipped.
+    /// The first stage of a shutdown: cancelled when the node starts waiting for its last changes to be shipped.
     stopping: CancellationToken,
-    /// Cancelled when the node stops waiting for other nodes. The current tenure then ends, and no new one begins.
-    stop: CancellationToken,
-    /// The ledger at the end of this node's last tenure, which it may have been unable to write.
-    last_ledger: Mutex<Option<Ledger>>,
-    /// Whether `stop` has ended a term with all changes shipped.
+    /// The second stage: cancelled when the node stops waiting for other nodes. It then gives up the lease for good.
+    resign: CancellationToken,
+    /// The lease record as it was when this node last held the lease. It may have been unable to write it.
+    last_record: Mutex<Option<LeaseRecord>>,
+    /// Whether `resign` has ended a term with all changes shipped.
     is_flushed: AtomicBool,
     /// Whether this node had all rows of all shards when it last had a majority. `None` if it never had one.
-    had_everything: Mutex<Option<bool>>,
+    had_all_rows: Mutex<Option<bool>>,
 }
 
 impl BackupScheduler {
     /// Call this before clients are admitted: after a write, a new cluster would no longer count as new.
-    pub(crate) async fn start(parts: SchedulerParts) -> Self {
-        let change_feed = Arc::new(BackupFeed::of(&parts.store));
-        parts.replicator.subscribe(change_feed.clone());
-        let may_be_new = parts.config.restore_if_new && !fill::has_shards(&parts).await.unwrap_or(false);
-        show(&parts, &Ledger::read(&parts.store).await.unwrap_or_default().0, may_be_new);
-        let (stopping, stop, last_ledger, is_flushed, had_everything) = Default::default();
+    pub(crate) async fn start(context: SchedulerParts) -> Self {
+        let change_feed = Arc::new(BackupFeed::of(&context.store));
+        context.replicator.subscribe(change_feed.clone());
+        let may_be_new = context.config.restore_if_new && !initial_restore::has_shards(&context).await.unwrap_or(false);
+        let (record, _) = LeaseRecord::read(&context.store).await.unwrap_or_default();
+        publish_status(&context, &record, may_be_new);
+        let (stopping, resign, last_record, is_flushed, had_all_rows) = Default::default();
         let state =
-            Arc::new(SchedulerState { parts, change_feed, stopping, stop, last_ledger, is_flushed, had_everything });
-        let own = Arc::clone(&state);
+            Arc::new(SchedulerState { context, change_feed, stopping, resign, last_record, is_flushed, had_all_rows });
+        let task_state = Arc::clone(&state);
         let task = tokio::spawn(async move {
             tokio::select! {
-                () = keep_showing(&own, may_be_new) => {}
-                () = Box::pin(contend(&own)) => {}
+                () = keep_publishing_status(&task_state, may_be_new) => {}
+                () = Box::pin(contend_for_lease(&task_state)) => {}
             }
         });
         Self { state, task: AbortOnDropHandle::new(task) }
@@ -94,169 +95,200 @@ impl BackupScheduler {
     /// Gets the last changes shipped, and releases the lease. The node must already refuse writes. An error says why changes may be
     /// missing.
     pub(crate) async fn stop(mut self) -> Result<(), String> {
-        let shipped = tokio::time::timeout(SHIPPED_WITHIN, Box::pin(self.ship_last())).await;
-        self.state.stop.cancel();
+        let shipped = tokio::time::timeout(SHIPPED_WITHIN, Box::pin(self.ship_last_changes())).await;
+        self.state.resign.cancel();
         if !self.task.is_finished() {
             // If this times out, the other nodes wait until the lease has expired.
             let _ = tokio::time::timeout(RELEASED_WITHIN, &mut self.task).await;
         }
         // A holder that could not confirm that other nodes' writes are shipped may still have shipped its own.
         let is_idle =
-            self.state.parts.service.in_flight() == 0 && self.state.parts.replicator.status().outbox.entries == 0;
+            self.state.context.service.in_flight() == 0 && self.state.context.replicator.status().outbox.entries == 0;
         if is_idle && self.state.is_flushed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let notes: String = self.state.parts.news.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
+        let notes: String = self.state.context.news.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
         let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIPPED_WITHIN:?}{notes}"))?;
         shipped.map_err(|error| error.to_string())
     }
 
     /// Gets this node's writes into the repository: through the holder while there is a majority, and otherwise by a final backup.
-    async fn ship_last(&mut self) -> Result<(), BackupError> {
-        let SchedulerState { parts, change_feed, stopping, stop, last_ledger, is_flushed, had_everything } =
-            &*self.state;
-        stopping.cancel();
-        // A cluster that is still being filled has accepted no client's write.
-        if parts.news.check_filled().is_err() {
+    async fn ship_last_changes(&mut self) -> Result<(), BackupError> {
+        let state = &*self.state;
+        let SchedulerState { context, change_feed, .. } = state;
+        state.stopping.cancel();
+        // A cluster whose initial restore is not over has accepted no client's write.
+        if context.news.check_filled().is_err() {
             return Ok(());
         }
         // A node that has just started gets a moment to find a majority.
-        if had_everything.lock().is_none() {
-            drop(
-                tokio::time::timeout(JOINED_WITHIN, parts.replicator.watch().wait_for(|it| it.no_quorum.is_none()))
-                    .await,
-            );
+        if !state.has_had_majority() {
+            let mut status = context.replicator.watch();
+            drop(tokio::time::timeout(JOINED_WITHIN, status.wait_for(|status| status.no_quorum.is_none())).await);
         }
-        parts.with_majority(parts.service.drained()).await;
-        // Untouched: no change was committed here since the start, and no local write is waiting in the outbox.
-        let is_untouched =
-            || change_feed.requests().last_change.is_none() && parts.replicator.status().outbox.entries == 0;
-        if is_untouched() && parts.replicator.holds_every_shard() && !fill::has_shards(parts).await? {
+        context.with_majority(context.service.drained()).await;
+        if state.is_cluster_empty().await? {
             return Ok(());
         }
-        if parts.with_majority(Box::pin(stop::await_shipping(parts, change_feed))).await.is_some() {
+        let shipped_by_holder =
+            context.with_majority(Box::pin(stop::await_shipping(context, change_feed))).await.is_some();
+        if shipped_by_holder {
             return Ok(());
         }
-        // No majority is left. End this node's tenure, if any, which ships what it has, and then see whether that was everything.
-        stop.cancel();
+        // No majority is left. If this node holds the lease, it ships what it has as it resigns.
+        state.resign.cancel();
         (&mut self.task).await.map_err(BackupError::failed)?;
-        let (stored, me) = (Ledger::read(&parts.store).await?.0, parts.observe.cluster().node.to_string());
-        // If this node was the holder, it could not write its last ledger without a majority, so use the one in memory.
-        let ledger = match &stored.holder {
-            Some((holder, _)) if *holder == me => {
-                Ledger { holder: None, ..last_ledger.lock().take().unwrap_or(stored) }
-            }
-            _ => stored,
-        };
-        let had_everything = *had_everything.lock();
-        // All is shipped if this node's own term flushed it, or if the holder has answered a flush request made after the last change.
-        let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(change_feed.requests().covering);
-        // Even without new writes, the shards may have writes that were never shipped because of a crash.
-        if !is_done && (had_everything.is_some() || !is_untouched() || fill::has_shards(parts).await?) {
-            Box::pin(stop::last_backup(parts, change_feed, &ledger, had_everything)).await?;
+        let record = state.latest_record().await?;
+        if state.needs_final_backup(&record).await? {
+            let had_all_rows = *state.had_all_rows.lock();
+            Box::pin(stop::make_final_backup(context, change_feed, &record, had_all_rows)).await?;
         }
-        match parts.replicator.status().outbox.entries {
+        match context.replicator.status().outbox.entries {
             0 => Ok(()),
             keys => Err(BackupError::Failed(format!("local writes to {keys} keys have reached no majority"))),
         }
     }
 }
 
-/// Keeps publishing the ledger's state, and records whether this node has all rows. Never returns.
-async fn keep_showing(state: &SchedulerState, may_be_new: bool) {
-    let parts = &state.parts;
+impl SchedulerState {
+    fn has_had_majority(&self) -> bool {
+        self.had_all_rows.lock().is_some()
+    }
+
+    /// Whether a change was committed here since the start, or a local write is waiting in the outbox.
+    fn has_seen_writes(&self) -> bool {
+        self.change_feed.flush_requests().last_change.is_some() || self.context.replicator.status().outbox.entries != 0
+    }
+
+    /// Whether this node can tell that the cluster has nothing to back up.
+    async fn is_cluster_empty(&self) -> Result<bool, BackupError> {
+        Ok(!self.has_seen_writes()
+            && self.context.replicator.holds_every_shard()
+            && !initial_restore::has_shards(&self.context).await?)
+    }
+
+    /// The latest lease record that this node knows, once it has resigned.
+    async fn latest_record(&self) -> Result<LeaseRecord, BackupError> {
+        let (stored, _) = LeaseRecord::read(&self.context.store).await?;
+        let me = self.context.observe.cluster().node.to_string();
+        if stored.holder.as_ref().is_none_or(|(holder, _)| *holder != me) {
+            return Ok(stored);
+        }
+        // This node was the holder. Without a majority it could not write its last lease record, so use the one in memory.
+        Ok(LeaseRecord { holder: None, ..self.last_record.lock().take().unwrap_or(stored) })
+    }
+
+    /// Whether this node, which is left without a majority, may have rows that the repository lacks.
+    async fn needs_final_backup(&self, record: &LeaseRecord) -> Result<bool, BackupError> {
+        let is_all_shipped = self.is_flushed.load(Ordering::Relaxed)
+            || record.has_answered(self.change_feed.flush_requests().first_after_last_change);
+        if is_all_shipped {
+            return Ok(false);
+        }
+        // Even without new writes, the shards may have writes that were never shipped because of a crash.
+        Ok(self.has_had_majority() || self.has_seen_writes() || initial_restore::has_shards(&self.context).await?)
+    }
+}
+
+/// Keeps publishing the lease record's state, and records whether this node has all rows. Never returns.
+async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
+    let context = &state.context;
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let status = parts.replicator.status();
+        let status = context.replicator.status();
         if status.no_quorum.is_none() {
-            *state.had_everything.lock() = Some(status.ready().is_ok() && parts.replicator.holds_every_shard());
+            *state.had_all_rows.lock() = Some(status.ready().is_ok() && context.replicator.holds_every_shard());
         }
-        match Ledger::read(&parts.store).await {
-            Ok((ledger, _)) => show(parts, &ledger, may_be_new),
-            Err(error) => *parts.news.notes.lock() = vec![format!("backups: {error}")],
+        match LeaseRecord::read(&context.store).await {
+            Ok((record, _)) => publish_status(context, &record, may_be_new),
+            Err(error) => *context.news.notes.lock() = vec![format!("backups: {error}")],
         }
     }
 }
 
-/// Publishes the ledger's state: sets the metrics and the status notes, and whether clients are admitted.
-fn show(parts: &SchedulerParts, ledger: &Ledger, may_be_new: bool) {
-    // The ledger's dates are in milliseconds, and the gauges' in seconds.
-    gauge!(telemetry::BACKUP_LAST).set(ledger.backed_up as f64 / 1000.0);
-    gauge!(telemetry::BACKUP_SHIPPED).set(ledger.shipped as f64 / 1000.0);
-    gauge!(telemetry::BACKUP_INTERVAL).set(parts.config.every.as_secs_f64());
-    gauge!(telemetry::BACKUP_VERIFIED).set(ledger.verified as f64 / 1000.0);
-    gauge!(telemetry::BACKUP_VERIFY_INTERVAL).set(parts.config.verify_every.as_secs_f64());
+/// Publishes the lease record's state: sets the metrics and the status notes, and whether clients are admitted.
+fn publish_status(context: &SchedulerParts, record: &LeaseRecord, may_be_new: bool) {
+    // The lease record's dates are in milliseconds, and the gauges' in seconds.
+    gauge!(telemetry::BACKUP_LAST).set(record.backed_up as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_SHIPPED).set(record.shipped as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_INTERVAL).set(context.config.every.as_secs_f64());
+    gauge!(telemetry::BACKUP_VERIFIED).set(record.verified as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_VERIFY_INTERVAL).set(context.config.verify_every.as_secs_f64());
     let failures = [
-        ("backups", &ledger.failure),
-        ("shipping changes", &ledger.shipping_failure),
-        ("verifying backups", &ledger.verifying_failure),
+        ("backups", &record.failure),
+        ("shipping changes", &record.shipping_failure),
+        ("verifying backups", &record.verifying_failure),
     ];
     let note = |(what, why): (&str, &Option<String>)| Some(format!("{what}: {}", why.as_ref()?));
-    *parts.news.notes.lock() = failures.into_iter().filter_map(note).collect();
-    let (from, percent) = (&parts.config.to, ledger.filled_percent);
-    // Clients are refused while the cluster is being filled, or may have to be.
-    let obstacle = match ledger.filling {
-        Filling::Undecided if may_be_new => {
+    *context.news.notes.lock() = failures.into_iter().filter_map(note).collect();
+    let (from, percent) = (&context.config.to, record.restored_percent);
+    // Clients are refused during the initial restore, and while one may be needed.
+    let not_ready_reason = match record.initial_restore {
+        InitialRestore::Undecided if may_be_new => {
             Some(format!("this cluster may be new, and has yet to look for backups in {from}"))
         }
-        Filling::From { .. } => Some(format!("this new cluster fills itself from {from}: {percent}% is done")),
-        Filling::Undecided | Filling::Over => None,
+        InitialRestore::InProgress { .. } => {
+            Some(format!("this new cluster fills itself from {from}: {percent}% is done"))
+        }
+        InitialRestore::Undecided | InitialRestore::Over => None,
     };
-    parts.service.set_filling(obstacle.is_some());
-    let failure = fill::failure_and_way_out(parts, ledger).unwrap_or_default();
-    parts.news.obstacle.send_replace(obstacle.map(|obstacle| obstacle + &failure));
+    context.service.set_filling(not_ready_reason.is_some());
+    let failure = initial_restore::failure_and_advice(context, record).unwrap_or_default();
+    context.news.obstacle.send_replace(not_ready_reason.map(|reason| reason + &failure));
 }
 
 /// Takes the lease whenever it is free, until the node stops.
-async fn contend(state: &SchedulerState) {
-    let SchedulerState { parts, stopping, stop, .. } = state;
+async fn contend_for_lease(state: &SchedulerState) {
+    let SchedulerState { context, stopping, resign, .. } = state;
     let mut pause = PAUSE_MIN;
-    while let Some(lease) = stop.run_until_cancelled(take_lease(parts, stopping)).await {
-        tracing::info!(to = %parts.config.to, "this node makes the cluster's backups");
+    while let Some(lease) = resign.run_until_cancelled(take_lease(context, stopping)).await {
+        tracing::info!(to = %context.config.to, "this node makes the cluster's backups");
         gauge!(telemetry::BACKUP_HOLDER).set(1.0);
-        let backed_up = lease.ledger.lock().backed_up;
+        let backed_up = lease.record.lock().backed_up;
         let ended = tokio::select! {
-            ended = Box::pin(hold(state, &lease)) => ended,
+            ended = Box::pin(work_as_holder(state, &lease)) => ended,
             why = keep_renewing(&lease) => Err(BackupError::failed(why)),
         };
         gauge!(telemetry::BACKUP_HOLDER).set(0.0);
         if let Err(error) = ended {
             tracing::warn!(%error, "this node leaves the backups to the others for now");
-            lease.ledger.lock().failure = Some(error.to_string());
+            lease.record.lock().failure = Some(error.to_string());
         }
-        *state.last_ledger.lock() = Some(lease.ledger.lock().clone());
-        parts.with_majority(lease.release()).await;
-        // Back off further if this tenure made no backup. A stopping node waits only the minimum, as it may need the lease to ship.
-        pause = if lease.ledger.lock().backed_up == backed_up { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
-        stop.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
+        *state.last_record.lock() = Some(lease.record.lock().clone());
+        context.with_majority(lease.release()).await;
+        // Back off further if no backup was made. A stopping node waits only the minimum, as it may need the lease to ship.
+        pause = if lease.record.lock().backed_up == backed_up { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
+        resign.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
         stopping.run_until_cancelled(tokio::time::sleep(pause - PAUSE_MIN)).await;
     }
 }
 
 /// Waits until the lease is free and this node is a ready voter, and takes it.
-async fn take_lease(parts: &SchedulerParts, stopping: &CancellationToken) -> BackupLease {
+async fn take_lease(context: &SchedulerParts, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
-    let me = parts.observe.cluster().node.to_string();
-    // The ledger's last version, and when it was first seen.
-    let mut seen: (Option<Ballot>, Duration) = (None, parts.monotonic());
+    let me = context.observe.cluster().node.to_string();
+    // The lease record's last version, and when it was first seen.
+    let (mut seen_version, mut seen_since) = (None, context.monotonic());
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let Ok((ledger, version)) = Ledger::read(&parts.store).await else { continue };
+        let Ok((record, version)) = LeaseRecord::read(&context.store).await else { continue };
         // Without a quorum, seeing no renewal does not mean that the holder is dead.
-        let is_ready = parts.replicator.status().ready().is_ok();
-        if version != seen.0 || !is_ready {
-            seen = (version, parts.monotonic());
+        let is_ready = context.replicator.status().ready().is_ok();
+        if version != seen_version || !is_ready {
+            (seen_version, seen_since) = (version, context.monotonic());
         }
         // A stopping node cannot wait a full lease for a holder that has died.
         let silence_max = if stopping.is_cancelled() { LEASE / 2 } else { LEASE };
-        let is_free = ledger.holder.as_ref().is_none_or(|(node, _)| *node == me) || parts.since(seen.1) >= silence_max;
-        // During the rollout of a new configuration, the holder may lack `restore_if_new`, and never make the decision that this node
-        // awaits.
         let is_free =
-            is_free || (parts.config.restore_if_new && !ledger.holder_decides && ledger.filling == Filling::Undecided);
-        let votes = || parts.observe.cluster().nodes.iter().any(|node| node.me && node.role == Role::Voter);
-        if is_ready && is_free && votes() {
-            let lease = BackupLease::new(parts, me.clone(), ledger, version);
+            record.holder.as_ref().is_none_or(|(node, _)| *node == me) || context.since(seen_since) >= silence_max;
+        // During the rollout of a new configuration, the holder may lack `restore_if_new`. It would never decide on the initial restore,
+        // which this node waits for.
+        let must_take_over = context.config.restore_if_new
+            && !record.holder_restores_if_new
+            && record.initial_restore == InitialRestore::Undecided;
+        let is_voter = || context.observe.cluster().nodes.iter().any(|node| node.me && node.role == Role::Voter);
+        if is_ready && (is_free || must_take_over) && is_voter() {
+            let lease = BackupLease::new(context, me.clone(), record, version);
             match lease.save().await {
                 Ok(()) => return lease,
                 Err(why) => tracing::debug!(%why, "this node did not get the lease of backups"),
@@ -277,34 +309,38 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
     }
 }
 
-/// The work of one tenure. Returns `Ok` only when the node stops.
-async fn hold(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupError> {
-    let SchedulerState { parts, change_feed, stop, .. } = state;
-    // Fill the cluster if it is new, and find the history (its series of backups in the repository) to continue.
+/// The work of the lease holder. Returns `Ok` only when the node stops.
+async fn work_as_holder(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupError> {
+    let SchedulerState { context, change_feed, resign, .. } = state;
+    // Restore the cluster if it is new, and find the history (its series of backups in the repository) to continue.
     let prepare = async {
-        fill::settle(parts, lease).await?;
-        let (repository, known) = (parts.open_repository().await?, lease.ledger.lock().clone());
+        initial_restore::restore_if_new(context, lease).await?;
+        let (repository, at_start) = (context.open_repository().await?, lease.record.lock().clone());
         // Do this even if the history is known: a node without the encryption key must find out before it ships a change.
-        let mut maker = parts.maker(known.history, &known.follows);
-        let history = maker.locate(&repository, true, parts.date()).await?;
-        let (last, reached) = maker.resume(&repository).await?;
-        // Continue the running time (the cluster's clock for the age of backups) from the repository. A new one starts at the date.
-        lease.running_time(reached.unwrap_or(if known.running_time == 0 { parts.date() } else { 0 }));
-        // If the ledger names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
-        let run = last.map(|last| last.run);
-        if run < known.run {
+        let mut template = at_start.backup_template(context);
+        let history = template.find_history(&repository, BackupKind::Scheduled, context.date()).await?;
+        let resumed = template.resume_point(&repository).await?;
+        // The running time is the cluster's clock for the age of backups. It continues from the repository, or else from the lease record.
+        match resumed.running_time {
+            Some(running_time) => lease.raise_running_time_to(running_time),
+            None if at_start.running_time == RUNNING_TIME_UNKNOWN => lease.raise_running_time_to(context.date()),
+            None => lease.update_running_time(),
+        };
+        // If the lease record names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
+        let run = resumed.last_backup.map(|last| last.run);
+        if run < at_start.run {
             repository.objects.check_present().await?;
-            tracing::warn!(to = %parts.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
+            tracing::warn!(to = %context.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
         }
-        let mut ledger = lease.ledger.lock();
-        (ledger.history, ledger.run) = (Some(history), run);
-        Ok::<_, BackupError>((repository, Mutex::new(maker), history))
+        let mut record = lease.record.lock();
+        (record.history, record.run) = (Some(history), run);
+        Ok::<_, BackupError>((repository, Mutex::new(template), history))
     };
-    let Some(prepared) = stop.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };
-    let (repository, maker, history) = prepared?;
-    while !stop.is_cancelled() {
-        let is_flushed = Term::begin(parts, &repository, lease, change_feed, &maker, history).run(stop).await?;
-        state.is_flushed.store(is_flushed && stop.is_cancelled(), Ordering::Relaxed);
+    let Some(prepared) = resign.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };
+    let (repository, template, history) = prepared?;
+    while !resign.is_cancelled() {
+        let is_flushed = Term::begin(context, &repository, lease, change_feed, &template, history).run(resign).await?;
+        state.is_flushed.store(is_flushed && resign.is_cancelled(), Ordering::Relaxed);
     }
     Ok(())
 }

@@ -1,7 +1,10 @@
-//! Log shipping for one *term* (one node's uninterrupted log of changes). Ten times a second, the changes from the change feed
-//! (`change_feed.rs`) are *cut* into a slice. Every two seconds the slices are *shipped*: uploaded as one object, a segment.
+//! Log shipping. Ten times a second, the changes from the change feed (`change_feed.rs`) are *cut* into a slice. Every two seconds the
+//! slices are *shipped*: uploaded as one object, a segment. One shipper writes one uninterrupted log, which is called a *term*.
 //!
-//! A shard's changes are held back while this node's copy is inconsistent or incomplete, so that no slice has only part of a transaction.
+//! A shard is *ready* if this node's copy of it is complete and consistent. The changes of other shards are *held back* in the feed, so
+//! that no slice has only part of a transaction.
+//!
+//! A *date* is a timestamp in Unix milliseconds.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,12 +12,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::change_feed::BackupFeed;
+use super::change_feed::{BackupFeed, TakenChanges};
+use super::context::{FAILING_MAX, SchedulerParts, millis};
 use super::dates::TermDates;
 use super::lease::{BackupLease, RENEW_EVERY};
-use super::parts::{FAILING_MAX, SchedulerParts, millis};
 use crate::backup::error::BackupError;
-use crate::backup::format::{BackupId, ChangeSlice, FORMAT, SegmentName, SegmentNumber};
+use crate::backup::format::{BackupId, ChangeSlice, FORMAT, SegmentId, SegmentName};
 use crate::backup::repository::Repository;
 use crate::replication::Replicator as _;
 use crate::types::ShardId;
@@ -31,11 +34,11 @@ const SLICES_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 const BEHIND_MILLIS: i64 = 2_000;
 
 pub(super) struct Shipper<'a> {
-    parts: &'a SchedulerParts,
+    context: &'a SchedulerParts,
     repository: &'a Repository,
     lease: &'a BackupLease,
     change_feed: &'a BackupFeed,
-    /// The cluster's history in the repository, that is, all of its backups and segments.
+    /// The id under which the repository keeps this cluster's backups and segments.
     history: BackupId,
     dates: Mutex<TermDates>,
     queue: Mutex<SliceQueue>,
@@ -46,21 +49,54 @@ pub(super) struct Shipper<'a> {
 struct SliceQueue {
     slices: Vec<ChangeSlice>,
     bytes: usize,
-    next: SegmentNumber,
-    /// The dates of the last cut, and of the last cut that produced a slice.
-    cut: i64,
-    sliced: i64,
+    next_segment: SegmentId,
+    /// The date of the last cut.
+    last_cut_at: i64,
+    /// The date of the last cut that produced a slice.
+    last_slice_at: i64,
     /// The shards that are held back, and since when.
-    held: Vec<(ShardId, i64)>,
+    held_back: Vec<(ShardId, i64)>,
     /// A restore has all that was committed here up to this date, once the term has a backup.
-    shipped: i64,
+    shipped_until: i64,
     has_backup: bool,
+}
+
+impl SliceQueue {
+    /// The date up to which every change has been cut into a slice. A shard that is held back keeps this date from advancing.
+    fn complete_until(&self) -> i64 {
+        self.held_back.iter().map(|(_, since)| *since).min().unwrap_or(self.last_cut_at)
+    }
+
+    /// Records a cut at `date`, which has left the changes of `unready_shards` in the feed.
+    fn record_cut(&mut self, date: i64, mut unready_shards: HashSet<ShardId>) {
+        // Shards that are still held back keep their date. Those that are newly held back get that of the previous cut.
+        let previous_cut_at = self.last_cut_at;
+        self.held_back.retain(|(shard, _)| unready_shards.remove(shard));
+        self.held_back.extend(unready_shards.into_iter().map(|shard| (shard, previous_cut_at)));
+        self.last_cut_at = date;
+    }
+
+    /// The shards that, at `date`, have been held back for so long that a restore should report them.
+    fn shards_behind(&self, date: i64) -> Vec<ShardId> {
+        self.held_back
+            .iter()
+            .filter(|(_, since)| date - since > BEHIND_MILLIS)
+            .map(|(shard, _)| shard.clone())
+            .collect()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CutReason {
+    Timer,
+    /// Cuts even if the queue is full or nothing has changed.
+    Flush,
 }
 
 impl<'a> Shipper<'a> {
     /// Begins a term.
     pub(super) fn new(
-        parts: &'a SchedulerParts,
+        context: &'a SchedulerParts,
         repository: &'a Repository,
         lease: &'a BackupLease,
         change_feed: &'a BackupFeed,
@@ -68,13 +104,20 @@ impl<'a> Shipper<'a> {
     ) -> Self {
         change_feed.open();
         let mut dates = TermDates::default();
-        let now = dates.at(parts.date(), millis(parts.monotonic()));
-        let term = BackupId::new(lease.running_time(0), rand::random());
-        let next = SegmentNumber { term, number: 0 };
-        let (slices, held) = Default::default();
-        let queue = SliceQueue { slices, bytes: 0, next, cut: now, sliced: now, held, shipped: now, has_backup: false };
+        let now = dates.at(context.date(), millis(context.monotonic()));
+        let term = BackupId::new(lease.update_running_time(), rand::random());
+        let queue = SliceQueue {
+            slices: Vec::new(),
+            bytes: 0,
+            next_segment: SegmentId { term, number: 0 },
+            last_cut_at: now,
+            last_slice_at: now,
+            held_back: Vec::new(),
+            shipped_until: now,
+            has_backup: false,
+        };
         Self {
-            parts,
+            context,
             repository,
             lease,
             change_feed,
@@ -85,9 +128,9 @@ impl<'a> Shipper<'a> {
         }
     }
 
-    /// In Unix milliseconds, by the clocks as they were when the term began.
+    /// The current date. If the system clocks are set during the term, this date does not jump with them.
     pub(super) fn date(&self) -> i64 {
-        self.dates.lock().at(self.parts.date(), millis(self.parts.monotonic()))
+        self.dates.lock().at(self.context.date(), millis(self.context.monotonic()))
     }
 
     pub(super) fn were_clocks_set(&self) -> bool {
@@ -95,14 +138,14 @@ impl<'a> Shipper<'a> {
     }
 
     /// The number of the next segment. Whatever is committed from now on will be in that segment or a later one.
-    pub(super) fn next_segment(&self) -> SegmentNumber {
-        self.queue.lock().next
+    pub(super) fn next_segment(&self) -> SegmentId {
+        self.queue.lock().next_segment
     }
 
     /// Records that the term has a backup, which makes its segments restorable.
     pub(super) fn on_backup(&self) {
         self.queue.lock().has_backup = true;
-        self.report();
+        self.report_progress();
     }
 
     /// Cuts and ships changes. Returns only when the object store has been failing for too long.
@@ -110,7 +153,7 @@ impl<'a> Shipper<'a> {
         let cutting = async {
             loop {
                 tokio::time::sleep(CUT_EVERY).await;
-                self.cut(false);
+                self.cut_slice(CutReason::Timer);
             }
         };
         tokio::select! {
@@ -120,26 +163,26 @@ impl<'a> Shipper<'a> {
     }
 
     async fn keep_shipping(&self) -> BackupError {
-        let (mut tried, mut succeeded) = (self.parts.monotonic(), self.parts.monotonic());
+        let (mut tried_at, mut succeeded_at) = (self.context.monotonic(), self.context.monotonic());
         loop {
             tokio::time::sleep(CUT_EVERY).await;
             // A full queue is shipped early, unless the last attempt failed.
-            let is_full = self.queue.lock().bytes >= SLICES_BYTES_SOFT_MAX && succeeded >= tried;
-            if !is_full && self.parts.since(tried) < SHIP_EVERY {
+            let is_full = self.queue.lock().bytes >= SLICES_BYTES_SOFT_MAX && succeeded_at >= tried_at;
+            if !is_full && self.context.since(tried_at) < SHIP_EVERY {
                 continue;
             }
-            tried = self.parts.monotonic();
+            tried_at = self.context.monotonic();
             let Err(error) = self.ship().await else {
-                succeeded = self.parts.monotonic();
-                if self.lease.ledger.lock().shipping_failure.take().is_some() {
+                succeeded_at = self.context.monotonic();
+                if self.lease.record.lock().shipping_failure.take().is_some() {
                     tracing::info!("changes are shipped again");
                 }
                 continue;
             };
-            if self.lease.ledger.lock().shipping_failure.replace(error.to_string()).is_none() {
+            if self.lease.record.lock().shipping_failure.replace(error.to_string()).is_none() {
                 tracing::warn!(%error, "changes could not be shipped; they wait in memory");
             }
-            if self.parts.since(succeeded) >= FAILING_MAX {
+            if self.context.since(succeeded_at) >= FAILING_MAX {
                 return error;
             }
         }
@@ -147,48 +190,55 @@ impl<'a> Shipper<'a> {
 
     /// Ships what has been committed here, and returns whether nothing was held back. Needs no lease, as no other node writes to this term.
     pub(super) async fn flush(&self) -> Result<bool, BackupError> {
-        self.cut(true);
-        let is_all = self.change_feed.is_open() && self.queue.lock().held.is_empty();
+        self.cut_slice(CutReason::Flush);
+        let is_nothing_held_back = self.change_feed.is_open() && self.queue.lock().held_back.is_empty();
         // Ship twice, as the first call may only resend an unconfirmed segment.
         self.ship().await?;
-        self.ship().await.map(|()| is_all)
+        self.ship().await.map(|()| is_nothing_held_back)
     }
 
-    /// Moves the changes of all complete shards into a new slice. `is_last` is for a flush: it cuts even if the queue is full or idle.
-    fn cut(&self, is_last: bool) {
-        let SchedulerParts { store, replicator, .. } = self.parts;
+    /// Moves the changes of all ready shards into a new slice.
+    fn cut_slice(&self, reason: CutReason) {
         let mut queue = self.queue.lock();
         // If the backup lease was not renewed in time, this node may be partitioned. It would then see no changes, and must not record
         // that there were none.
-        let is_in_doubt = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
-        if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
+        let may_be_partitioned = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
+        if reason == CutReason::Timer && (may_be_partitioned || queue.bytes >= SLICES_BYTES_SOFT_MAX) {
             return;
         }
-        // `before` is the date of this cut. A shard is ready if this node has a complete and consistent copy of it.
-        let (before, holds_all) = (self.date().max(queue.cut), replicator.holds_every_shard());
-        let mut whole = HashSet::new();
-        for shard in if holds_all { Vec::new() } else { self.change_feed.shards() } {
-            replicator.want_copy(&shard);
-            whole.extend(replicator.has_copy(&shard).then_some(shard));
-        }
-        let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_inconsistent(shard);
-        // `left` are the shards that have changes but are not ready. There is no result once the feed is closed.
-        let Some((shards, bytes, mut left)) = self.change_feed.take(ready, store.clock_offset()) else { return };
-        let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
-        let cut = queue.cut;
-        // Shards that are still held back keep their date. Those that are newly held back get that of the previous cut.
-        queue.held.retain(|(shard, _)| left.remove(shard));
-        queue.held.extend(left.into_iter().map(|shard| (shard, cut)));
-        queue.cut = before;
-        if shards.is_empty() && (is_in_doubt || (!is_last && before - queue.sliced < IDLE_MILLIS)) {
+        let cut_at = self.date().max(queue.last_cut_at);
+        let Some(TakenChanges { shards, bytes, unready_shards }) = self.take_ready_changes() else { return };
+        let slice_start = queue.complete_until();
+        queue.record_cut(cut_at, unready_shards);
+        let is_empty_slice_due = reason == CutReason::Flush || cut_at - queue.last_slice_at >= IDLE_MILLIS;
+        if shards.is_empty() && (may_be_partitioned || !is_empty_slice_due) {
             return;
         }
         // The date is read after the changes were taken, and rounded up: a restore must never include changes from after its target time.
-        let millis = (self.date() + 1).max(queue.sliced + 1);
-        let behind = queue.held.iter().filter(|(_, since)| millis - since > BEHIND_MILLIS);
-        let behind = behind.map(|(shard, _)| shard.clone()).collect();
-        queue.slices.push(ChangeSlice { unchanged_until, millis, shards, behind });
-        (queue.sliced, queue.bytes) = (millis, queue.bytes + bytes);
+        let slice_end = (self.date() + 1).max(queue.last_slice_at + 1);
+        let behind = queue.shards_behind(slice_end);
+        queue.slices.push(ChangeSlice { unchanged_until: slice_start, millis: slice_end, shards, behind });
+        queue.last_slice_at = slice_end;
+        queue.bytes += bytes;
+    }
+
+    /// Takes the changes of the ready shards from the feed, and asks for copies of those that this node lacks. `None` if the feed is
+    /// closed.
+    fn take_ready_changes(&self) -> Option<TakenChanges> {
+        let SchedulerParts { store, replicator, .. } = self.context;
+        let holds_every_shard = replicator.holds_every_shard();
+        let mut complete_copies = HashSet::new();
+        if !holds_every_shard {
+            for shard in self.change_feed.shards() {
+                replicator.want_copy(&shard);
+                if replicator.has_copy(&shard) {
+                    complete_copies.insert(shard);
+                }
+            }
+        }
+        let is_ready =
+            |shard: &ShardId| (holds_every_shard || complete_copies.contains(shard)) && !store.is_inconsistent(shard);
+        self.change_feed.take(is_ready, store.clock_offset())
     }
 
     /// Uploads one segment: the unconfirmed one if there is one, or else all queued slices.
@@ -199,30 +249,33 @@ impl<'a> Shipper<'a> {
         if unconfirmed.is_none() {
             let (name, slices) = {
                 let mut queue = self.queue.lock();
-                complete_until = Some(queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut));
+                complete_until = Some(queue.complete_until());
                 queue.bytes = 0;
-                (SegmentName { place: queue.next, millis: queue.sliced }, std::mem::take(&mut queue.slices))
+                (
+                    SegmentName { place: queue.next_segment, millis: queue.last_slice_at },
+                    std::mem::take(&mut queue.slices),
+                )
             };
             *unconfirmed = (!slices.is_empty()).then(|| (name, Arc::new(slices)));
         }
         if let Some((name, slices)) = unconfirmed.clone() {
             let format = slices.iter().map(ChangeSlice::format).fold(FORMAT, u8::max);
-            self.repository.write(name.within(self.history), slices, format).await?;
+            self.repository.write(name.object_name(self.history), slices, format).await?;
             *unconfirmed = None;
-            self.queue.lock().next = name.place.next();
+            self.queue.lock().next_segment = name.place.next();
         }
         if let Some(until) = complete_until {
-            self.queue.lock().shipped = until;
-            self.report();
+            self.queue.lock().shipped_until = until;
+            self.report_progress();
         }
         Ok(())
     }
 
-    /// Records up to which date changes can be restored. The ledger is the backup status that is stored with the lease; all nodes read it.
-    fn report(&self) {
+    /// Writes into the lease record, which all nodes read, up to which date changes can be restored.
+    fn report_progress(&self) {
         let queue = self.queue.lock();
         if queue.has_backup {
-            self.lease.ledger.lock().shipped = queue.shipped;
+            self.lease.record.lock().shipped = queue.shipped_until;
         }
     }
 }

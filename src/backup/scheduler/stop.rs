@@ -1,12 +1,10 @@
-//! At shutdown, a node ensures that the writes it has acknowledged are in the repository. It keeps voting until then, to preserve the
-//! majority.
+//! At shutdown, a node ensures that the writes it has acknowledged are *shipped*: uploaded to the backup repository. It keeps voting until
+//! then, to preserve the majority. Normally only the *holder*, the node with the backup lease, ships changes. It records its progress in
+//! the lease record (`lease.rs`).
 //!
-//! With a majority, the node writes a *flush request*, and waits until the lease holder has answered it in the ledger. The node may be or
-//! become the holder itself. Without a majority, the holder ships what it has, and any other node makes a final backup of its own copy.
-//!
-//! The *holder* is the node that has the backup lease. To *ship* changes is to write them to the repository. The *ledger* is the value of
-//! the lease's key, in which the holder records its progress (`lease.rs`). A *run* is the making of one backup. Run ids sort by the
-//! cluster's *running time*, a clock that is never set.
+//! - With a majority, the node writes a *flush request*, and waits until the holder has answered it in the lease record. The node may be or
+//!   become the holder itself.
+//! - Without a majority, the holder ships what it has, and any other node makes a final backup of its own copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +12,13 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::change_feed::BackupFeed;
-use super::lease::{self, Ledger};
-use super::parts::SchedulerParts;
+use super::context::SchedulerParts;
+use super::lease::{self, LeaseRecord, RUNNING_TIME_UNKNOWN};
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use crate::api::command::Consistency;
+use crate::backup::ancestry::BackupKind;
 use crate::backup::error::BackupError;
-use crate::backup::format::SegmentNumber;
+use crate::backup::format::SegmentId;
 
 const CHECK_EVERY: Duration = Duration::from_millis(25);
 /// A stopping holder continues until nothing has been written for this long. The other nodes may be stopping too, and a successor would
@@ -30,70 +29,97 @@ const QUIET_WAITED_FOR_MAX: Duration = Duration::from_millis(2_500);
 const SKEW_MILLIS_MAX: i64 = 1_000;
 
 /// Returns once the holder has shipped all that this node has acknowledged. Requires a majority.
-pub(super) async fn await_shipping(parts: &SchedulerParts, change_feed: &BackupFeed) {
+pub(super) async fn await_shipping(context: &SchedulerParts, change_feed: &BackupFeed) {
     // Wait until no request is under way, and then until all local writes have been agreed on (the outbox is empty).
-    parts.service.drained().await;
+    context.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
-    drop(parts.replicator.watch().wait_for(|status| status.outbox.entries == 0).await);
+    drop(context.replicator.watch().wait_for(|status| status.outbox.entries == 0).await);
     // If this node is collecting changes to ship, wait until they stop coming: the feed's position is unchanged for `QUIET_FOR`.
-    let (began, date, mut position) = (parts.monotonic(), parts.date(), None);
-    while change_feed.is_open() && position != Some(change_feed.position()) && parts.since(began) < QUIET_WAITED_FOR_MAX
+    let (began, date, mut position) = (context.monotonic(), context.date(), None);
+    while change_feed.is_open()
+        && position != Some(change_feed.position())
+        && context.since(began) < QUIET_WAITED_FOR_MAX
     {
         position = Some(change_feed.position());
         tokio::time::sleep(QUIET_FOR).await;
     }
     let mut request = None;
     loop {
-        if let Ok((ledger, _)) = Ledger::read(&parts.store).await {
-            // A holder of an earlier version keeps no running time, and answers no request. It is done once it has shipped up to a
+        if let Ok((record, _)) = LeaseRecord::read(&context.store).await {
+            // A holder of an earlier version leaves `running_time` unknown, and answers no request. It is done once it has shipped up to a
             // date that is safely after this wait began.
-            let is_past = ledger.running_time == 0 && ledger.shipped > date + SKEW_MILLIS_MAX;
-            // `covering` is the first flush request, of any node, after the last change. Its answer is as good as one to this node's own.
-            if is_past || ledger.has_answered(request) || ledger.has_answered(change_feed.requests().covering) {
+            let is_old_holder_done =
+                record.running_time == RUNNING_TIME_UNKNOWN && record.shipped > date + SKEW_MILLIS_MAX;
+            // Another node's request will do as well as this node's own, if it came after the last change.
+            if is_old_holder_done
+                || record.has_answered(request)
+                || record.has_answered(change_feed.flush_requests().first_after_last_change)
+            {
                 return;
             }
         }
         if request.is_none() {
-            request = lease::request_flush(&*parts.replicator).await;
+            request = lease::request_flush(&*context.replicator).await;
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
-/// Backs up this node's copy without a majority, unless that could hide newer data. `ledger` is the latest that this node knows.
-/// `had_everything` is whether it had all rows when it last had a majority, or `None` if it never had one.
-pub(super) async fn last_backup(
-    parts: &SchedulerParts,
+/// Backs up this node's copy without a majority, unless that could hide newer data. `record` is the latest that this node knows.
+/// `had_all_rows` is whether it had all rows when it last had a majority, or `None` if it never had one.
+pub(super) async fn make_final_backup(
+    context: &SchedulerParts,
     change_feed: &Arc<BackupFeed>,
-    ledger: &Ledger,
-    had_everything: Option<bool>,
+    record: &LeaseRecord,
+    had_all_rows: Option<bool>,
 ) -> Result<(), BackupError> {
-    let alone = |why: &str| BackupError::Failed(format!("no majority is left, and {why}"));
-    match had_everything {
-        None => return Err(alone("this node has had none since it started, so it cannot tell what was shipped")),
-        Some(false) => return Err(alone("this node has no whole copy of every shard")),
+    let no_majority_error = |why: &str| BackupError::Failed(format!("no majority is left, and {why}"));
+    match had_all_rows {
+        None => {
+            return Err(no_majority_error(
+                "this node has had none since it started, so it cannot tell what was shipped",
+            ));
+        }
+        Some(false) => return Err(no_majority_error("this node has no whole copy of every shard")),
         Some(true) => {}
     }
-    let repository = parts.open_repository().await?;
-    let mut maker = parts.maker(ledger.history, &ledger.follows);
-    // Find the history (the series of backups) to continue. `true` selects scheduled backups, as opposed to manual ones.
-    maker.locate(&repository, true, parts.date()).await?;
-    // Take the lowest run id after the last backup, so that any backup that a holder makes sorts later.
-    maker.running_time =
-        if ledger.run.is_some() { Some(0) } else { Some(ledger.running_time).filter(|time| *time > 0) };
-    let saver = ShardSaver::begin(parts, change_feed, &repository, maker, Consistency::Local, parts.date()).await?;
-    // The repository's latest backup must be the one that the ledger names. Otherwise this node's copy may be older than that backup.
-    let knows_latest = saver.run.latest.map(|latest| latest.run) == ledger.run;
+    let repository = context.open_repository().await?;
+    let mut template = record.backup_template(context);
+    template.find_history(&repository, BackupKind::Scheduled, context.date()).await?;
+    template.running_time = final_backup_time(record);
+    let saver =
+        ShardSaver::begin(context, change_feed, &repository, template, Consistency::Local, context.date()).await?;
+    // The repository's latest backup must be the one that the lease record names. Otherwise this node's copy may be older than that backup.
+    let knows_latest = saver.run.latest.map(|latest| latest.run) == record.run;
     if !knows_latest {
-        return if saver.is_unchanged() { Ok(()) } else { Err(alone("another node has made a backup meanwhile")) };
+        return if saver.is_unchanged() {
+            Ok(())
+        } else {
+            Err(no_majority_error("another node has made a backup meanwhile"))
+        };
     }
-    if let Some((holder, _)) = &ledger.holder {
-        return Err(alone(&format!("node {holder}, which makes the backups, has not confirmed them")));
+    if let Some((holder, _)) = &record.holder {
+        return Err(no_majority_error(&format!(
+            "node {holder}, which makes the backups, has not confirmed this node's last writes"
+        )));
     }
     let saved = stream::iter(saver.shards.clone()).map(|shard| saver.save(shard));
     saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>().await?;
-    // `NONE`: no segments of changes follow this backup.
-    let name = saver.run.finish_before(Some(SegmentNumber::NONE), parts.date()).await?;
-    tracing::info!(to = %parts.config.to, %name, "backup made of this node's copy, as it is the last to stop");
+    let name = saver.run.finish_with_log(Some(SegmentId::NEVER_WRITTEN), context.date()).await?;
+    tracing::info!(to = %context.config.to, %name, "backup made of this node's copy, as it is the last to stop");
     Ok(())
+}
+
+/// The time for the id of a final backup. Ids order the backups, and this one must sort before any that a holder may still make.
+fn final_backup_time(record: &LeaseRecord) -> Option<i64> {
+    if record.run.is_some() {
+        // `BackupRun::begin` raises a time that is too low to just after the last backup's id.
+        Some(0)
+    } else if record.running_time > RUNNING_TIME_UNKNOWN {
+        // This is the first backup. Take the cluster's own clock, as the holder last recorded it.
+        Some(record.running_time)
+    } else {
+        // `BackupRun::begin` takes the date.
+        None
+    }
 }

@@ -1,10 +1,11 @@
 //! One *term* of the node that holds the backup lease: a backup at once, further backups on schedule, and an uninterrupted log of all
-//! changes between them. Several loops run side by side (see `Term::run`), and report through the *ledger*, the lease's value.
+//! changes between them. Several loops run side by side (see `Term::run`), and report through the lease record.
 //!
 //! Each shard is read from one snapshot, whose position in the change feed is recorded. A restore replays the changes after that position.
 //!
-//! The *shipper* uploads the log, in *segments*. A stopping node makes a *flush request*, to have all acknowledged changes shipped at once.
-//! A *history* is the backups of one cluster, and a *run* is the making of one backup (`backup/format.rs`).
+//! - The *shipper* uploads the log, in *segments*.
+//! - A stopping node makes a *flush request*, to have all acknowledged changes shipped at once.
+//! - A *history* is the backups of one cluster, and its *running time* is the clock that their age is measured by (`backup/format.rs`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,15 +17,15 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::change_feed::BackupFeed;
-use super::lease::{BackupLease, Filling};
-use super::parts::{FAILING_MAX, SchedulerParts, millis, with_progress};
+use super::context::{FAILING_MAX, SchedulerParts, millis, with_progress};
+use super::lease::{BackupLease, InitialRestore};
 use super::shipper::Shipper;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use crate::api::command::Consistency;
+use crate::backup::ancestry::{Maker, RUN_ID_GAP_MS, union_of_disks};
 use crate::backup::choice::RestoreTarget;
 use crate::backup::error::BackupError;
-use crate::backup::format::{BackupId, BackupName, SegmentNumber};
-use crate::backup::lineage::{Maker, joined};
+use crate::backup::format::{BackupId, BackupName, SegmentId};
 use crate::backup::objects::StoreRetries;
 use crate::backup::repository::Repository;
 use crate::backup::run::{BackupRun, RunFigures};
@@ -41,41 +42,64 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
-    parts: &'a SchedulerParts,
+    context: &'a SchedulerParts,
     /// This handle retries while the object store is unavailable, unlike the shipper's.
     repository: Arc<Repository>,
     lease: &'a BackupLease,
     change_feed: &'a Arc<BackupFeed>,
     /// Describes this cluster for the manifests of new backups.
-    maker: &'a Mutex<Maker>,
+    template: &'a Mutex<Maker>,
     shipper: Shipper<'a>,
     /// The shards whose changes this node must keep receiving.
     followed: Mutex<HashSet<ShardId>>,
-    /// A restore would find the changes up to this position of the change feed, once they are shipped. `None` before the term's first
-    /// backup, and `u64::MAX` once a backup has keys. After a backup without keys it is the position at which that backup began.
-    restorable_until: Mutex<Option<u64>>,
+    coverage: Mutex<LogCoverage>,
+}
+
+/// Which changes of the term a restore would find, once they are shipped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LogCoverage {
+    /// None, because the term has no backup yet.
+    NoBackup,
+    /// The term's backup has no keys, and began at this position of the change feed. No restore chooses an empty backup, so the first
+    /// change after that position needs a new one.
+    EmptyUpTo(u64),
+    /// All, because the term has a backup with keys.
+    Everything,
+}
+
+/// How much a backup reads back of the chunks that it reuses from the previous one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChunkCheck {
+    Sample,
+    /// After a verification has found damage.
+    All,
+}
+
+enum NextStep {
+    Backup(ChunkCheck),
+    NewTerm,
 }
 
 impl<'a> Term<'a> {
     pub(super) fn begin(
-        parts: &'a SchedulerParts,
+        context: &'a SchedulerParts,
         repository: &'a Repository,
         lease: &'a BackupLease,
         change_feed: &'a Arc<BackupFeed>,
-        maker: &'a Mutex<Maker>,
+        template: &'a Mutex<Maker>,
         history: BackupId,
     ) -> Self {
-        let shipper = Shipper::new(parts, repository, lease, change_feed, history);
+        let shipper = Shipper::new(context, repository, lease, change_feed, history);
         let repository = repository.with_retries(StoreRetries::of(FAILING_MAX / 2));
         Self {
-            parts,
+            context,
             repository,
             lease,
             change_feed,
-            maker,
+            template,
             shipper,
             followed: Mutex::default(),
-            restorable_until: None.into(),
+            coverage: Mutex::new(LogCoverage::NoBackup),
         }
     }
 
@@ -85,7 +109,7 @@ impl<'a> Term<'a> {
         tokio::select! {
             error = self.shipper.run() => return Err(error),
             ended = Box::pin(self.keep_schedule()) => ended?,
-            () = self.follow() => {}
+            () = self.keep_receiving_changes() => {}
             () = Box::pin(self.answer_requests()) => {}
             () = Box::pin(self.free_up_space()) => {}
             () = stop.cancelled() => {}
@@ -95,7 +119,14 @@ impl<'a> Term<'a> {
 
     /// Whether the term's backups and its log together cover every change so far.
     fn is_restorable(&self) -> bool {
-        self.change_feed.is_open() && *self.restorable_until.lock() >= Some(self.change_feed.position())
+        if !self.change_feed.is_open() {
+            return false;
+        }
+        match *self.coverage.lock() {
+            LogCoverage::NoBackup => false,
+            LogCoverage::EmptyUpTo(position) => self.change_feed.position() <= position,
+            LogCoverage::Everything => true,
+        }
     }
 
     /// Ships at once. Returns whether the repository then has all that was committed here.
@@ -104,7 +135,7 @@ impl<'a> Term<'a> {
     }
 
     fn is_flush_requested(&self) -> bool {
-        self.change_feed.requests().latest > self.lease.ledger.lock().answered
+        self.change_feed.flush_requests().latest > self.lease.record.lock().answered_flush
     }
 
     /// Answers the flush requests of stopping nodes by shipping at once. Never returns.
@@ -114,24 +145,31 @@ impl<'a> Term<'a> {
             if !self.is_flush_requested() || !self.is_restorable() {
                 continue;
             }
-            let request = self.change_feed.requests().latest;
-            // A replica of every shard is sent every commit, so catching up only makes up for lost ones, and may time out.
-            let holds_all = self.parts.replicator.holds_every_shard();
-            // Catch up, then ship. The request is answered only if both worked; otherwise it is tried again after a pause.
-            let caught_up =
-                tokio::time::timeout(if holds_all { CATCH_UP_MAX } else { FAILING_MAX }, self.catch_up_all()).await;
-            match caught_up.map_or(holds_all, |caught_up| caught_up.is_ok()) && self.flush().await.unwrap_or(false) {
-                true => self.lease.ledger.lock().answered = request,
-                false => tokio::time::sleep(5 * CHECK_EVERY).await,
+            let request = self.change_feed.flush_requests().latest;
+            if self.catch_up_for_flush().await && self.flush().await.unwrap_or(false) {
+                self.lease.record.lock().answered_flush = request;
+            } else {
+                tokio::time::sleep(5 * CHECK_EVERY).await;
             }
-            // If this fails, the next renewal saves the ledger.
+            // If this fails, the next renewal saves the lease record.
             let _ = self.lease.save().await;
+        }
+    }
+
+    /// Fetches what other nodes have acknowledged. Returns whether a flush request may be answered now.
+    async fn catch_up_for_flush(&self) -> bool {
+        let holds_every_shard = self.context.replicator.holds_every_shard();
+        let timeout = if holds_every_shard { CATCH_UP_MAX } else { FAILING_MAX };
+        match tokio::time::timeout(timeout, self.catch_up_all()).await {
+            Ok(result) => result.is_ok(),
+            // A replica of every shard is sent every commit. Catching up only makes up for lost ones, so it may time out.
+            Err(_) => holds_every_shard,
         }
     }
 
     /// Catches up on every shard, and so fetches all that any node has acknowledged.
     async fn catch_up_all(&self) -> Result<(), BackupError> {
-        let SchedulerParts { service, replicator, .. } = self.parts;
+        let SchedulerParts { service, replicator, .. } = self.context;
         let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
         let caught_up = stream::iter(shards).map(|shard| async move {
             if !replicator.has_copy(&shard) {
@@ -151,18 +189,18 @@ impl<'a> Term<'a> {
         loop {
             let report_progress = || {
                 if let Some(why) = self.repository.waits_for() {
-                    self.lease.ledger.lock().failure = Some(why);
+                    self.lease.record.lock().failure = Some(why);
                 }
             };
             let error = match with_progress(RETRY_AFTER, report_progress, Box::pin(step())).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            if self.parts.since(*failing_since.get_or_insert(self.parts.monotonic())) >= FAILING_MAX {
+            if self.context.since(*failing_since.get_or_insert(self.context.monotonic())) >= FAILING_MAX {
                 return Err(error);
             }
             let why = error.to_string();
-            if self.lease.ledger.lock().failure.replace(why.clone()) != Some(why) {
+            if self.lease.record.lock().failure.replace(why.clone()) != Some(why) {
                 tracing::warn!(%error, "a step of a backup failed; it is tried again");
             }
             tokio::time::sleep(RETRY_AFTER).await;
@@ -171,48 +209,60 @@ impl<'a> Term<'a> {
 
     /// Makes and verifies backups when they are due. Returns `Ok` when a new term has to begin.
     async fn keep_schedule(&self) -> Result<(), BackupError> {
-        // A repair is a backup that reads back every chunk that it reuses. It follows a verification that found damage.
-        let (parts, mut is_repair) = (self.parts, false);
+        let mut check = ChunkCheck::Sample;
         loop {
-            let began = parts.monotonic();
-            let name = self.back_up(is_repair).await?;
-            // The earliest time for a backup after the log broke off. If writes come faster than the object store accepts them, backups
-            // would otherwise run back to back.
-            let rested = parts.monotonic() + parts.since(began).min(parts.config.every);
-            // Until the next backup is due, verify when needed, and watch for reasons to end the term.
-            let (mut was_repair, mut may_verify) = (std::mem::take(&mut is_repair), true);
-            loop {
-                // Verification is abandoned if a flush request or a restore needs a new backup.
-                if may_verify && self.is_verification_due() {
-                    let verified = tokio::select! {
-                        verified = Box::pin(self.verify(name)) => verified,
-                        () = self.until_backup_is_needed() => Ok(()),
-                    };
-                    may_verify = verified.is_ok();
-                    is_repair = verified.is_err_and(|error| error.is_unreadable());
-                    // If a repair has not helped, the next one waits for the schedule.
-                    if is_repair && !was_repair {
-                        break;
+            let began = self.context.monotonic();
+            let name = self.back_up(check).await?;
+            match self.verify_until_next_step(name, began, check).await {
+                NextStep::Backup(next_check) => check = next_check,
+                NextStep::NewTerm => return Ok(()),
+            }
+        }
+    }
+
+    /// Waits until a backup or a new term is needed, and meanwhile verifies the last backup whenever that is due. That backup is `name`,
+    /// began at the monotonic time `began`, and was made with `last_check`.
+    async fn verify_until_next_step(&self, name: BackupName, began: Duration, last_check: ChunkCheck) -> NextStep {
+        let context = self.context;
+        // If the change feed overflows, pause for as long as the last backup took. Otherwise backups would run back to back while writes
+        // come faster than the object store accepts them.
+        let earliest_new_term = context.monotonic() + context.since(began).min(context.config.every);
+        let mut is_just_repaired = last_check == ChunkCheck::All;
+        let mut has_verification_failed = false;
+        let mut next_check = ChunkCheck::Sample;
+        loop {
+            if !has_verification_failed && self.is_verification_due() {
+                // Verification is abandoned if a new backup is needed.
+                let verified = tokio::select! {
+                    verified = Box::pin(self.verify(name)) => verified,
+                    () = self.until_backup_is_needed() => Ok(()),
+                };
+                has_verification_failed = verified.is_err();
+                if verified.is_err_and(|error| error.is_unreadable()) {
+                    // Repair the damage with a new backup at once. If that has just failed to help, wait for the schedule.
+                    next_check = ChunkCheck::All;
+                    if !is_just_repaired {
+                        return NextStep::Backup(next_check);
                     }
-                    was_repair = false;
                 }
-                tokio::time::sleep(CHECK_EVERY).await;
-                if self.shipper.were_clocks_set() {
-                    tracing::warn!("the clocks were set; a backup with the new date follows");
-                    return Ok(());
+                is_just_repaired = false;
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+            if self.shipper.were_clocks_set() {
+                tracing::warn!("the clocks were set; a backup with the new date follows");
+                return NextStep::NewTerm;
+            }
+            if !self.change_feed.is_open() {
+                tracing::warn!(
+                    "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
+                );
+                while context.monotonic() < earliest_new_term && !self.is_flush_requested() {
+                    tokio::time::sleep(CHECK_EVERY).await;
                 }
-                if !self.change_feed.is_open() {
-                    tracing::warn!(
-                        "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
-                    );
-                    while parts.monotonic() < rested && !self.is_flush_requested() {
-                        tokio::time::sleep(CHECK_EVERY).await;
-                    }
-                    return Ok(());
-                }
-                if parts.since(began) >= parts.config.every || !self.is_restorable() {
-                    break;
-                }
+                return NextStep::NewTerm;
+            }
+            if context.since(began) >= context.config.every || !self.is_restorable() {
+                return NextStep::Backup(next_check);
             }
         }
     }
@@ -225,8 +275,8 @@ impl<'a> Term<'a> {
 
     /// Whether a verification is due. It also is if the last one is dated in the future.
     fn is_verification_due(&self) -> bool {
-        let age = self.shipper.date() - self.lease.ledger.lock().verified;
-        !(-millis(RETRY_AFTER)..millis(self.parts.config.verify_every)).contains(&age)
+        let age = self.shipper.date() - self.lease.record.lock().verified;
+        !(-millis(RETRY_AFTER)..millis(self.context.config.verify_every)).contains(&age)
     }
 
     /// Reads back the latest state, which begins with the backup `name`.
@@ -236,31 +286,31 @@ impl<'a> Term<'a> {
             || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
         let verified = with_progress(PROGRESS_EVERY, report_progress, async {
             // A new cluster cannot name a history, so check that a restore can choose one by itself.
-            if self.parts.config.restore_if_new && *self.restorable_until.lock() == Some(u64::MAX) {
+            if self.context.config.restore_if_new && *self.coverage.lock() == LogCoverage::Everything {
                 self.repository.choose(RestoreTarget::default()).await?;
             }
             self.repository.verify(name, self.shipper.next_segment(), &objects).await
         });
         let (verified, now) = (verified.await, self.shipper.date());
-        let mut ledger = self.lease.ledger.lock();
-        ledger.verifying_failure = verified.as_ref().err().map(ToString::to_string);
+        let mut record = self.lease.record.lock();
+        record.verifying_failure = verified.as_ref().err().map(ToString::to_string);
         verified.inspect_err(|error| tracing::warn!(%error, "the latest state cannot be restored"))?;
         tracing::info!(%name, objects = objects.into_inner(), "the latest state was read back, and is sound");
-        ledger.verified = now;
+        record.verified = now;
         Ok(())
     }
 
     /// Ensures that this node receives the changes of all shards. Never returns.
-    async fn follow(&self) {
-        let (replicator, mut held_all) = (&self.parts.replicator, false);
+    async fn keep_receiving_changes(&self) {
+        let (replicator, mut held_all_before) = (&self.context.replicator, false);
         loop {
-            let (holds_all, began) = (replicator.holds_every_shard(), self.parts.monotonic());
+            let (holds_all, began) = (replicator.holds_every_shard(), self.context.monotonic());
             // If this node has lost the copy of a shard, it may have missed changes, so the log ends. Asking for a copy counts as using
             // it, which keeps it on this node.
-            if !holds_all && (held_all || !self.followed.lock().iter().all(|shard| replicator.has_copy(shard))) {
+            if !holds_all && (held_all_before || !self.followed.lock().iter().all(|shard| replicator.has_copy(shard))) {
                 self.change_feed.close();
             }
-            held_all = holds_all;
+            held_all_before = holds_all;
             // The rows of a new shard reach the change feed as they are fetched. Without a majority, the lease expires.
             if !holds_all && let Ok(Ok(shards)) = tokio::time::timeout(FAILING_MAX, replicator.shards()).await {
                 for shard in shards.into_iter().filter(|shard| !shard.is_system()) {
@@ -270,17 +320,17 @@ impl<'a> Term<'a> {
                 }
             }
             // Pause for four times as long as this pass took, within bounds: with thousands of shards, the query is costly for every voter.
-            tokio::time::sleep((4 * self.parts.since(began)).clamp(ASK_EVERY, 5 * ASK_EVERY)).await;
+            tokio::time::sleep((4 * self.context.since(began)).clamp(ASK_EVERY, 5 * ASK_EVERY)).await;
         }
     }
 
-    /// Makes one backup, then deletes expired ones. `is_thorough` reads back every chunk that the backup reuses.
-    async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
+    /// Makes one backup, then deletes expired ones.
+    async fn back_up(&self, check: ChunkCheck) -> Result<BackupName, BackupError> {
         // Note where the log stands before any shard is read: a restore replays it from there.
-        let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
+        let (context, first_segment, began) = (self.context, self.shipper.next_segment(), self.context.monotonic());
         let position = self.change_feed.position();
-        let saver = &self.with_retry(|| self.prepare(is_thorough)).await?;
-        let (run, of) = (&saver.run, saver.shards.len());
+        let saver = &self.with_retry(|| self.prepare(check)).await?;
+        let (backup, shard_count) = (&saver.run, saver.shards.len());
         // Upload the shards, several at a time, and then the manifest.
         let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
             self.with_retry(|| saver.save(shard.clone())).await?;
@@ -288,86 +338,95 @@ impl<'a> Term<'a> {
             Ok::<_, BackupError>(())
         });
         let report_progress = || {
-            let RunFigures { shards, keys, uploaded_bytes, .. } = run.figures();
-            tracing::info!(shards, of, keys, uploaded_bytes, "a backup is under way");
+            let RunFigures { shards, keys, uploaded_bytes, .. } = backup.figures();
+            tracing::info!(shards, of = shard_count, keys, uploaded_bytes, "a backup is under way");
         };
         with_progress(PROGRESS_EVERY, report_progress, saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>())
             .await?;
-        let name = self.with_retry(|| self.finish(run, first_segment)).await?;
+        let name = self.with_retry(|| self.finish(backup, first_segment)).await?;
         let (RunFigures { shards, keys, bytes, uploaded_bytes }, seconds) =
-            (run.figures(), parts.since(began).as_secs_f64());
-        tracing::info!(to = %parts.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
+            (backup.figures(), context.since(began).as_secs_f64());
+        tracing::info!(to = %context.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
         metrics::counter!(telemetry::BACKUP_UPLOADED).increment(uploaded_bytes);
-        // No restore chooses a blank backup (one without keys), so the first key needs a new backup.
-        *self.restorable_until.lock() = Some(if run.is_blank() { position } else { u64::MAX });
-        if !run.is_blank() {
-            self.shipper.on_backup();
-        }
-        {
-            let mut ledger = self.lease.ledger.lock();
-            (ledger.backed_up, ledger.run, ledger.failure) = (name.ended, Some(name.run), None);
-            if run.parent_shards() == 0 && !run.is_blank() {
-                // This backup builds on no earlier rows, so the last verification was of another location, or of a backup without rows.
-                // 0 means never, which makes a verification due.
-                ledger.verified = 0;
-            }
-            if !run.is_blank() {
-                // Record that the cluster is not new, so that it never restores (*fills*) itself from the repository. A node that is given
-                // `restore_if_new` later may have no shard from which it could tell.
-                ledger.filling = Filling::Over;
-            }
-        }
-        // `running_time` returns the cluster's running time, raised to at least its argument: here, just past this backup's id.
-        if let Err(error) = self.delete_expired(name.history, self.lease.running_time(name.run.millis() + 2)).await {
-            self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
+        self.record_backup(backup, name, position);
+        let now = self.lease.raise_running_time_to(name.run.running_time_ms() + RUN_ID_GAP_MS);
+        if let Err(error) = self.delete_expired(name.history, now).await {
+            self.lease.record.lock().failure = Some(format!("clearing away: {error}"));
         }
         Ok(name)
+    }
+
+    /// Records a finished backup, which began at `position` of the change feed, in this term and in the lease record.
+    fn record_backup(&self, backup: &BackupRun, name: BackupName, position: u64) {
+        let has_keys = !backup.never_had_keys();
+        *self.coverage.lock() = if has_keys { LogCoverage::Everything } else { LogCoverage::EmptyUpTo(position) };
+        if has_keys {
+            self.shipper.on_backup();
+        }
+        let mut record = self.lease.record.lock();
+        record.backed_up = name.ended;
+        record.run = Some(name.run);
+        record.failure = None;
+        if has_keys {
+            // The cluster is not new, and must never restore itself. A node that is given `restore_if_new` later may have no shard from
+            // which it could tell.
+            record.initial_restore = InitialRestore::Over;
+            if backup.parent_shard_count() == 0 {
+                // This backup builds on no earlier rows, so the last verification was of another location, or of a backup without rows.
+                // 0 means never, which makes a verification due.
+                record.verified = 0;
+            }
+        }
     }
 
     /// If backups fail, deletes expired ones once, because lowering `keep` is the remedy for a full store. Age is counted up to the last
     /// backup, so that a long failure deletes nothing. Never returns.
     async fn free_up_space(&self) {
         let last_if_failing = || {
-            let ledger = self.lease.ledger.lock();
-            ledger.failure.as_ref().and(ledger.history.zip(ledger.run))
+            let record = self.lease.record.lock();
+            record.failure.as_ref().and(record.history.zip(record.run))
         };
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             if let Some((history, run)) = last_if_failing() {
                 // `status` goes on showing why the backup failed.
-                let _ = self.delete_expired(history, run.millis()).await;
+                let _ = self.delete_expired(history, run.running_time_ms()).await;
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Deletes expired backups. `now` is in the cluster's running time, a clock that is never set.
+    /// Deletes expired backups. `now` is in the cluster's running time.
     async fn delete_expired(&self, history: BackupId, now: i64) -> Result<(), BackupError> {
-        let ancestors = self.maker.lock().manifest.ancestors.clone();
-        let cleared = self.repository.delete_expired(history, &ancestors, now, millis(self.parts.config.keep)).await;
-        match &cleared {
+        let ancestors = self.template.lock().manifest.ancestors.clone();
+        let deleted = self.repository.delete_expired(history, &ancestors, now, millis(self.context.config.keep)).await;
+        match &deleted {
             Ok(0) => {}
             Ok(objects) => tracing::info!(objects, "old backups were cleared away"),
             Err(error) => {
                 tracing::warn!(%error, "old backups could not be cleared away; it is tried again after the next");
             }
         }
-        cleared.map(drop)
+        deleted.map(drop)
     }
 
-    /// Begins a backup, with the storage ids of the current members. `is_thorough` reads back every chunk that it reuses.
-    async fn prepare(&self, is_thorough: bool) -> Result<ShardSaver<'a>, BackupError> {
-        let maker = {
-            let mut maker = self.maker.lock();
-            // Add the current members' storage ids, from a fresh description of the cluster, to those that are already listed.
-            maker.manifest.disks = joined(&self.parts.maker(None, &[]).manifest.disks, &maker.manifest.disks);
-            Maker { running_time: Some(self.lease.running_time(0)), is_thorough, ..maker.clone() }
+    /// Begins a backup, and adds the current members' disks to those by which its manifest identifies the cluster.
+    async fn prepare(&self, check: ChunkCheck) -> Result<ShardSaver<'a>, BackupError> {
+        let template = {
+            let mut template = self.template.lock();
+            let current_disks = self.context.describe_cluster().manifest.disks;
+            template.manifest.disks = union_of_disks(&current_disks, &template.manifest.disks);
+            Maker {
+                running_time: Some(self.lease.update_running_time()),
+                verifies_all_chunks: check == ChunkCheck::All,
+                ..template.clone()
+            }
         };
         ShardSaver::begin(
-            self.parts,
+            self.context,
             self.change_feed,
             &self.repository,
-            maker,
+            template,
             Consistency::Quorum,
             self.shipper.date(),
         )
@@ -375,9 +434,9 @@ impl<'a> Term<'a> {
     }
 
     /// Ships the changes up to now, with which all shards restore to the same moment. Then writes the manifest.
-    async fn finish(&self, run: &BackupRun, first_segment: SegmentNumber) -> Result<BackupName, BackupError> {
+    async fn finish(&self, backup: &BackupRun, first_segment: SegmentId) -> Result<BackupName, BackupError> {
         self.lease.save().await.map_err(BackupError::failed)?;
         self.shipper.flush().await?;
-        run.finish_before(Some(first_segment), self.shipper.date()).await
+        backup.finish_with_log(Some(first_segment), self.shipper.date()).await
     }
 }

@@ -1,21 +1,50 @@
-//! Tests of backup, restore and retention on a repository in a directory, without a node. Dates are small numbers of milliseconds, and a
-//! cluster is identified by one number, its disk's storage id. `tests/backups/` has real clusters and a real S3 server.
+//! Tests of backup, restore and retention on a repository in a directory, without a node. `tests/backups/` has real clusters and a real S3
+//! server.
+//!
+//! A *history* is the backups of one cluster. A backup's *manifest* lists its *chunks* of rows, and *segments* log the changes after it.
 
-mod life;
+mod lifecycle;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::format::{ChangeSlice, SavedRow, SegmentName, SegmentNumber};
+use super::format::{ChangeSlice, SavedRow, SegmentId, SegmentName};
 use super::*;
 use crate::clock::ClockOffset;
 use crate::types::{Key, ShardId, Value};
 
 type Content = BTreeMap<String, String>;
 
+/// A cluster is identified by the storage id of its only disk.
+const CLUSTER_A: u64 = 1;
+const CLUSTER_B: u64 = 2;
+const EMPTY_CLUSTER: u64 = 9;
+/// The backups here include the change feed up to this position. A restore replays only the changes after it.
+const BACKUP_POSITION: u64 = 5;
+
+/// A date in milliseconds.
+#[derive(Clone, Copy)]
+struct AtMs(i64);
+
+struct LoggedChange {
+    shard: ShardId,
+    /// Its position in the change feed.
+    position: u64,
+    row: SavedRow,
+    /// The change was made between these dates.
+    dates: Range<i64>,
+}
+
+#[derive(Debug, PartialEq)]
+struct RestoredContent {
+    rows: Content,
+    warnings: Vec<String>,
+}
+
 /// A repository in a temporary directory.
-struct Site {
+struct TestRepository {
     dir: tempfile::TempDir,
     repository: Arc<Repository>,
 }
@@ -28,57 +57,95 @@ fn content(pairs: &[(&str, &str)]) -> Content {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// The id of the *history*, the series of backups, of the cluster with this storage id. It begins at second `disk`.
-fn history(disk: u64) -> BackupId {
-    BackupId::new(1000 * i64::try_from(disk).unwrap(), 0)
+/// The id of the cluster's history. It begins at as many seconds as the cluster's number.
+fn history(cluster: u64) -> BackupId {
+    BackupId::new(1000 * i64::try_from(cluster).unwrap(), 0)
 }
 
-fn segment(number: u64) -> SegmentNumber {
-    SegmentNumber { term: BackupId::new(1, 1), number }
+/// A change of `key` within the 100 ms before `date`. A `value` of `None` deletes the key.
+fn change(position: u64, AtMs(date): AtMs, key: &str, value: Option<&'static str>) -> LoggedChange {
+    let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), ClockOffset::NONE);
+    LoggedChange { shard: shard(), position, row, dates: date - 100..date }
 }
 
-impl Site {
+fn without_warnings(pairs: &[(&str, &str)]) -> RestoredContent {
+    RestoredContent { rows: content(pairs), warnings: Vec::new() }
+}
+
+fn segment(number: u64) -> SegmentId {
+    SegmentId { term: BackupId::new(1, 1), number }
+}
+
+impl TestRepository {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
     }
 
-    /// Uploads `rows` as a backup of the cluster `disk`, which was restored from the clusters in `follows`. The rows count as including
-    /// the change feed up to position 5.
-    ///
-    /// The caller writes the manifest: `finish` makes it a manual backup, and `finish_before` a scheduled one, on top of which a restore
-    /// replays the segments (batches of changes) from the given one on.
-    async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
-        let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
-        let maker = Maker { manifest, history: Some(history(disk)), ..Maker::default() };
-        let run = BackupRun::begin(self.repository.clone(), maker, self.dir.path().into(), now).await.unwrap();
+    /// Uploads `rows` as a backup of `cluster`, but does not write the manifest.
+    async fn begin(&self, cluster: u64, rows: &Content, now: AtMs) -> BackupRun {
+        self.begin_as_successor(cluster, &[], rows, now).await
+    }
+
+    /// Like `begin`, for a cluster that was restored from the clusters `restored_from`.
+    async fn begin_as_successor(
+        &self,
+        cluster: u64,
+        restored_from: &[u64],
+        rows: &Content,
+        AtMs(now): AtMs,
+    ) -> BackupRun {
+        let manifest =
+            BackupManifest { disks: vec![cluster], restored_from_disks: restored_from.to_vec(), ..Default::default() };
+        let template = Maker { manifest, history: Some(history(cluster)), ..Maker::default() };
+        let run = BackupRun::begin(self.repository.clone(), template, self.dir.path().into(), now).await.unwrap();
         let mut packer = run.packer(&shard());
         for (key, value) in rows {
             packer.push(Key::parse(key).unwrap(), value.clone().into_bytes().into()).unwrap();
         }
-        run.save_as_of(shard(), packer, None, 5).await.unwrap();
+        run.save_as_of(shard(), packer, None, BACKUP_POSITION).await.unwrap();
         run
     }
 
-    /// Makes a manual backup of `rows` at the date `now`, as the cluster with the storage id `disk`.
-    async fn back_up(&self, disk: u64, rows: &Content, now: i64) -> RunFigures {
-        let run = self.begin(disk, &[], rows, now).await;
-        run.finish(now).await.unwrap();
+    /// Makes a manual backup, which no changes follow.
+    async fn back_up(&self, cluster: u64, rows: &Content, now: AtMs) -> RunFigures {
+        let run = self.begin(cluster, rows, now).await;
+        run.finish(now.0).await.unwrap();
         run.figures()
     }
 
-    /// Writes segment `number` of cluster 1, with one change made within the 100 ms before `millis`. `position` is the change's place in
-    /// the change feed, and a `value` of `None` deletes the key.
-    async fn ship(&self, number: u64, millis: i64, position: u64, key: &str, value: Option<&'static str>) {
-        let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), ClockOffset::NONE);
-        let shards = vec![(shard(), vec![(position, row)])];
-        let slices = vec![ChangeSlice { unchanged_until: millis - 100, millis, shards, behind: Vec::new() }];
-        let name = SegmentName { place: segment(number), millis }.within(history(1));
+    /// Makes a scheduled backup of cluster A. A restore replays the segments from `first_segment` on.
+    async fn back_up_scheduled(&self, rows: &Content, first_segment: SegmentId, now: AtMs) -> BackupName {
+        self.begin(CLUSTER_A, rows, now).await.finish_with_log(Some(first_segment), now.0).await.unwrap()
+    }
+
+    /// Makes a manual backup of cluster B, which was restored from cluster A.
+    async fn back_up_successor(&self, rows: &Content, now: AtMs) {
+        self.begin_as_successor(CLUSTER_B, &[CLUSTER_A], rows, now).await.finish(now.0).await.unwrap();
+    }
+
+    /// Writes a segment with a single change.
+    async fn write_segment(&self, history: BackupId, id: SegmentId, change: LoggedChange) {
+        let LoggedChange { shard, position, row, dates } = change;
+        let shards = vec![(shard, vec![(position, row)])];
+        let slices = vec![ChangeSlice { unchanged_until: dates.start, millis: dates.end, shards, behind: Vec::new() }];
+        let name = SegmentName { place: id, millis: dates.end }.object_name(history);
         self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
 
-    /// The rows as of the date `at`, or the latest, and the notes on what they lack.
-    async fn restore(&self, at: Option<i64>) -> Result<(Content, Vec<String>), BackupError> {
+    /// Writes a segment of cluster A.
+    async fn log(&self, id: SegmentId, change: LoggedChange) {
+        self.write_segment(history(CLUSTER_A), id, change).await;
+    }
+
+    /// Deletes all of cluster A that a restore to `now` or later does not need. Returns the number of deleted objects.
+    async fn delete_older_than(&self, AtMs(now): AtMs) -> usize {
+        let (ancestors, keep) = ([], 0);
+        self.repository.delete_expired(history(CLUSTER_A), &ancestors, now, keep).await.unwrap()
+    }
+
+    /// Restores the state as of the date `at`, or else the latest.
+    async fn restore(&self, at: Option<i64>) -> Result<RestoredContent, BackupError> {
         let plan = self.repository.choose(RestoreTarget { at, ..Default::default() }).await?;
         let staged = Staged::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
         let (mut rows, mut page) = (Content::new(), staged.page(&shard(), None)?);
@@ -88,10 +155,10 @@ impl Site {
             );
             page = staged.page(&shard(), Some(&last))?;
         }
-        Ok((rows, staged.lacks))
+        Ok(RestoredContent { rows, warnings: staged.lacks })
     }
 
-    async fn names(&self, folder: &str) -> Vec<String> {
+    async fn object_names(&self, folder: &str) -> Vec<String> {
         let page = self.repository.objects.list(folder.to_owned()).page().await.unwrap().unwrap();
         page.into_iter().map(|object| object.name).collect()
     }
@@ -99,127 +166,126 @@ impl Site {
 
 #[tokio::test]
 async fn of_a_large_shard_only_what_changed_is_uploaded() {
-    let site = Site::new();
+    let repo = TestRepository::new();
     // 10 MB of random text: more than a backup buffers in memory, and hard to compress.
     let noise = || (0..250).map(|_| format!("{:016x}", rand::random::<u64>())).collect::<String>();
     let mut rows: Content = (0..2500).map(|n| (format!("k{n:05}"), noise())).collect();
-    let first = site.back_up(1, &rows, 10).await;
+    let first = repo.back_up(CLUSTER_A, &rows, AtMs(10)).await;
     assert!(first.uploaded_bytes > 4 << 20 && first.uploaded_bytes == first.bytes, "{first:?}");
     rows.insert("k00007a".to_owned(), noise());
     rows.remove("k02000");
-    let second = site.back_up(1, &rows, 20).await;
+    let second = repo.back_up(CLUSTER_A, &rows, AtMs(20)).await;
     assert!(second.uploaded_bytes < first.bytes / 4, "{second:?}");
-    assert!(site.restore(None).await.unwrap().0 == rows);
+    assert!(repo.restore(None).await.unwrap().rows == rows);
 }
 
 #[tokio::test]
 async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
-    let site = Site::new();
-    let run = site.begin(1, &[], &content(&[("a", "saved"), ("b", "saved")]), 1_000).await;
-    run.finish_before(Some(segment(998)), 1_000).await.unwrap();
-    // The backup already covers position 5, so this change is never replayed. The next two are, if the date reaches them.
-    site.ship(998, 1_000, 5, "older than the backup", Some("x")).await;
-    site.ship(999, 5_000, 6, "a", None).await;
-    site.ship(1000, 9_000, 7, "b", Some("new")).await;
-    assert_eq!(site.restore(Some(4_999)).await.unwrap(), (content(&[("a", "saved"), ("b", "saved")]), vec![]));
-    assert_eq!(site.restore(Some(8_000)).await.unwrap(), (content(&[("b", "saved")]), vec![]));
-    assert_eq!(site.restore(None).await.unwrap(), (content(&[("b", "new")]), vec![]));
-    assert!(site.restore(Some(20_000)).await.unwrap().1[0].contains("no changes are recorded between"));
-    assert!(matches!(site.restore(Some(999)).await, Err(BackupError::NoBackup(_))));
+    let repo = TestRepository::new();
+    repo.back_up_scheduled(&content(&[("a", "saved"), ("b", "saved")]), segment(998), AtMs(1_000)).await;
+    // The backup already includes the first change, so it is never replayed. The next two are, if the date reaches them.
+    repo.log(segment(998), change(BACKUP_POSITION, AtMs(1_000), "older than the backup", Some("x"))).await;
+    repo.log(segment(999), change(BACKUP_POSITION + 1, AtMs(5_000), "a", None)).await;
+    repo.log(segment(1000), change(BACKUP_POSITION + 2, AtMs(9_000), "b", Some("new"))).await;
+    assert_eq!(repo.restore(Some(4_999)).await.unwrap(), without_warnings(&[("a", "saved"), ("b", "saved")]));
+    assert_eq!(repo.restore(Some(8_000)).await.unwrap(), without_warnings(&[("b", "saved")]));
+    assert_eq!(repo.restore(None).await.unwrap(), without_warnings(&[("b", "new")]));
+    assert!(repo.restore(Some(20_000)).await.unwrap().warnings[0].contains("no changes are recorded between"));
+    assert!(matches!(repo.restore(Some(999)).await, Err(BackupError::NoBackup(_))));
 
     // With segment 999 deleted, a full restore fails, and names the last date that can still be restored.
-    site.repository.objects.delete(site.names("changes/").await.remove(1)).await.unwrap();
-    let error = site.restore(None).await.unwrap_err().to_string();
+    repo.repository.objects.delete(repo.object_names("changes/").await.remove(1)).await.unwrap();
+    let error = repo.restore(None).await.unwrap_err().to_string();
     assert!(error.contains("missing") && error.contains(&format!("--at {}", show_date(1_000))), "{error}");
-    assert!(site.restore(Some(1_000)).await.is_ok());
+    assert!(repo.restore(Some(1_000)).await.is_ok());
 }
 
 #[tokio::test]
 async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() {
-    let site = Site::new();
+    let repo = TestRepository::new();
     let (old, new) = (content(&[("k", "old")]), content(&[("k", "new")]));
-    // The repository gets a backup of another cluster, a run that never finishes, three finished backups (at 10, 20 and 30), a paused run
-    // that reuses the chunk of the one at 10, two segments, and a run that is still in progress.
-    site.back_up(2, &Content::new(), 5).await;
-    drop(site.begin(1, &[], &content(&[("k", "of a node that died")]), 5).await);
-    site.back_up(1, &old, 10).await;
-    let paused = site.begin(1, &[], &old, 15).await;
-    site.back_up(1, &new, 20).await;
-    site.begin(1, &[], &new, 30).await.finish_before(Some(segment(1)), 30).await.unwrap();
-    site.ship(0, 25, 1, "k", None).await;
-    site.ship(1, 35, 2, "k", None).await;
-    let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
+    repo.back_up(CLUSTER_B, &Content::new(), AtMs(5)).await;
+    // A node dies during this backup, and leaves a chunk without a manifest.
+    drop(repo.begin(CLUSTER_A, &content(&[("k", "of a node that died")]), AtMs(5)).await);
+    repo.back_up(CLUSTER_A, &old, AtMs(10)).await;
+    // This backup reuses the chunk of the previous one, and is then paused.
+    let paused = repo.begin(CLUSTER_A, &old, AtMs(15)).await;
+    repo.back_up(CLUSTER_A, &new, AtMs(20)).await;
+    // The last finished backup needs segment 1, but not segment 0.
+    repo.back_up_scheduled(&new, segment(1), AtMs(30)).await;
+    repo.log(segment(0), change(1, AtMs(25), "k", None)).await;
+    repo.log(segment(1), change(2, AtMs(35), "k", None)).await;
+    let under_way = repo.begin(CLUSTER_A, &content(&[("k", "newest")]), AtMs(40)).await;
 
-    // The last two arguments are the current time and how long backups are kept. The result is the number of deleted objects.
-    // At time 19, only the chunk of the run that never finished goes. At the end of time, so do the first two manifests, the old chunk,
-    // and the segment before the last backup. The paused run needs that chunk, so it can no longer finish.
-    assert_eq!(site.repository.delete_expired(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
-    assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
-    assert_eq!(
-        site.repository.delete_expired(history(1), &[], i64::MAX, 0).await.unwrap(),
-        4,
-        "two manifests, a chunk, a segment"
-    );
-    assert!(paused.finish(50).await.is_err(), "its rows are gone");
-    assert_eq!(site.restore(None).await.unwrap().0, new);
+    assert_eq!(repo.delete_older_than(AtMs(19)).await, 1, "only the dead node's chunk should be deleted");
+    assert_eq!(repo.restore(Some(19)).await.unwrap().rows, old);
+
+    let deleted = repo.delete_older_than(AtMs(i64::MAX)).await;
+    assert_eq!(deleted, 4, "the manifests of 10 and 20 ms, the old chunk and segment 0 should be deleted");
+    assert!(paused.finish(50).await.is_err(), "the paused backup should fail, because its chunk is deleted");
+    assert_eq!(repo.restore(None).await.unwrap().rows, new);
     under_way.finish(60).await.unwrap();
-    assert_eq!(site.restore(None).await.unwrap().0, content(&[("k", "newest")]));
-    assert_eq!(site.names(&format!("backups/{}/", history(2))).await.len(), 1, "another cluster's");
+    assert_eq!(repo.restore(None).await.unwrap().rows, content(&[("k", "newest")]));
+    assert_eq!(
+        repo.object_names(&format!("backups/{}/", history(CLUSTER_B))).await.len(),
+        1,
+        "the other cluster's backup should remain"
+    );
 }
 
 #[tokio::test]
 async fn a_damaged_chunk_fails_a_restore_and_is_not_reused() {
-    let (site, rows) = (Site::new(), content(&[("k", "v")]));
-    site.back_up(1, &rows, 10).await;
-    let chunk = site.dir.path().join(site.names("rows/").await.remove(0));
+    let (repo, rows) = (TestRepository::new(), content(&[("k", "v")]));
+    repo.back_up(CLUSTER_A, &rows, AtMs(10)).await;
+    let chunk = repo.dir.path().join(repo.object_names("rows/").await.remove(0));
     let mut bytes = std::fs::read(&chunk).unwrap();
     bytes[10] ^= 1;
     std::fs::write(&chunk, bytes).unwrap();
-    assert!(site.restore(None).await.unwrap_err().to_string().contains("acme/pay"));
-    site.back_up(1, &rows, 20).await;
-    assert_eq!(site.restore(None).await.unwrap().0, rows);
+    assert!(repo.restore(None).await.unwrap_err().to_string().contains("acme/pay"));
+    repo.back_up(CLUSTER_A, &rows, AtMs(20)).await;
+    assert_eq!(repo.restore(None).await.unwrap().rows, rows);
 }
 
 #[tokio::test]
 async fn of_several_clusters_only_a_successor_is_preferred() {
-    let site = Site::new();
+    let repo = TestRepository::new();
     let (first, second) = (content(&[("k", "first")]), content(&[("k", "second")]));
-    site.back_up(1, &first, 1_500).await;
+    repo.back_up(CLUSTER_A, &first, AtMs(1_500)).await;
     // A later backup of a cluster without keys does not take precedence.
-    site.back_up(9, &Content::new(), 9_000).await;
-    assert_eq!(site.restore(None).await.unwrap().0, first, "an empty cluster buries nothing");
-    // Cluster 2 was restored from cluster 1, so it is the successor, and is preferred from its first backup on.
-    site.begin(2, &[1], &second, 2_500).await.finish(2_500).await.unwrap();
-    assert_eq!(site.restore(None).await.unwrap().0, second);
-    assert_eq!(site.restore(Some(2_000)).await.unwrap().0, first);
-    // Cluster 1 turns out to be still alive. The restore cannot choose between the two, and fails.
-    site.back_up(1, &first, 3_000).await;
-    let error = site.restore(None).await.unwrap_err().to_string();
-    assert!(error.contains("several clusters") && error.contains(&history(2).to_string()), "{error}");
+    repo.back_up(EMPTY_CLUSTER, &Content::new(), AtMs(9_000)).await;
+    assert_eq!(repo.restore(None).await.unwrap().rows, first, "the backup with keys should be restored");
+    // Cluster B was restored from cluster A, so it is the successor, and is preferred from its first backup on.
+    repo.back_up_successor(&second, AtMs(2_500)).await;
+    assert_eq!(repo.restore(None).await.unwrap().rows, second);
+    assert_eq!(repo.restore(Some(2_000)).await.unwrap().rows, first);
+    // Cluster A turns out to be still alive. The restore cannot choose between the two, and fails.
+    repo.back_up(CLUSTER_A, &first, AtMs(3_000)).await;
+    let error = repo.restore(None).await.unwrap_err().to_string();
+    assert!(error.contains("several clusters") && error.contains(&history(CLUSTER_B).to_string()), "{error}");
 }
 
 /// A damaged manifest must not stop a restore if the previous backup and the changes have everything.
 #[tokio::test]
 async fn an_earlier_backup_stands_in_only_if_its_changes_lead_past_the_damaged_one() {
-    let (site, rows) = (Site::new(), content(&[("k", "old")]));
-    site.begin(1, &[], &rows, 1_000).await.finish_before(Some(segment(0)), 1_000).await.unwrap();
-    let last = site.begin(1, &[], &rows, 2_000).await.finish_before(Some(segment(0)), 2_000).await.unwrap();
-    std::fs::write(site.dir.path().join(last.to_string()), "cut off").unwrap();
-    let error = site.restore(None).await.unwrap_err().to_string();
-    assert!(error.contains(&format!("--history {} --at {}", history(1), show_date(1_000))), "{error}");
-    site.ship(0, 3_000, 6, "k", Some("new")).await;
-    assert_eq!(site.restore(None).await.unwrap().0, content(&[("k", "new")]));
+    let (repo, rows) = (TestRepository::new(), content(&[("k", "old")]));
+    repo.back_up_scheduled(&rows, segment(0), AtMs(1_000)).await;
+    let last = repo.back_up_scheduled(&rows, segment(0), AtMs(2_000)).await;
+    std::fs::write(repo.dir.path().join(last.to_string()), "cut off").unwrap();
+    let error = repo.restore(None).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("--history {} --at {}", history(CLUSTER_A), show_date(1_000))), "{error}");
+    repo.log(segment(0), change(BACKUP_POSITION + 1, AtMs(3_000), "k", Some("new"))).await;
+    assert_eq!(repo.restore(None).await.unwrap().rows, content(&[("k", "new")]));
 }
 
 #[tokio::test]
 async fn a_history_that_cannot_be_read_is_passed_over_only_if_it_is_older() {
-    // `damaged` is the manifest to corrupt: 0 for cluster 1's, and 1 for that of its successor, cluster 2.
+    // `damaged` is the manifest to corrupt: 0 for cluster A's, and 1 for that of its successor, cluster B.
     for (damaged, is_restored) in [(0, true), (1, false)] {
-        let (site, rows) = (Site::new(), content(&[("k", "v")]));
-        site.back_up(1, &rows, 1_500).await;
-        site.begin(2, &[1], &rows, 2_500).await.finish(2_500).await.unwrap();
-        std::fs::write(site.dir.path().join(&site.names("backups/").await[damaged]), "cut off").unwrap();
-        assert_eq!(site.restore(None).await.is_ok(), is_restored);
+        let (repo, rows) = (TestRepository::new(), content(&[("k", "v")]));
+        repo.back_up(CLUSTER_A, &rows, AtMs(1_500)).await;
+        repo.back_up_successor(&rows, AtMs(2_500)).await;
+        std::fs::write(repo.dir.path().join(&repo.object_names("backups/").await[damaged]), "cut off").unwrap();
+        assert_eq!(repo.restore(None).await.is_ok(), is_restored);
     }
 }
 

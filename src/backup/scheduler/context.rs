@@ -1,4 +1,4 @@
-//! The parts of its node that the backup scheduler uses, and helpers that its modules share.
+//! What the backup scheduler uses of its node, and helpers that its modules share.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,9 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::Service;
+use crate::backup::ancestry::Maker;
 use crate::backup::error::{BackupError, run_blocking};
-use crate::backup::format::BackupId;
-use crate::backup::lineage::Maker;
 use crate::backup::location::BackupConfig;
 use crate::backup::repository::Repository;
 use crate::cluster::status::Observe;
@@ -22,26 +21,28 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
 /// The state of backups, as the probes and `status` report it.
 #[derive(Debug, Default)]
 pub(crate) struct BackupHealth {
-    /// Why this node is not ready.
+    /// Why this node is not ready for clients, if the backups are the reason.
     pub(crate) obstacle: tokio::sync::watch::Sender<Option<String>>,
     /// Remarks on the backups, for `status`.
     pub(crate) notes: Mutex<Vec<String>>,
 }
 
 impl BackupHealth {
-    /// Fails, with the reason, while the cluster is restoring itself from its backups or may have to.
+    /// Fails, with the reason, until a new cluster has either restored itself from its backups or found that it need not.
     pub(crate) fn check_filled(&self) -> Result<(), String> {
         self.obstacle.borrow().clone().map_or(Ok(()), Err)
     }
 }
 
-/// The scheduler's handles on its node. `observe` reads the cluster's state, and `news` is where the scheduler reports its own.
+/// The scheduler's handles on its node.
 pub(crate) struct SchedulerParts {
     pub(crate) config: BackupConfig,
     pub(crate) store: Arc<Store>,
     pub(crate) replicator: Arc<QuorumReplicator>,
     pub(crate) service: Arc<Service>,
+    /// Reads the cluster's status.
     pub(crate) observe: Arc<dyn Observe>,
+    /// Where the scheduler reports its own state.
     pub(crate) news: Arc<BackupHealth>,
 }
 
@@ -65,11 +66,9 @@ impl SchedulerParts {
             .await
     }
 
-    /// Describes this cluster for a new backup. `follows` has the storage ids of the clusters that it restored itself from.
-    pub(super) fn maker(&self, history: Option<BackupId>, follows: &[u64]) -> Maker {
-        let mut maker = Maker { history, ..Maker::of(self.observe.cluster(), None) };
-        (maker.manifest.follows, maker.manifest.keep) = (follows.to_vec(), Some(millis(self.config.keep)));
-        maker
+    /// Describes this cluster for a new backup of all shards.
+    pub(super) fn describe_cluster(&self) -> Maker {
+        Maker::of(self.observe.cluster(), None)
     }
 
     /// Runs `work`. Returns `None` if this node has no majority, or loses it before `work` ends.
@@ -94,13 +93,13 @@ pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Runs `work`, and calls `tell` periodically to report progress until it ends.
-pub(super) async fn with_progress<T>(every: Duration, tell: impl Fn(), work: impl Future<Output = T>) -> T {
+/// Runs `work`, and calls `report` periodically to report progress until it ends.
+pub(super) async fn with_progress<T>(every: Duration, report: impl Fn(), work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     loop {
         match tokio::time::timeout(every, work.as_mut()).await {
             Ok(done) => return done,
-            Err(_) => tell(),
+            Err(_) => report(),
         }
     }
 }
