@@ -26,29 +26,29 @@ pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Malfor
     if holds { Ok(()) } else { Err(Malformed(otherwise)) }
 }
 
-/// A view of the stored form. The default has no cells, and no bytes at all. In the methods, a `place` is a cell's index.
+/// A view of the stored form. The default has no cells, and no bytes at all.
 #[derive(Debug, Clone, Default)]
 pub struct Cells {
     bytes: Bytes,
     count: usize,
 }
 
-/// A change that removes the cells at the indexes `places`, and inserts at most one cell instead.
+/// A change that removes the cells at the indexes in `range`, and inserts at most one cell instead.
 #[derive(Clone)]
 pub(super) struct Splice<'a> {
-    pub(super) places: Range<usize>,
+    pub(super) range: Range<usize>,
     /// A sorted set's score, written as the first eight bytes of the new cell.
     pub(super) score: Option<f64>,
     pub(super) cell: Option<&'a [u8]>,
 }
 
 impl<'a> Splice<'a> {
-    pub(super) fn insert(place: usize, cell: &'a [u8]) -> Self {
-        Self { places: place..place, score: None, cell: Some(cell) }
+    pub(super) fn insert(index: usize, cell: &'a [u8]) -> Self {
+        Self { range: index..index, score: None, cell: Some(cell) }
     }
 
-    pub(super) fn remove(places: Range<usize>) -> Self {
-        Self { places, score: None, cell: None }
+    pub(super) fn remove(range: Range<usize>) -> Self {
+        Self { range, score: None, cell: None }
     }
 
     fn length(&self) -> usize {
@@ -87,13 +87,13 @@ impl Cells {
         self.count
     }
 
-    pub(super) fn get(&self, place: usize) -> &[u8] {
-        self.run(&(place..place.saturating_add(1)))
+    pub(super) fn get(&self, index: usize) -> &[u8] {
+        self.bytes_of(&(index..index.saturating_add(1)))
     }
 
     /// Like `get`, as a reference-counted slice.
-    pub(super) fn shared(&self, place: usize) -> Bytes {
-        self.bytes.slice_ref(self.get(place))
+    pub(super) fn shared(&self, index: usize) -> Bytes {
+        self.bytes.slice_ref(self.get(index))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
@@ -111,41 +111,44 @@ impl Cells {
     }
 
     /// The offset at which a cell begins. For the first cell the index wraps around, finds no end, and so gives 0.
-    fn start(&self, place: usize) -> usize {
-        self.ends().get(place.wrapping_sub(1)).copied().map_or(0, read)
+    fn start(&self, index: usize) -> usize {
+        self.ends().get(index.wrapping_sub(1)).copied().map_or(0, read)
     }
 
     /// The bytes of several consecutive cells.
-    fn run(&self, places: &Range<usize>) -> &[u8] {
-        self.data().get(self.start(places.start)..self.start(places.end)).unwrap_or_default()
+    fn bytes_of(&self, range: &Range<usize>) -> &[u8] {
+        self.data().get(self.start(range.start)..self.start(range.end)).unwrap_or_default()
     }
 
     /// A copy with these changes, which have to be in index order. Allocates once, and no more than it needs.
     pub(super) fn spliced<'a>(&self, splices: impl Iterator<Item = Splice<'a>> + Clone) -> Self {
         // Pairs each change with the unchanged cells before it.
         let steps = splices.chain([Splice::remove(self.count..self.count)]).scan(0, |next, splice| {
-            let kept = *next..splice.places.start.clamp(*next, self.count);
-            *next = splice.places.end.clamp(kept.end, self.count);
+            let kept = *next..splice.range.start.clamp(*next, self.count);
+            *next = splice.range.end.clamp(kept.end, self.count);
             Some((kept, splice))
         });
         let (count, length) = steps.clone().fold((0, 0), |(count, length), (kept, splice)| {
-            (count + kept.len() + usize::from(splice.cell.is_some()), length + self.run(&kept).len() + splice.length())
+            (
+                count + kept.len() + usize::from(splice.cell.is_some()),
+                length + self.bytes_of(&kept).len() + splice.length(),
+            )
         });
         let mut bytes = Vec::with_capacity(HEADER_BYTES + CELL_OVERHEAD_BYTES * count + length);
         bytes.push(FORMAT);
-        bytes.extend(narrow(count).to_be_bytes());
+        bytes.extend(to_u32(count).to_be_bytes());
         // Write all ends first, shifted by what was inserted or removed before them, and then the cells' bytes.
         let mut end = 0;
         for (kept, splice) in steps.clone() {
-            let shift = narrow(end).wrapping_sub(narrow(self.start(kept.start)));
-            end += self.run(&kept).len() + splice.length();
+            let shift = to_u32(end).wrapping_sub(to_u32(self.start(kept.start)));
+            end += self.bytes_of(&kept).len() + splice.length();
             append_shifted(self.ends().get(kept).unwrap_or_default(), shift, &mut bytes);
             if splice.cell.is_some() {
-                bytes.extend(narrow(end).to_be_bytes());
+                bytes.extend(to_u32(end).to_be_bytes());
             }
         }
         for (kept, splice) in steps {
-            bytes.extend_from_slice(self.run(&kept));
+            bytes.extend_from_slice(self.bytes_of(&kept));
             if let Some(score) = splice.score {
                 bytes.extend(score.to_be_bytes());
             }
@@ -154,10 +157,10 @@ impl Cells {
         Self { bytes: bytes.into(), count }
     }
 
-    /// A copy without the entries at `places`, which may be in any order. Each entry consists of `width` cells.
-    pub(super) fn without(&self, mut places: Vec<usize>, width: usize) -> Self {
-        places.sort_unstable();
-        self.spliced(places.iter().map(|place| Splice::remove(width * place..width * (place + 1))))
+    /// A copy without the entries at `indexes`, which may be in any order. Each entry consists of `width` cells.
+    pub(super) fn without(&self, mut indexes: Vec<usize>, width: usize) -> Self {
+        indexes.sort_unstable();
+        self.spliced(indexes.iter().map(|index| Splice::remove(width * index..width * (index + 1))))
     }
 }
 
@@ -176,7 +179,7 @@ impl CellsBuilder {
     /// Adds one cell, the concatenation of `parts`.
     pub(super) fn push_joined(&mut self, parts: &[&[u8]]) {
         parts.iter().for_each(|part| self.data.extend_from_slice(part));
-        self.ends.push(narrow(self.data.len()).to_be_bytes());
+        self.ends.push(to_u32(self.data.len()).to_be_bytes());
     }
 
     /// The size of the stored form.
@@ -187,7 +190,7 @@ impl CellsBuilder {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.reserve_exact(self.bytes());
         out.push(FORMAT);
-        out.extend(narrow(self.ends.len()).to_be_bytes());
+        out.extend(to_u32(self.ends.len()).to_be_bytes());
         out.extend_from_slice(self.ends.as_flattened());
         out.extend_from_slice(&self.data);
     }
@@ -218,7 +221,7 @@ pub(super) fn read(number: [u8; 4]) -> usize {
 }
 
 /// Converts a count or an offset to 32 bits. It never saturates, as the size limit of a value is far lower.
-pub(super) fn narrow(number: usize) -> u32 {
+pub(super) fn to_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -234,8 +237,8 @@ pub(super) fn partition(count: usize, is_before: impl Fn(usize) -> bool) -> usiz
 
 /// The index of `name` among `count` sorted names, or the index at which it would be inserted.
 pub(super) fn search<'a>(count: usize, name_at: impl Fn(usize) -> &'a [u8], name: &[u8]) -> Result<usize, usize> {
-    let place = partition(count, |place| name_at(place) < name);
-    if place < count && name_at(place) == name { Ok(place) } else { Err(place) }
+    let index = partition(count, |index| name_at(index) < name);
+    if index < count && name_at(index) == name { Ok(index) } else { Err(index) }
 }
 
 pub(super) fn are_distinct<'a>(names: impl Iterator<Item = &'a [u8]>) -> bool {

@@ -1,9 +1,8 @@
-//! Converts between the *flat* form of a collection (one value) and the *paged* form (a tree of rows): decides when a collection changes
-//! form, and splits a large one into flat chunks.
+//! Converts between the *flat* form of a collection (one value) and the *paged* form (a tree of rows), and decides when it changes form.
+//! It also splits a large collection into flat chunks, and puts chunks together again.
 //!
-//! A paged collection gathers its changes in its key's own row, the *head*. When that is full, a *flush* writes them into the pages.
-//!
-//! It also appends one collection to another (`extended`), by which chunks are put together again.
+//! - The flat form is a sequence of byte strings, called *cells*: one for each element, and two for a field of a hash.
+//! - A paged collection gathers its changes in its key's own row, the *head*. When that is full, a *flush* writes them into the pages.
 
 use std::ops::{ControlFlow, Range};
 
@@ -31,12 +30,12 @@ pub const ELEMENTS_MAX: usize = u32::MAX as usize;
 /// other writers. On a contended key, the head may therefore hold this many times more changes before it is flushed.
 const CONTENDED_HEAD_FACTOR: usize = 4;
 
-/// The inputs that decide the form in which a changed collection is stored.
+/// Options for storing a changed collection. They decide its form, and when a head is flushed.
 #[derive(Debug, Clone, Copy)]
 pub struct Storing {
     /// The limit on the size of one stored value.
     pub value_bytes_max: usize,
-    /// Whether this is the first of the changes that go into one write.
+    /// Whether this is the first of the changes that go into one write. A head is flushed after enough writes, and only the first counts.
     pub is_first_change: bool,
     /// Other nodes write the key too.
     pub is_contended: bool,
@@ -55,32 +54,36 @@ impl Form {
         matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
     }
 
-    /// The value to store under the collection's key, and the page rows to write with it. `random` is called only if pages are written.
+    /// Encodes a changed collection. Returns the value to store under the collection's key, and the page rows to write with it. `random` is
+    /// called only if pages are written.
     pub fn stored(
         &self,
         kind: ValueType,
-        storing: Storing,
+        options: Storing,
         mut random: impl FnMut() -> u64,
     ) -> (Bytes, Option<PageWrites>) {
-        // A flat collection becomes paged if it is too large. A paged one rewrites only its head until that is full.
-        let with_pages = |(head, writes)| (head, Some(writes));
         match self {
-            Self::Flat(_) if self.wants_pages(kind, storing.value_bytes_max) => {
-                let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
-                with_pages(Paged::create(kind, &elements, Generation(random()), random()))
+            Self::Flat(_) if self.wants_pages(kind, options.value_bytes_max) => {
+                let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
+                let (generation, page_version) = (Generation(random()), random());
+                let (head, writes) = Paged::create(kind, &elements, generation, page_version);
+                (head, Some(writes))
             }
             Self::Flat(cells) => (cells.bytes().clone(), None),
-            Self::Paged(paged) if !paged.is_head_full(if storing.is_contended { CONTENDED_HEAD_FACTOR } else { 1 }) => {
-                (paged.to_head(storing.is_first_change), None)
-            }
             Self::Paged(paged) => {
-                // The head is full. Go back to the flat form if the collection has become small, and flush otherwise. The count of
-                // elements rules out most collections before a page is read.
-                let max = FLAT_BYTES_MAX.min(storing.value_bytes_max) / 2;
-                match (paged.len() * CELL_OVERHEAD_BYTES <= max).then(|| self.flattened(kind, max)).flatten() {
-                    Some(flat) => (flat.bytes().clone(), None),
-                    None => with_pages(paged.flushed(kind, random())),
+                let limit_factor = if options.is_contended { CONTENDED_HEAD_FACTOR } else { 1 };
+                if !paged.is_head_full(limit_factor) {
+                    return (paged.to_head(options.is_first_change), None);
                 }
+                // Go back to the flat form if the collection has become small. Its length rules out most without reading a page.
+                let flat_bytes_max = FLAT_BYTES_MAX.min(options.value_bytes_max) / 2;
+                let may_fit = paged.len() * CELL_OVERHEAD_BYTES <= flat_bytes_max;
+                if may_fit && let Some(flat) = self.flattened(kind, flat_bytes_max) {
+                    return (flat.bytes().clone(), None);
+                }
+                let page_version = random();
+                let (head, writes) = paged.flushed(kind, page_version);
+                (head, Some(writes))
             }
         }
     }
@@ -91,25 +94,26 @@ impl Form {
             return (cells.bytes().len() <= bytes_max).then(|| self.clone());
         }
         let (cells, bytes) = self.gather(kind, 0..self.len(kind), bytes_max);
-        (bytes <= bytes_max).then(|| assembled(kind, cells))
+        (bytes <= bytes_max).then(|| into_flat_order(kind, cells))
     }
 
     /// A flat chunk with the elements from the index `start` on, until they take more than `bytes`. Also returns the index after the
     /// chunk.
     pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
-            let (portion, next_index) = Stream(self.clone()).portion(start, bytes);
-            return (portion.0, next_index);
+            let (Stream(chunk), next_index) = Stream(self.clone()).portion(start, bytes);
+            return (chunk, next_index);
         }
         let (cells, _) = self.gather(kind, start..self.len(kind), bytes);
         let next_index = start + Self::Flat(cells.clone()).len(kind);
-        (assembled(kind, cells), next_index)
+        (into_flat_order(kind, cells), next_index)
     }
 
     /// Collects elements as flat cells, in index order, up to the first that exceeds `bytes_max`. Also returns their size in bytes.
-    fn gather(&self, kind: ValueType, places: Range<usize>, bytes_max: usize) -> (Cells, usize) {
+    fn gather(&self, kind: ValueType, range: Range<usize>, bytes_max: usize) -> (Cells, usize) {
         let mut cells = CellsBuilder::default();
-        self.walk(kind, places, false, |Element { name, value, score }| {
+        let is_reverse = false;
+        self.walk(kind, range, is_reverse, |Element { name, value, score }| {
             match kind {
                 ValueType::Hash => [name, value].into_iter().for_each(|cell| cells.push(cell)),
                 ValueType::SortedSet => cells.push_joined(&[&score.to_be_bytes(), name]),
@@ -121,9 +125,10 @@ impl Form {
         (cells.finish(), bytes)
     }
 
-    /// Whether the collection could have just been [extended](Self::extended) by `more`.
+    /// Whether the collection already contains the chunk `more`, as it does after [`extended`](Self::extended). A list must end with it.
+    /// This recognizes a chunk that is sent a second time.
     pub fn ends_with(self, kind: ValueType, more: &Self) -> bool {
-        let mut elements = (0..more.len(kind)).map(|place| more.element(kind, place));
+        let mut elements = (0..more.len(kind)).map(|index| more.element(kind, index));
         match kind {
             ValueType::Hash => {
                 let hash = Hash(self);
@@ -137,17 +142,20 @@ impl Form {
                 let scores = SortedSet(self).scores(elements.clone().map(|member| member.name));
                 elements.map(|member| Some(member.score)).eq(scores)
             }
-            ValueType::Stream => Stream(self).merged(&Stream(more.clone())).is_none(),
-            ValueType::List | ValueType::String => self
-                .len(kind)
-                .checked_sub(more.len(kind))
-                .is_some_and(|start| elements.eq((start..self.len(kind)).map(|place| self.element(kind, place)))),
+            ValueType::Stream => {
+                let would_change = Stream(self).merged(&Stream(more.clone())).is_some();
+                !would_change
+            }
+            ValueType::List | ValueType::String => {
+                let Some(start) = self.len(kind).checked_sub(more.len(kind)) else { return false };
+                elements.eq((start..self.len(kind)).map(|index| self.element(kind, index)))
+            }
         }
     }
 
     /// A copy with the elements of `more`. A list appends them. In the other types they replace elements of the same name.
     pub fn extended(self, kind: ValueType, more: &Self) -> Self {
-        let elements = (0..more.len(kind)).map(|place| more.element(kind, place));
+        let elements = (0..more.len(kind)).map(|index| more.element(kind, index));
         match kind {
             ValueType::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
             ValueType::Set => Set(self).with(elements.map(|member| member.name)).0,
@@ -165,7 +173,7 @@ impl Form {
 }
 
 /// Puts gathered cells into the order of the flat form. Pages order a hash or a set by the names' checksums, the flat form by name.
-fn assembled(kind: ValueType, cells: Cells) -> Form {
+fn into_flat_order(kind: ValueType, cells: Cells) -> Form {
     match kind {
         ValueType::Hash | ValueType::Set => Form::default().extended(kind, &Form::Flat(cells)),
         ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => Form::Flat(cells),

@@ -1,5 +1,5 @@
 //! The two forms of a collection, and reading elements from either. A *flat* collection is one value. A *paged* one is a tree of rows
-//! (pages), to which the key's own row, the *head*, points. A `place` is an element's index.
+//! (pages), to which the key's own row, the *head*, points. A `index` is an element's index.
 
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
@@ -69,28 +69,28 @@ impl Form {
     }
 
     #[inline]
-    pub(super) fn element(&self, kind: ValueType, place: usize) -> Element<'_> {
+    pub(super) fn element(&self, kind: ValueType, index: usize) -> Element<'_> {
         match self {
-            Self::Flat(cells) => flat_element(kind, cells, place),
-            Self::Paged(paged) => paged.element(kind, place),
+            Self::Flat(cells) => flat_element(kind, cells, index),
+            Self::Paged(paged) => paged.element(kind, index),
         }
     }
 
-    /// Calls `visit` for the elements at the indexes `places`, until it breaks.
+    /// Calls `visit` for the elements at the indexes in `range`, until it breaks.
     pub(super) fn walk(
         &self,
         kind: ValueType,
-        places: Range<usize>,
+        range: Range<usize>,
         is_reverse: bool,
         mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
     ) {
         match self {
             Self::Flat(cells) => {
-                let mut places = places.start..places.end.min(self.len(kind));
-                let visit = |place| visit(flat_element(kind, cells, place));
-                let _ = if is_reverse { places.rev().try_for_each(visit) } else { places.try_for_each(visit) };
+                let mut range = range.start..range.end.min(self.len(kind));
+                let visit = |index| visit(flat_element(kind, cells, index));
+                let _ = if is_reverse { range.rev().try_for_each(visit) } else { range.try_for_each(visit) };
             }
-            Self::Paged(paged) => paged.walk(kind, places, is_reverse, visit),
+            Self::Paged(paged) => paged.walk(kind, range, is_reverse, visit),
         }
     }
 }
@@ -102,14 +102,14 @@ impl Paged {
 }
 
 #[inline]
-fn flat_element(kind: ValueType, cells: &Cells, place: usize) -> Element<'_> {
+fn flat_element(kind: ValueType, cells: &Cells, index: usize) -> Element<'_> {
     match kind {
-        ValueType::Hash => Element::pair(cells.get(2 * place), cells.get(2 * place + 1)),
+        ValueType::Hash => Element::pair(cells.get(2 * index), cells.get(2 * index + 1)),
         ValueType::SortedSet => {
-            let (score, member) = flat_entry(cells.get(place));
+            let (score, member) = flat_entry(cells.get(index));
             Element::scored(score, member)
         }
-        ValueType::List | ValueType::Set | ValueType::Stream | ValueType::String => Element::plain(cells.get(place)),
+        ValueType::List | ValueType::Set | ValueType::Stream | ValueType::String => Element::plain(cells.get(index)),
     }
 }
 

@@ -27,19 +27,19 @@ impl Collection for Hash {
 
 impl Hash {
     /// The value of the field with this index.
-    pub fn value(&self, place: usize) -> &[u8] {
-        self.element(place).value
+    pub fn value(&self, index: usize) -> &[u8] {
+        self.element(index).value
     }
 
     pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
         match &self.0 {
-            Form::Flat(cells) => find(cells, field).ok().map(|place| cells.get(2 * place + 1)),
+            Form::Flat(cells) => find(cells, field).ok().map(|index| cells.get(2 * index + 1)),
             Form::Paged(paged) => paged.value_of(field),
         }
     }
 
     pub fn pairs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        (0..self.len()).map(|place| self.element(place)).map(|field| (field.name, field.value))
+        (0..self.len()).map(|index| self.element(index)).map(|field| (field.name, field.value))
     }
 
     /// A copy with these fields and values, as if they were set one after the other.
@@ -76,12 +76,12 @@ fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8]
     // A splice inserts or removes cells at an index of the old sequence. An existing field gets a new value, a new field two cells.
     let mut splices = Vec::with_capacity(2 * pairs.len());
     for (_, (field, value)) in pairs {
-        splices.extend(match find(cells, field).map(|place| 2 * place + 1) {
+        splices.extend(match find(cells, field).map(|index| 2 * index + 1) {
             Ok(old) => [Splice::insert(old, value), Splice::remove(old..old + 1)],
-            Err(place) => [field, value].map(|cell| Splice::insert(2 * place, cell)),
+            Err(index) => [field, value].map(|cell| Splice::insert(2 * index, cell)),
         });
     }
-    splices.sort_by_key(|splice| splice.places.start);
+    splices.sort_by_key(|splice| splice.range.start);
     let after = cells.spliced(splices.iter().cloned());
     // Sort once, when the hash grows past `UNSORTED_MAX`.
     if is_sorted(&after) == is_sorted(cells) { after } else { sorted(&after) }
@@ -94,7 +94,7 @@ fn is_sorted(cells: &Cells) -> bool {
 
 fn sorted(cells: &Cells) -> Cells {
     let mut pairs: Vec<_> =
-        (0..cells.len() / 2).map(|place| [cells.get(2 * place), cells.get(2 * place + 1)]).collect();
+        (0..cells.len() / 2).map(|index| [cells.get(2 * index), cells.get(2 * index + 1)]).collect();
     pairs.sort_unstable();
     Cells::default().spliced(pairs.as_flattened().iter().map(|cell| Splice::insert(0, cell)))
 }
@@ -102,7 +102,7 @@ fn sorted(cells: &Cells) -> Cells {
 /// The index of a field, or the index at which it would be inserted.
 fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
     if is_sorted(cells) {
-        return search(cells.len() / 2, |place| cells.get(2 * place), field);
+        return search(cells.len() / 2, |index| cells.get(2 * index), field);
     }
     cells.iter().step_by(2).position(|name| name == field).ok_or(cells.len() / 2)
 }

@@ -24,31 +24,31 @@ impl Collection for List {
 }
 
 impl List {
-    /// A copy with `elements` instead of those at the indexes `places`. Either may be empty.
+    /// A copy with `elements` instead of those at the indexes in `range`. Either may be empty.
     pub fn spliced<'a>(
         &self,
-        places: Range<usize>,
+        range: Range<usize>,
         elements: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
     ) -> Self {
         Self(match &self.0 {
             Form::Flat(cells) => {
-                let start = places.start;
+                let start = range.start;
                 let inserted = elements.into_iter().map(|element| Splice::insert(start, element));
-                Form::Flat(cells.spliced(inserted.chain([Splice::remove(places)])))
+                Form::Flat(cells.spliced(inserted.chain([Splice::remove(range)])))
             }
-            Form::Paged(paged) => paged.spliced([places], elements).into_form(),
+            Form::Paged(paged) => paged.spliced([range], elements).into_form(),
         })
     }
 
-    /// A copy with only the elements at the indexes `places`.
-    pub fn trimmed(&self, places: Range<usize>) -> Self {
-        self.without_all([0..places.start, places.end..self.len()].into_iter())
+    /// A copy with only the elements at the indexes in `range`.
+    pub fn trimmed(&self, range: Range<usize>) -> Self {
+        self.without_all([0..range.start, range.end..self.len()].into_iter())
     }
 
-    /// A copy without the elements at the indexes `places`, which may be in any order.
-    pub fn without(&self, mut places: Vec<usize>) -> Self {
-        places.sort_unstable();
-        self.without_all(places.iter().map(|place| *place..place + 1))
+    /// A copy without the elements at `indexes`, which may be in any order.
+    pub fn without(&self, mut indexes: Vec<usize>) -> Self {
+        indexes.sort_unstable();
+        self.without_all(indexes.iter().map(|index| *index..index + 1))
     }
 
     fn without_all(&self, removed: impl Iterator<Item = Range<usize>> + Clone) -> Self {

@@ -67,23 +67,23 @@ pub trait Collection: Default + Clone + 'static {
         self.len() == 0
     }
 
-    /// The element at the index `place`, or an empty one past the end. Its page stays in memory as long as the collection.
-    fn element(&self, place: usize) -> Element<'_> {
-        self.form().element(Self::KIND, place)
+    /// The element at `index`, or an empty one past the end. Its page stays in memory as long as the collection.
+    fn element(&self, index: usize) -> Element<'_> {
+        self.form().element(Self::KIND, index)
     }
 
-    /// The field, element or member at `place`.
-    fn name(&self, place: usize) -> &[u8] {
-        self.element(place).name
+    /// The field, element or member at `index`.
+    fn name(&self, index: usize) -> &[u8] {
+        self.element(index).name
     }
 
     fn names(&self) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator + Clone {
-        (0..self.len()).map(|place| self.name(place))
+        (0..self.len()).map(|index| self.name(index))
     }
 
-    /// Passes the elements at the indexes `places` to `visit`, until `visit` breaks. Keeps no pages in memory.
-    fn walk(&self, places: Range<usize>, is_reverse: bool, visit: impl FnMut(Element<'_>) -> ControlFlow<()>) {
-        self.form().walk(Self::KIND, places, is_reverse, visit);
+    /// Passes the elements at the indexes in `range` to `visit`, until `visit` breaks. Keeps no pages in memory.
+    fn walk(&self, range: Range<usize>, is_reverse: bool, visit: impl FnMut(Element<'_>) -> ControlFlow<()>) {
+        self.form().walk(Self::KIND, range, is_reverse, visit);
     }
 }
 

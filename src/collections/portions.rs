@@ -30,9 +30,9 @@ impl Form {
             }
             return portions;
         }
-        let mut places: Vec<_> = (0..self.len(kind)).collect();
-        places.sort_by_cached_key(|place| crc32c::crc32c(self.element(kind, *place).name));
-        let mut elements = places.into_iter().map(|place| self.element(kind, place)).peekable();
+        let mut indexes: Vec<_> = (0..self.len(kind)).collect();
+        indexes.sort_by_cached_key(|index| crc32c::crc32c(self.element(kind, *index).name));
+        let mut elements = indexes.into_iter().map(|index| self.element(kind, index)).peekable();
         while elements.peek().is_some() {
             let (mut pairs, mut bytes) = (Vec::new(), 0);
             while let Some(element) = elements.next_if(|_| bytes <= CHUNK_BYTES) {
@@ -52,7 +52,7 @@ impl Form {
         if kind == ValueType::Stream {
             return Stream(self.clone()).longest();
         }
-        let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
+        let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
         elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)
     }
 }

@@ -39,7 +39,7 @@ impl Set {
                 let mut new: Vec<_> = members.filter_map(|member| Some((find(cells, member).err()?, member))).collect();
                 new.sort_unstable();
                 new.dedup();
-                Form::Flat(cells.spliced(new.iter().map(|(place, member)| Splice::insert(*place, member))))
+                Form::Flat(cells.spliced(new.iter().map(|(index, member)| Splice::insert(*index, member))))
             }
             Form::Paged(paged) => paged.with_named(members.map(|member| (member, Some(&[][..])))).into_form(),
         })
@@ -62,15 +62,15 @@ impl Set {
             return None;
         }
         let mut numbers: Vec<_> =
-            self.names().zip(0..).map(|(name, place)| Some((integer(name)?, place))).collect::<Option<_>>()?;
+            self.names().zip(0..).map(|(name, index)| Some((integer(name)?, index))).collect::<Option<_>>()?;
         numbers.sort_unstable();
-        Some(numbers.into_iter().map(|(_, place)| place).collect())
+        Some(numbers.into_iter().map(|(_, index)| index).collect())
     }
 }
 
 /// The index of `member`, or as `Err` the index at which it would be inserted.
 fn find(cells: &Cells, member: &[u8]) -> Result<usize, usize> {
-    search(cells.len(), |place| cells.get(place), member)
+    search(cells.len(), |index| cells.get(index), member)
 }
 
 pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {

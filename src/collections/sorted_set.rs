@@ -14,6 +14,7 @@ use crate::types::ValueType;
 
 /// For up to this many names, one scan for each is faster than hashing every member.
 const PASSES_MAX: usize = 4;
+const CELLS_PER_MEMBER: usize = 1;
 
 #[derive(Debug, Clone, Default)]
 pub struct SortedSet(pub(super) Form);
@@ -59,22 +60,22 @@ impl SortedSet {
         }
     }
 
-    /// How many members have a lower score. With `is_behind`, members with an equal score count too.
-    pub fn rank_of_score(&self, edge: f64, is_behind: bool) -> usize {
+    /// How many members have a lower score. With `is_inclusive`, members with an equal score count too.
+    pub fn rank_of_score(&self, bound: f64, is_inclusive: bool) -> usize {
         match &self.0 {
-            Form::Flat(cells) => rank_where(cells, |(score, _)| score < edge || is_behind && score == edge),
-            Form::Paged(paged) if is_behind => paged.rank_behind(edge),
-            Form::Paged(paged) => paged.rank_of(edge, &[]),
+            Form::Flat(cells) => rank_where(cells, |(score, _)| score < bound || is_inclusive && score == bound),
+            Form::Paged(paged) if is_inclusive => paged.rank_after(bound),
+            Form::Paged(paged) => paged.rank_of(bound, &[]),
         }
     }
 
-    /// How many members have a lower name. With `is_behind`, an equal name counts too. All members must have the same score.
-    pub fn rank_of_name(&self, edge: &[u8], is_behind: bool) -> usize {
+    /// How many members have a lower name. With `is_inclusive`, an equal name counts too. All members must have the same score.
+    pub fn rank_of_name(&self, bound: &[u8], is_inclusive: bool) -> usize {
         match &self.0 {
-            Form::Flat(cells) => rank_where(cells, |(_, name)| name < edge || is_behind && name == edge),
-            // `edge` followed by a zero byte is the lowest name above `edge`.
-            Form::Paged(paged) if is_behind => paged.rank_of(self.score(0), &[edge, &[0]].concat()),
-            Form::Paged(paged) => paged.rank_of(self.score(0), edge),
+            Form::Flat(cells) => rank_where(cells, |(_, name)| name < bound || is_inclusive && name == bound),
+            // `bound` followed by a zero byte is the lowest name above `bound`.
+            Form::Paged(paged) if is_inclusive => paged.rank_of(self.score(0), &[bound, &[0]].concat()),
+            Form::Paged(paged) => paged.rank_of(self.score(0), bound),
         }
     }
 
@@ -92,7 +93,10 @@ impl SortedSet {
 
     pub fn without<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         Self(match &self.0 {
-            Form::Flat(cells) => Form::Flat(cells.without(ranks_in(cells, members).into_iter().flatten().collect(), 1)),
+            Form::Flat(cells) => {
+                let ranks = ranks_in(cells, members).into_iter().flatten().collect();
+                Form::Flat(cells.without(ranks, CELLS_PER_MEMBER))
+            }
             Form::Paged(paged) => {
                 paged.with_scores(&members.map(|member| (member, None)).collect::<Vec<_>>()).into_form()
             }
@@ -112,6 +116,7 @@ fn rank_in(cells: &Cells, member: &[u8]) -> Option<usize> {
     cells.iter().position(|cell| flat_entry(cell).1 == member)
 }
 
+/// The rank of each of `members`, or `None` for one that is absent.
 fn ranks_in<'a>(cells: &Cells, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Vec<Option<usize>> {
     if members.len() <= PASSES_MAX || cells.len() == 0 {
         return members.map(|member| rank_in(cells, member)).collect();
@@ -132,14 +137,17 @@ fn rank_where(cells: &Cells, is_before: impl Fn((f64, &[u8])) -> bool) -> usize 
 
 /// The flat form of `SortedSet::with`: removes the members' old cells and inserts their new ones, in one pass.
 fn with_entries(cells: &Cells, mut entries: Vec<(f64, &[u8])>) -> Cells {
-    entries.sort_unstable_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(other.1)));
-    let old = ranks_in(cells, entries.iter().map(|(_, member)| *member)).into_iter().flatten();
+    entries.sort_unstable_by(|(score_a, name_a), (score_b, name_b)| {
+        score_a.total_cmp(score_b).then_with(|| name_a.cmp(name_b))
+    });
+    let old_ranks = ranks_in(cells, entries.iter().map(|(_, member)| *member)).into_iter().flatten();
     let inserted = entries.iter().map(|&(score, member)| Splice {
         score: Some(score),
         ..Splice::insert(rank_where(cells, |entry| entry < (score, member)), member)
     });
-    let mut splices: Vec<_> = inserted.chain(old.map(|rank| Splice::remove(rank..rank + 1))).collect();
-    splices.sort_by_key(|splice| splice.places.start);
+    let mut splices: Vec<_> = inserted.chain(old_ranks.map(|rank| Splice::remove(rank..rank + 1))).collect();
+    // The sort is stable, so an insertion stays before a removal at the same rank, and insertions stay in the order of `entries`.
+    splices.sort_by_key(|splice| splice.range.start);
     cells.spliced(splices.iter().cloned())
 }
 

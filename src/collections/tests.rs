@@ -45,7 +45,7 @@ fn a_hash_is_a_map_that_keeps_the_order_of_a_few_fields() {
         let after = if adds { hash.with(pairs.clone()) } else { hash.without(names.iter().copied()) };
         for (field, value) in pairs {
             match model.iter().position(|(name, _)| name == field) {
-                Some(place) if adds => model[place].1 = value.to_vec(),
+                Some(index) if adds => model[index].1 = value.to_vec(),
                 None if adds => model.push((field.to_vec(), value.to_vec())),
                 _ => model.retain(|(name, _)| name != field),
             }
@@ -64,11 +64,10 @@ fn a_hash_is_a_map_that_keeps_the_order_of_a_few_fields() {
 fn a_list_is_a_vector() {
     walk(|list: &List, model: &mut Vec<Vec<u8>>, adds, names, random| {
         let start = random.random_range(0..=model.len());
-        let places = start..random.random_range(start..=model.len().min(start + 3));
-        assert!(list.trimmed(places.clone()).names().eq(&model[places.clone()]));
-        model.splice(places.clone(), names.iter().filter(|_| adds).map(|name| name.to_vec()));
-        let after =
-            if adds { list.spliced(places, names.iter().copied()) } else { list.without(places.rev().collect()) };
+        let range = start..random.random_range(start..=model.len().min(start + 3));
+        assert!(list.trimmed(range.clone()).names().eq(&model[range.clone()]));
+        model.splice(range.clone(), names.iter().filter(|_| adds).map(|name| name.to_vec()));
+        let after = if adds { list.spliced(range, names.iter().copied()) } else { list.without(range.rev().collect()) };
         assert!(after.names().eq(model.iter()));
         after
     });

@@ -2,20 +2,22 @@
 //! tree is a B-tree with buffers. Its leaves hold *cells* (byte strings), and each node is stored in one row, a *page*.
 //!
 //! A node buffers the changes for its children until there are too many. Then the changes for the children with the most move one level
-//! down. So one written page carries many changes, however scattered they are.
+//! down. So one written page carries many changes, however scattered they are. Changes refer to cells by index, in a sorted tree too: each
+//! is a *splice*, which replaces a range of cells (`changes.rs`).
 //!
-//! A node's *floor* is its separator key: in a sorted tree, no cell of the node is less. The *top* is the node above the root, which is
-//! stored in the row of the collection's own key.
+//! In a sorted tree each node has a *separator* key, and no cell of the node is less. The *top* is the node above the root. It is stored in
+//! the row of the collection's own key.
 //!
-//! A flush works from the root down. It loads a node and adds its parent's changes (`take`), and rebalances it (`rebalance`), which does the
+//! A flush works from the root down. It loads a node and adds its parent's changes (`load_child`). It rebalances the node, which does the
 //! same to the children whose changes move down. Then it encodes the resulting nodes (`write`). Nothing is stored here: the caller writes
 //! all pages in one transaction.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::changes::{Changes, ChangesBuilder};
+use super::changes::{Changes, ChangesBuilder, IndexedSplice};
 use super::names::Generation;
 use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
@@ -32,7 +34,7 @@ pub(super) struct NodeBounds {
 /// A node that is being changed. A leaf has height 0 and no children, and holds its cells as the insertions in `changes`.
 #[derive(Default)]
 pub(super) struct DraftNode {
-    floor: Bytes,
+    separator: Bytes,
     height: u8,
     children: Vec<TreeChild>,
     changes: Changes,
@@ -40,84 +42,113 @@ pub(super) struct DraftNode {
 
 /// A child, and the changes that are buffered for it.
 struct ChildSlot {
-    floor: Bytes,
+    separator: Bytes,
     pointer: PagePointer,
     changes: Changes,
 }
 
+/// Collects one child's share of its parent's changes.
+struct ChildShare {
+    /// The indexes that the child holds, among the cells of all children.
+    range: Range<usize>,
+    changes: ChangesBuilder,
+}
+
+impl ChildShare {
+    /// Converts an index among the cells of all children to the nearest index within this child.
+    fn local_index(&self, index: usize) -> usize {
+        index.clamp(self.range.start, self.range.end) - self.range.start
+    }
+
+    /// Removes the part of `removed` that is in this child.
+    fn remove(&mut self, removed: &Range<usize>) {
+        self.changes.remove(self.local_index(removed.start)..self.local_index(removed.end));
+    }
+
+    fn insert(&mut self, index: usize, cell: &[u8]) {
+        self.changes.keep_to(self.local_index(index));
+        self.changes.push(cell);
+    }
+}
+
 /// The pages that one change of a collection writes.
 pub(super) struct Flush<'a> {
-    /// The generation: the number that the keys of all of the collection's pages contain.
-    pub(super) life: Generation,
+    /// The number that the keys of all of the collection's pages contain.
+    pub(super) generation: Generation,
     pub(super) source: &'a dyn PageSource,
     pub(super) bounds: NodeBounds,
     /// False for a list, whose cells are found by index alone.
     pub(super) is_sorted: bool,
-    /// The page version of all pages that this flush writes.
-    pub(super) stamp: u64,
+    /// The version of all pages that this flush writes.
+    pub(super) page_version: u64,
     /// The lowest page number that was never used.
     pub(super) next_page: u64,
     pub(super) written: BTreeMap<u64, Bytes>,
     /// Pages that have become empty. New nodes reuse them first.
     pub(super) free: Vec<u64>,
     /// The roots of subtrees that were removed entirely, without being read.
-    pub(super) cut_off: Vec<PagePointer>,
+    pub(super) detached: Vec<PagePointer>,
 }
 
 impl Flush<'_> {
     /// Applies `changes` to the tree below `top`, and writes it with its root in the page `root`. Returns the stored form of its new
     /// top.
-    pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
+    pub(super) fn flush_tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
         // Load the root, which is the top's only child, and add the changes to it. A new tree begins as an empty leaf.
         let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
-        let mut level = self.rebalance(DraftNode { changes: old.changes.then(changes), ..old });
-        // Until one node is left as the root: a node with a single child gives way to that child, and several nodes get a new parent.
+        let mut level = self.rebalance(DraftNode { changes: old.changes.followed_by(changes), ..old });
+        // Grow or shrink the tree until its highest level is a single node, the root.
         let root_node = loop {
-            level = match <[DraftNode; 1]>::try_from(level) {
-                Ok([DraftNode { height: height @ 1.., children, changes, .. }]) if children.len() == 1 => {
-                    let only = children.into_iter().next().unwrap_or_default();
-                    let child = self.take(ChildSlot { floor: only.0, pointer: only.1, changes }, height - 1);
-                    self.rebalance(child)
-                }
-                Ok([only]) => break only,
-                Err(none) if none.is_empty() => break DraftNode::default(),
-                Err(many) => {
-                    let height = many.first().map_or(0, |first| first.height) + 1;
-                    let children = many.into_iter().map(|node| self.write(node, None)).collect();
-                    self.rebalance(DraftNode { height, children, ..DraftNode::default() })
-                }
-            };
+            if level.len() > 1 {
+                level = self.add_level_above(level);
+                continue;
+            }
+            let mut node = level.pop().unwrap_or_default();
+            if node.height == 0 || node.children.len() != 1 {
+                break node;
+            }
+            // A node with a single child gives way to that child.
+            let TreeChild { separator, pointer } = node.children.pop().unwrap_or_default();
+            let child = self.load_child(ChildSlot { separator, pointer, changes: node.changes }, node.height - 1);
+            level = self.rebalance(child);
         };
         let (height, mut top) = (root_node.height + 1, Vec::new());
-        let (_, pointer) = self.write(root_node, Some(root));
-        TreeNode::encode(height, &Changes::default(), &[(Bytes::new(), pointer)], &mut top);
+        let pointer = self.write(root_node, Some(root)).pointer;
+        TreeNode::encode(height, &Changes::default(), &[TreeChild { separator: Bytes::new(), pointer }], &mut top);
         top
+    }
+
+    /// Writes these nodes, and returns one or more new parents for them.
+    fn add_level_above(&mut self, nodes: Vec<DraftNode>) -> Vec<DraftNode> {
+        let height = nodes.first().map_or(0, |first| first.height) + 1;
+        let children = nodes.into_iter().map(|node| self.write(node, None)).collect();
+        self.rebalance(DraftNode { height, children, ..DraftNode::default() })
     }
 
     /// Loads a node, from this flush's pages if it has written that page. A missing page reads as empty, and the source records the miss.
     fn read(&self, pointer: PagePointer, height: u8) -> DraftNode {
-        let wanted = WantedPage { life: self.life, pointer, height };
+        let wanted = WantedPage { life: self.generation, pointer, height };
         let node = match self.written.get(&pointer.page) {
             Some(page) => wanted.open(page),
             // With `true`, the source keeps the page in memory as long as the collection.
             None => self.source.page(wanted, true),
         };
         let node = node.unwrap_or_default();
-        DraftNode { floor: Bytes::new(), height, children: node.all_children(), changes: node.changes }
+        DraftNode { separator: Bytes::new(), height, children: node.all_children(), changes: node.changes }
     }
 
     /// Loads a child from its page, and adds the changes that are buffered for it.
-    fn take(&mut self, ChildSlot { floor, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
+    fn load_child(&mut self, ChildSlot { separator, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
         // A child whose cells are all removed need not be read. If it has pages below it, they are deleted later, in the background.
-        let is_gone = changes.removed() >= pointer.len;
-        let node = if is_gone {
-            DraftNode { floor, height, children: Vec::new(), changes: Changes::of(changes.cells.iter()) }
+        let is_all_removed = changes.removed_count() >= pointer.len;
+        let node = if is_all_removed {
+            DraftNode { separator, height, children: Vec::new(), changes: Changes::of(changes.cells.iter()) }
         } else {
             let old = self.read(pointer, height);
-            DraftNode { floor, changes: old.changes.then(&changes), ..old }
+            DraftNode { separator, changes: old.changes.followed_by(&changes), ..old }
         };
-        if is_gone && height > 0 {
-            self.cut_off.push(pointer);
+        if is_all_removed && height > 0 {
+            self.detached.push(pointer);
         } else {
             self.written.remove(&pointer.page);
             self.free.push(pointer.page);
@@ -126,110 +157,112 @@ impl Flush<'_> {
     }
 
     /// Encodes a node into `page`, or else into a free or new page. Returns its entry for the parent.
-    fn write(&mut self, DraftNode { floor, height, children, changes }: DraftNode, page: Option<u64>) -> TreeChild {
+    fn write(&mut self, DraftNode { separator, height, children, changes }: DraftNode, page: Option<u64>) -> TreeChild {
         let page = page.or_else(|| self.free.pop()).unwrap_or_else(|| {
             self.next_page += 1;
             self.next_page - 1
         });
-        let mut bytes = self.stamp.to_be_bytes().to_vec();
+        let mut bytes = self.page_version.to_be_bytes().to_vec();
         TreeNode::encode(height, &changes, &children, &mut bytes);
         let pointer = PagePointer {
             page,
-            stamp: self.stamp,
-            bytes: children.iter().fold(bytes.len() as u64, |bytes, (_, child)| bytes.saturating_add(child.bytes)),
-            len: changes.len_after(len_of(&children)),
-            children: u8::try_from(children.len()).unwrap_or(u8::MAX),
+            page_version: self.page_version,
+            bytes: children.iter().fold(bytes.len() as u64, |bytes, child| bytes.saturating_add(child.pointer.bytes)),
+            len: changes.len_after(cell_count(&children)),
+            child_count: u8::try_from(children.len()).unwrap_or(u8::MAX),
         };
         self.written.insert(page, bytes.into());
-        (floor, pointer)
+        TreeChild { separator, pointer }
     }
 
     /// Rebalances a node, writes the resulting nodes, and appends an entry for each to `slots`, the parent's new children.
-    fn put(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
+    fn write_rebalanced(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
         for node in self.rebalance(node) {
-            let (floor, pointer) = self.write(node, None);
-            slots.push(ChildSlot { floor, pointer, changes: Changes::default() });
+            let TreeChild { separator, pointer } = self.write(node, None);
+            slots.push(ChildSlot { separator, pointer, changes: Changes::default() });
         }
     }
 
     /// Rebalances a node. Returns nodes of the same height that are within the limits and hold the same cells. None of them is empty.
     fn rebalance(&mut self, node: DraftNode) -> Vec<DraftNode> {
-        // A leaf can only be split. In any other node, first move changes down into the children, which may split or vanish.
-        let Some(below) = node.height.checked_sub(1) else { return self.split_leaf(node) };
-        let (floor, mut flushed, mut slots) = (node.floor.clone(), Vec::new(), Vec::<ChildSlot>::new());
-        // All old children were removed, so the node's inserted cells go into new ones.
-        if node.children.is_empty() {
-            self.put(DraftNode { height: below, ..node }, &mut flushed);
-        } else {
-            for (slot, is_due) in self.due(self.slots_of(node)) {
-                if is_due {
-                    let child = self.take(slot, below);
-                    self.put(child, &mut flushed);
-                } else {
-                    flushed.push(slot);
-                }
-            }
-        }
-        // Merge neighbours that have become small.
-        for slot in flushed {
-            match slots.pop_if(|left| self.should_merge(left, &slot)) {
-                Some(left) => {
-                    let both = merge_nodes(self.take(left, below), self.take(slot, below));
-                    self.put(both, &mut slots);
-                }
-                None => slots.push(slot),
-            }
-        }
-        // The first child takes over this node's separator key, and `grouped` hands it back to the first parent.
+        let Some(child_height) = node.height.checked_sub(1) else { return self.split_leaf(node) };
+        let separator = node.separator.clone();
+        let slots = self.move_changes_down(node, child_height);
+        let mut slots = self.merge_small_neighbours(slots, child_height);
+        // The first child takes over this node's separator, and `build_parents` hands it back to the first parent.
         if let Some(first) = slots.first_mut() {
-            first.floor = floor;
+            first.separator = separator;
         }
-        self.grouped(slots, below + 1)
+        self.build_parents(slots, child_height + 1)
+    }
+
+    /// Moves changes from an inner node into the children for which that is due. Those may split or vanish. Returns the new children.
+    fn move_changes_down(&mut self, node: DraftNode, child_height: u8) -> Vec<ChildSlot> {
+        let mut new_slots = Vec::new();
+        if node.children.is_empty() {
+            // All old children were removed, so the node's inserted cells go into new ones.
+            self.write_rebalanced(DraftNode { height: child_height, ..node }, &mut new_slots);
+            return new_slots;
+        }
+        for (slot, is_due) in self.select_due(self.divide_changes(node)) {
+            if is_due {
+                let child = self.load_child(slot, child_height);
+                self.write_rebalanced(child, &mut new_slots);
+            } else {
+                new_slots.push(slot);
+            }
+        }
+        new_slots
+    }
+
+    fn merge_small_neighbours(&mut self, slots: Vec<ChildSlot>, height: u8) -> Vec<ChildSlot> {
+        let mut new_slots = Vec::<ChildSlot>::new();
+        for right in slots {
+            match new_slots.pop_if(|left| self.should_merge(left, &right)) {
+                Some(left) => {
+                    let merged = merge_nodes(self.load_child(left, height), self.load_child(right, height));
+                    self.write_rebalanced(merged, &mut new_slots);
+                }
+                None => new_slots.push(right),
+            }
+        }
+        new_slots
     }
 
     /// Divides a node's buffered changes among its children, with indexes relative to each child.
-    fn slots_of(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
-        let mut end = 0;
-        // For each child: the range of indexes that it holds, and a builder for its changes.
-        let part = |(_, child): &TreeChild| {
-            end += child.len;
-            (end - child.len..end, ChangesBuilder::default())
-        };
-        let mut parts: Vec<_> = children.iter().map(part).collect();
-        let last = children.len().saturating_sub(1);
-        // A mark is one buffered change: the cells at the indexes `own` of `changes.cells` replace the node's cells at `removed`.
-        for mark in changes.marks() {
-            // Split the mark's removal among the children that it overlaps, from `first` on.
-            let first = parts.partition_point(|(places, _)| places.end <= mark.removed.start).min(last);
-            for (places, part) in parts.iter_mut().skip(first).take_while(|(places, _)| places.start < mark.removed.end)
-            {
-                let [start, end] =
-                    [mark.removed.start, mark.removed.end].map(|place| place.clamp(places.start, places.end));
-                part.remove(start - places.start..end - places.start);
+    fn divide_changes(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
+        let mut shares = Vec::with_capacity(children.len());
+        let mut start = 0;
+        for child in &children {
+            shares.push(ChildShare { range: start..start + child.pointer.len, changes: ChangesBuilder::default() });
+            start += child.pointer.len;
+        }
+        let last_child = children.len().saturating_sub(1);
+        for IndexedSplice { removed, inserted } in changes.splices() {
+            // The removal begins in `first_child`, and may extend into later ones.
+            let first_child = shares.partition_point(|share| share.range.end <= removed.start).min(last_child);
+            for share in shares.iter_mut().skip(first_child).take_while(|share| share.range.start < removed.end) {
+                share.remove(&removed);
             }
-            // In a sorted tree, an inserted cell goes to the last child whose separator key is not greater. In a list it goes to `first`.
-            for cell in mark.own.take(changes.cells.len()).map(|own| changes.cells.get(own)) {
-                let is_below =
-                    |before: usize| children.get(before + 1).is_some_and(|(floor, _)| floor.as_ref() <= cell);
-                if let Some((places, part)) =
-                    parts.get_mut(if self.is_sorted { partition(last, is_below) } else { first })
-                {
-                    part.keep_to(mark.removed.start.clamp(places.start, places.end) - places.start);
-                    part.push(cell);
+            // `take` bounds the loop even if the page is corrupt.
+            for cell in inserted.take(changes.cells.len()).map(|index| changes.cells.get(index)) {
+                let child = if self.is_sorted { child_for_cell(&children, cell) } else { first_child };
+                if let Some(share) = shares.get_mut(child) {
+                    share.insert(removed.start, cell);
                 }
             }
         }
-        let slot = |((floor, pointer), (_, part)): (_, (_, ChangesBuilder))| ChildSlot {
-            floor,
+        let slot = |(TreeChild { separator, pointer }, share): (TreeChild, ChildShare)| ChildSlot {
+            separator,
             pointer,
-            changes: part.finish(),
+            changes: share.changes.finish(),
         };
-        children.into_iter().zip(parts).map(slot).collect()
+        children.into_iter().zip(shares).map(slot).collect()
     }
 
     /// Decides for each child whether its changes move down now. They do if they free much space. Of the rest, the smallest stay as long as
     /// they fit into the buffer.
-    fn due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
+    fn select_due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
         let with_due = |slot: ChildSlot| {
             let is_due = frees_much(&slot.changes, slot.pointer);
             (slot, is_due)
@@ -237,10 +270,10 @@ impl Flush<'_> {
         let mut slots: Vec<_> = slots.into_iter().map(with_due).collect();
         let mut waiting: Vec<_> = slots.iter_mut().filter(|(_, is_due)| !is_due).collect();
         waiting.sort_by_key(|(slot, _)| slot.changes.bytes());
-        let mut kept = 0;
+        let mut buffered_bytes = 0;
         for (slot, is_due) in waiting {
-            kept += slot.changes.bytes();
-            *is_due = kept > self.bounds.changes_bytes_max;
+            buffered_bytes += slot.changes.bytes();
+            *is_due = buffered_bytes > self.bounds.changes_bytes_max;
         }
         slots
     }
@@ -248,31 +281,31 @@ impl Flush<'_> {
     /// Whether two neighbours should be merged: one is at most a quarter full, and together they are at most three quarters full, so they
     /// would not be split again soon. Leaves are measured in bytes, other nodes in children.
     fn should_merge(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
-        let is_leaf = left.pointer.children == 0;
+        let is_leaf = left.pointer.child_count == 0;
         let [left, right] = [left, right].map(|ChildSlot { pointer, changes, .. }| match is_leaf {
             true => (pointer.bytes as usize).saturating_add(changes.bytes()),
-            false => usize::from(pointer.children),
+            false => usize::from(pointer.child_count),
         });
         let max = if is_leaf { self.bounds.leaf_bytes_max } else { self.bounds.children_max };
         left.min(right) <= max / 4 && left.saturating_add(right) <= 3 * max / 4
     }
 
     /// Makes one parent for the children, or, if there are too many, several that are at most three quarters full.
-    fn grouped(&self, slots: Vec<ChildSlot>, height: u8) -> Vec<DraftNode> {
+    fn build_parents(&self, slots: Vec<ChildSlot>, height: u8) -> Vec<DraftNode> {
         let (count, max) = (slots.len(), self.bounds.children_max);
         let groups = if count <= max { count.min(1) } else { count.div_ceil(3 * max / 4) };
         let mut slots = slots.into_iter();
-        let group = |group: usize| {
-            let (mut children, mut all, mut offset) = (Vec::new(), ChangesBuilder::default(), 0);
-            for slot in slots.by_ref().take((group + 1) * count / groups - group * count / groups) {
-                all.append(offset, &slot.changes);
+        let build_parent = |group: usize| {
+            let (mut children, mut changes, mut offset) = (Vec::new(), ChangesBuilder::default(), 0);
+            for slot in slots.by_ref().take(even_share(count, groups, group)) {
+                changes.append(offset, &slot.changes);
                 offset += slot.pointer.len;
-                children.push((slot.floor, slot.pointer));
+                children.push(TreeChild { separator: slot.separator, pointer: slot.pointer });
             }
-            let floor = children.first_mut().map(|(floor, _)| std::mem::take(floor)).unwrap_or_default();
-            DraftNode { floor, height, children, changes: all.finish() }
+            let separator = children.first_mut().map(|first| std::mem::take(&mut first.separator)).unwrap_or_default();
+            DraftNode { separator, height, children, changes: changes.finish() }
         };
-        (0..groups).map(group).collect()
+        (0..groups).map(build_parent).collect()
     }
 
     /// Splits a leaf that is too large into even parts, each about three quarters full at most. An empty leaf is dropped.
@@ -281,55 +314,68 @@ impl Flush<'_> {
         if cells.bytes().len() <= max {
             return (cells.len() > 0).then_some(leaf).into_iter().collect();
         }
-        // The target size of a part. `starts` collects the index of each part's first cell.
-        let target_bytes = cells.bytes().len().div_ceil(cells.bytes().len().div_ceil(3 * max / 4));
+        let part_count = cells.bytes().len().div_ceil(3 * max / 4);
+        let target_bytes = cells.bytes().len().div_ceil(part_count);
+        // The index of each part's first cell, and the size of the last part so far.
         let (mut starts, mut bytes) = (vec![0], 0);
-        for (place, more) in cells.iter().map(|cell| cell.len() + CELL_OVERHEAD_BYTES).enumerate() {
-            if bytes > 0 && (bytes >= target_bytes || bytes + more > max) {
-                starts.push(place);
+        for (index, cell_bytes) in cells.iter().map(|cell| cell.len() + CELL_OVERHEAD_BYTES).enumerate() {
+            if bytes > 0 && (bytes >= target_bytes || bytes + cell_bytes > max) {
+                starts.push(index);
                 bytes = 0;
             }
-            bytes += more;
+            bytes += cell_bytes;
         }
         let part = |(start, end): (usize, usize)| {
-            let floor = match start.checked_sub(1) {
-                None => leaf.floor.clone(),
-                Some(before) if self.is_sorted => floor_between(cells.get(before), cells.get(start)),
+            let separator = match start.checked_sub(1) {
+                None => leaf.separator.clone(),
+                Some(before) if self.is_sorted => separator_between(cells.get(before), cells.get(start)),
                 Some(_) => Bytes::new(),
             };
             DraftNode {
-                floor,
-                changes: Changes::of((start..end).map(|place| cells.get(place))),
+                separator,
+                changes: Changes::of((start..end).map(|index| cells.get(index))),
                 ..DraftNode::default()
             }
         };
-        starts.iter().copied().zip(starts.iter().copied().skip(1).chain([cells.len()])).map(part).collect()
+        let ends = starts.iter().copied().skip(1).chain([cells.len()]);
+        starts.iter().copied().zip(ends).map(part).collect()
     }
 }
 
 /// Whether the changes remove at least a quarter of a child's cells, so that its space should be freed now.
 pub(super) fn frees_much(changes: &Changes, child: PagePointer) -> bool {
-    4 * changes.removed() >= child.len
+    4 * changes.removed_count() >= child.len
 }
 
-fn len_of(children: &[TreeChild]) -> usize {
-    children.iter().map(|(_, child)| child.len).sum()
+/// In a sorted tree: the index of the last child whose separator is not greater than `cell`.
+fn child_for_cell(children: &[TreeChild], cell: &[u8]) -> usize {
+    let is_cell_after = |child: usize| children.get(child + 1).is_some_and(|next| next.separator.as_ref() <= cell);
+    partition(children.len().saturating_sub(1), is_cell_after)
+}
+
+/// How many of `count` items the group with this index gets, if they are spread evenly over `groups`.
+fn even_share(count: usize, groups: usize, index: usize) -> usize {
+    (index + 1) * count / groups - index * count / groups
+}
+
+fn cell_count(children: &[TreeChild]) -> usize {
+    children.iter().map(|child| child.pointer.len).sum()
 }
 
 /// Merges two neighbouring nodes of the same height.
 fn merge_nodes(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
     let mut changes = ChangesBuilder::default();
     changes.append(0, &left.changes);
-    changes.append(len_of(&left.children), &right.changes);
-    if let Some((floor, _)) = right.children.first_mut() {
-        *floor = right.floor;
+    changes.append(cell_count(&left.children), &right.changes);
+    if let Some(first) = right.children.first_mut() {
+        first.separator = right.separator;
     }
     left.children.append(&mut right.children);
     DraftNode { changes: changes.finish(), ..left }
 }
 
 /// The shortest prefix of `right` that is greater than `left`.
-fn floor_between(left: &[u8], right: &[u8]) -> Bytes {
+fn separator_between(left: &[u8], right: &[u8]) -> Bytes {
     let common = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     Bytes::copy_from_slice(right.get(..=common).unwrap_or(right))
 }

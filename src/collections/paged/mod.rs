@@ -1,24 +1,23 @@
 //! Large collections, stored as trees of *pages*. Each page is a row of its own under an internal key. The row of the collection's key
-//! is the *head*, which points to the trees.
+//! is the *head*. It holds the *top* of each tree: a node that buffers the most recent changes, and points to the tree's root page.
 //!
 //! ```text
-//!   the key's row: the head        format: 2 │ generation, 8 bytes │ next page, 8 │ carried, 4 │ cells
-//!                                     │ (the cells are the top node of each tree, and a stream's header)
-//!                                     │ changes move down when there are enough of them
-//!   a page: the root               changes │ children
+//!   the head     format: 2 │ generation, 8 bytes │ next page, 8 │ rewritten bytes, 4 │ each tree's top, and a stream's header
+//!                                                                                        │
+//!   a page       the root: changes │ children ◄──────────────────────────────────────────┘
 //!                                   ┌─┴─────────┐
-//!   pages                          …            …
-//!   pages: leaves                  cells        cells
+//!   pages                          …            …          changes move down when there are enough of them
+//!   pages        the leaves:       cells        cells
 //! ```
 //!
-//! A change rewrites only the head, which buffers the most recent changes. When the head is full it is *flushed*: one transaction
-//! writes the head and the pages that change. Every node counts the *cells* (byte strings, one per element) below it, so a rank is found in
-//! one descent. A list has one tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A
-//! stream has one that is sorted by the bytes of its cells.
+//! A change rewrites only the head. When the head is full it is *flushed*: one transaction writes the head and the pages that change.
+//!
+//! A *cell* is the byte string of one element. Every node counts the cells below it, so an index is found in one descent. A list has one
+//! tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A stream has one that is sorted
+//! by the bytes of its cells.
 //!
 //! Pages are overwritten in place. A pointer includes the *page version*, so a reader detects any other version of the page. All pages
-//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`). In the code, a page version is a `stamp`,
-//! and a generation is a `life`.
+//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`).
 
 mod changes;
 mod flush;
@@ -44,7 +43,7 @@ pub use self::names::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
 pub use self::node::{ChildPage, PageSource, TreeNode, WantedPage, children_of};
 use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
-use super::cells::{Cells, CellsBuilder, Malformed, narrow};
+use super::cells::{Cells, CellsBuilder, Malformed, to_u32};
 use super::element::Element;
 use crate::types::{Key, Value, ValueType};
 
@@ -53,38 +52,40 @@ use crate::types::{Key, Value, ValueType};
 pub use self::names::Generation as Life;
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
-/// The head's bytes before its cells: format, generation, next page and carried.
-const HEADER_BYTES: usize = 21;
+/// The size of the head's fixed fields: format, generation, next page and rewritten bytes.
+const HEAD_PREFIX_BYTES: usize = 21;
 /// The pages that hold the roots of a generation's trees, for as long as it has those trees.
 pub const ROOT_PAGES: [u64; 2] = [0, 1];
 
 const BOUNDS: NodeBounds = NodeBounds { leaf_bytes_max: 8 * 1024, changes_bytes_max: 8 * 1024, children_max: 16 };
-/// Every write of the head repeats its buffered changes. Once that has cost as much as flushing one tree, the changes are flushed.
-const CARRIED_BYTES_MAX: usize = 16 * 1024;
+/// Every write of the head rewrites all its buffered changes. Once that adds up to this, about the cost of flushing one tree, they are
+/// flushed.
+const REWRITTEN_BYTES_MAX: usize = 16 * 1024;
 /// The most bytes of changes that a head buffers for one tree.
 const HEAD_CHANGES_BYTES_MAX: usize = 8 * 1024;
 /// The most removed cells that a head buffers. Consecutive removals count as one change, and only a flush frees their space.
 const HEAD_REMOVED_MAX: usize = 256;
 
-/// An open collection. Each tree has a *top* node in the head, which holds the buffered changes and points to the root page. Changes return
-/// a modified copy.
+/// An open collection. Changes return a modified copy.
 #[derive(Debug, Clone)]
 pub struct Paged {
     /// The head, as it was when the collection was opened.
     head: Bytes,
+    /// The lowest page number that was never used.
     next_page: u64,
-    /// The total size of the buffered changes over all writes of the head since the last flush. See `CARRIED_BYTES_MAX`.
-    carried: usize,
+    /// The size of the buffered changes, summed over all writes of the head since the last flush.
+    rewritten_bytes: usize,
     tree: Tree,
     /// For a sorted set: its members by name, with their scores.
     by_name: Option<Tree>,
     /// For a stream: its first cell.
-    header: Option<Bytes>,
+    stream_header: Option<Bytes>,
 }
 
 /// The rows to write together with a head, in the same transaction.
 #[derive(Debug)]
 pub struct PageWrites {
+    /// The generation that the pages belong to.
     pub life: Generation,
     /// `None` deletes the row.
     pub rows: Vec<(Key, Option<Bytes>)>,
@@ -100,7 +101,7 @@ pub fn life_of(value: &Value) -> Option<Generation> {
 pub(super) struct NoPages;
 
 impl PageSource for NoPages {
-    fn page(&self, _: WantedPage, _: bool) -> Option<TreeNode> {
+    fn page(&self, _: WantedPage, _is_pinned: bool) -> Option<TreeNode> {
         None
     }
 }
@@ -109,18 +110,20 @@ impl Paged {
     /// Decodes a head. Pages are read from `source` later, as they are needed.
     pub(super) fn open(kind: ValueType, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
         let damaged = Malformed("its head is damaged");
-        let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEADER_BYTES>() else { return Err(damaged) };
+        let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEAD_PREFIX_BYTES>() else { return Err(damaged) };
         let mut numbers = numbers.as_slice();
-        let (life, next_page, carried) = (Generation(numbers.get_u64()), numbers.get_u64(), numbers.get_u32() as usize);
-        let tops = Cells::open(head.slice(HEADER_BYTES..))?;
-        let tree = |place| {
-            let top = TreeNode::open(&tops.shared(place)).filter(|top| top.children() == 1).ok_or(damaged)?;
-            Ok(Tree::new(life, Rc::clone(source), top))
+        let generation = Generation(numbers.get_u64());
+        let next_page = numbers.get_u64();
+        let rewritten_bytes = numbers.get_u32() as usize;
+        let parts = Cells::open(head.slice(HEAD_PREFIX_BYTES..))?;
+        let tree = |index| {
+            let top = TreeNode::decode(&parts.shared(index)).filter(|top| top.child_count() == 1).ok_or(damaged)?;
+            Ok(Tree::new(generation, Rc::clone(source), top))
         };
-        // The head's first cell is the main tree's top. The second is a sorted set's tree by name, or a stream's header.
+        // The first part is the main tree's top. The second is the top of a sorted set's tree by name, or a stream's header.
         let by_name = (kind == ValueType::SortedSet).then(|| tree(1)).transpose()?;
-        let header = (kind == ValueType::Stream).then(|| tops.shared(1));
-        Ok(Self { tree: tree(0)?, by_name, header, next_page, carried, head })
+        let stream_header = (kind == ValueType::Stream).then(|| parts.shared(1));
+        Ok(Self { tree: tree(0)?, by_name, stream_header, next_page, rewritten_bytes, head })
     }
 
     pub(super) fn head(&self) -> &Bytes {
@@ -128,17 +131,17 @@ impl Paged {
     }
 
     pub(super) fn len(&self) -> usize {
-        usize::from(self.header.is_some()) + self.tree.len()
+        usize::from(self.stream_header.is_some()) + self.tree.len()
     }
 
     /// The approximate size of the elements, each counted once.
     pub(super) fn weight(&self) -> usize {
-        weight_of(&self.tree)
+        approximate_bytes_of(&self.tree)
     }
 
     /// The approximate size of all pages.
     pub(super) fn stored_bytes(&self) -> usize {
-        self.trees().map(weight_of).fold(0, usize::saturating_add)
+        self.trees().map(approximate_bytes_of).fold(0, usize::saturating_add)
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
@@ -146,14 +149,20 @@ impl Paged {
     }
 
     fn with_tree(&self, tree: Tree) -> Self {
-        Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), header: self.header.clone(), ..*self }
+        Self {
+            head: self.head.clone(),
+            tree,
+            by_name: self.by_name.clone(),
+            stream_header: self.stream_header.clone(),
+            ..*self
+        }
     }
 
     /// The element at an index. A stream's header is element 0, so its tree's indexes are one less.
-    pub(super) fn element(&self, kind: ValueType, place: usize) -> Element<'_> {
-        match (&self.header, place) {
-            (Some(header), 0) => Element::plain(header),
-            (header, _) => element_of(kind, self.tree.get(place - usize::from(header.is_some()))),
+    pub(super) fn element(&self, kind: ValueType, index: usize) -> Element<'_> {
+        match (&self.stream_header, index) {
+            (Some(stream_header), 0) => Element::plain(stream_header),
+            (stream_header, _) => element_of(kind, self.tree.get(index - usize::from(stream_header.is_some()))),
         }
     }
 
@@ -161,20 +170,30 @@ impl Paged {
     pub(super) fn walk(
         &self,
         kind: ValueType,
-        places: Range<usize>,
+        range: Range<usize>,
         is_reverse: bool,
         mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
     ) {
-        let header = self.header.as_deref().filter(|_| places.contains(&0)).map(Element::plain);
-        let [start, end] = [places.start, places.end].map(|place| place.saturating_sub(self.header.is_some().into()));
-        let mut flow = header.filter(|_| !is_reverse).map_or(ControlFlow::Continue(()), &mut visit);
-        if flow.is_continue() {
-            self.tree.walk(start..end, is_reverse, &mut |cell| {
-                flow = visit(element_of(kind, cell));
-                flow
-            });
+        let stream_header = self.stream_header.as_deref().filter(|_| range.contains(&0)).map(Element::plain);
+        if !is_reverse
+            && let Some(stream_header) = stream_header
+            && visit(stream_header).is_break()
+        {
+            return;
         }
-        let _ = header.filter(|_| is_reverse && flow.is_continue()).map(visit);
+        let header_count = usize::from(self.stream_header.is_some());
+        let tree_range = range.start.saturating_sub(header_count)..range.end.saturating_sub(header_count);
+        let mut flow = ControlFlow::Continue(());
+        self.tree.walk(tree_range, is_reverse, &mut |cell| {
+            flow = visit(element_of(kind, cell));
+            flow
+        });
+        if is_reverse
+            && flow.is_continue()
+            && let Some(stream_header) = stream_header
+        {
+            let _ = visit(stream_header);
+        }
     }
 
     /// Passes elements to `visit` in the order of the CRC-32C of their names, from `start` on. If `visit` breaks, the elements with the
@@ -194,8 +213,8 @@ impl Paged {
     }
 
     /// A copy of a hash or a set with these values. A name without a value is removed.
-    pub(super) fn with_named<'a>(&self, named: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
-        self.with_tree(self.tree.with_named(named))
+    pub(super) fn with_named<'a>(&self, entries: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
+        self.with_tree(self.tree.with_named(entries))
     }
 
     /// A copy of a list without the elements in the ranges `removed`, which are in order. `elements` are inserted where the last range
@@ -206,7 +225,7 @@ impl Paged {
         elements: impl IntoIterator<Item = &'a [u8]>,
     ) -> Self {
         let mut changes = ChangesBuilder::default();
-        removed.into_iter().for_each(|places| changes.remove(places.start.min(self.len())..places.end.min(self.len())));
+        removed.into_iter().for_each(|range| changes.remove(range.start.min(self.len())..range.end.min(self.len())));
         elements.into_iter().for_each(|element| changes.push(element));
         self.with_tree(self.tree.changed(&changes.finish()))
     }
@@ -215,42 +234,57 @@ impl Paged {
     pub(super) fn is_head_full(&self, limit_factor: usize) -> bool {
         let is_full = |Tree { top, .. }: &Tree| {
             top.changes.bytes() > limit_factor * HEAD_CHANGES_BYTES_MAX
-                || top.changes.removed() > limit_factor * HEAD_REMOVED_MAX
+                || top.changes.removed_count() > limit_factor * HEAD_REMOVED_MAX
                 || frees_much(&top.changes, top.pointer(0))
         };
-        // `carried` adds up the buffer's size over all writes, so it grows with the square of that size.
-        self.carried > limit_factor * limit_factor * CARRIED_BYTES_MAX * self.trees().count()
-            || self.trees().any(is_full)
+        // A buffer that grows to n times the size is also written n times as often, so this limit grows with the square of the factor.
+        let rewritten_bytes_max = limit_factor * limit_factor * REWRITTEN_BYTES_MAX * self.trees().count();
+        self.rewritten_bytes > rewritten_bytes_max || self.trees().any(is_full)
     }
 
-    /// Encodes the head with its buffered changes, and leaves the pages as they are. If `is_carried`, their size is added to `carried`. One
-    /// write may encode the head several times, and sets this only once.
-    pub(super) fn to_head(&self, is_carried: bool) -> Bytes {
-        let top = |Tree { top, .. }: &Tree| {
+    /// Encodes the head with its buffered changes, and leaves the pages as they are.
+    ///
+    /// Several commands may change the head before it is written once. Only the first sets `is_new_write`, so that the write is counted
+    /// once in `rewritten_bytes`.
+    pub(super) fn to_head(&self, is_new_write: bool) -> Bytes {
+        let encode_top = |Tree { top, .. }: &Tree| {
             let mut bytes = Vec::new();
             TreeNode::encode(top.height, &top.changes, &top.all_children(), &mut bytes);
             bytes
         };
-        let more: usize = self.trees().filter(|_| is_carried).map(|tree| tree.top.changes.bytes()).sum();
-        head_of(self.tree.life, self.next_page, self.carried + more, self.trees().map(top), self.header.as_deref())
+        let mut rewritten_bytes = self.rewritten_bytes;
+        if is_new_write {
+            rewritten_bytes += self.trees().map(|tree| tree.top.changes.bytes()).sum::<usize>();
+        }
+        encode_head(
+            self.tree.generation,
+            self.next_page,
+            rewritten_bytes,
+            self.trees().map(encode_top),
+            self.stream_header.as_deref(),
+        )
     }
 
     /// Flushes the buffered changes. Returns the head without changes, and the pages that now hold them.
-    pub(super) fn flushed(&self, kind: ValueType, stamp: u64) -> (Bytes, PageWrites) {
-        self.flushed_within(BOUNDS, kind, stamp)
+    pub(super) fn flushed(&self, kind: ValueType, page_version: u64) -> (Bytes, PageWrites) {
+        self.flushed_within(BOUNDS, kind, page_version)
     }
 
-    fn flushed_within(&self, bounds: NodeBounds, kind: ValueType, stamp: u64) -> (Bytes, PageWrites) {
-        let flush = begin(kind, self.tree.life, &*self.tree.source, bounds, stamp, self.next_page);
-        finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)), self.header.as_deref())
+    fn flushed_within(&self, bounds: NodeBounds, kind: ValueType, page_version: u64) -> (Bytes, PageWrites) {
+        let flush = begin_flush(kind, self.tree.generation, &*self.tree.source, bounds, page_version, self.next_page);
+        finish_flush(
+            flush,
+            self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)),
+            self.stream_header.as_deref(),
+        )
     }
 
     /// The head and the pages of a new generation that holds these elements.
     pub(super) fn create<'a>(
         kind: ValueType,
         elements: &(impl Iterator<Item = Element<'a>> + Clone),
-        life: Generation,
-        stamp: u64,
+        generation: Generation,
+        page_version: u64,
     ) -> (Bytes, PageWrites) {
         let sorted = |cell: fn(Element<'_>) -> Vec<u8>| {
             let mut cells: Vec<_> = elements.clone().map(cell).collect();
@@ -267,13 +301,13 @@ impl Paged {
             ValueType::List | ValueType::String => vec![Changes::of(elements.clone().map(|element| element.name))],
             ValueType::Stream => vec![Changes::of(elements.clone().skip(1).map(|cell| cell.name))],
         };
-        let header = elements.clone().next().filter(|_| kind == ValueType::Stream).map(|cell| cell.name);
-        let flush = begin(kind, life, &NoPages, BOUNDS, stamp, ROOT_PAGES.len() as u64);
-        finish(flush, trees.iter().map(|cells| (None, cells)), header)
+        let stream_header = elements.clone().next().filter(|_| kind == ValueType::Stream).map(|cell| cell.name);
+        let flush = begin_flush(kind, generation, &NoPages, BOUNDS, page_version, ROOT_PAGES.len() as u64);
+        finish_flush(flush, trees.iter().map(|cells| (None, cells)), stream_header)
     }
 }
 
-fn weight_of(Tree { top, .. }: &Tree) -> usize {
+fn approximate_bytes_of(Tree { top, .. }: &Tree) -> usize {
     (top.pointer(0).bytes as usize).saturating_add(top.changes.bytes())
 }
 
@@ -291,49 +325,64 @@ fn element_of(kind: ValueType, cell: &[u8]) -> Element<'_> {
     }
 }
 
-/// Begins a flush whose pages get the version `stamp`.
-fn begin(
+/// Begins a flush whose pages get the version `page_version`.
+fn begin_flush(
     kind: ValueType,
-    life: Generation,
+    generation: Generation,
     source: &dyn PageSource,
     bounds: NodeBounds,
-    stamp: u64,
+    page_version: u64,
     next_page: u64,
 ) -> Flush<'_> {
-    let (written, free, cut_off) = (BTreeMap::new(), Vec::new(), Vec::new());
-    Flush { life, source, bounds, is_sorted: kind != ValueType::List, stamp, next_page, written, free, cut_off }
+    let (written, free, detached) = (BTreeMap::new(), Vec::new(), Vec::new());
+    Flush {
+        generation,
+        source,
+        bounds,
+        is_sorted: kind != ValueType::List,
+        page_version,
+        next_page,
+        written,
+        free,
+        detached,
+    }
 }
 
 /// Applies each tree's changes below its top node (`None` for a new tree). Returns the new head, and the rows to write and delete.
-fn finish<'a>(
+fn finish_flush<'a>(
     mut flush: Flush<'_>,
     trees: impl Iterator<Item = (Option<&'a TreeNode>, &'a Changes)>,
-    header: Option<&[u8]>,
+    stream_header: Option<&[u8]>,
 ) -> (Bytes, PageWrites) {
-    let tops: Vec<_> = trees.zip(ROOT_PAGES).map(|((top, changes), root)| flush.tree(root, top, changes)).collect();
-    let Flush { life, next_page, written, free, cut_off, .. } = flush;
-    let written = written.into_iter().map(|(page, bytes)| (life.page_key(page), Some(bytes)));
-    let freed = free.into_iter().map(|page| (life.page_key(page), None));
+    let tops: Vec<_> =
+        trees.zip(ROOT_PAGES).map(|((top, changes), root)| flush.flush_tree(root, top, changes)).collect();
+    let Flush { generation, next_page, written, free, detached, .. } = flush;
+    let written = written.into_iter().map(|(page, bytes)| (generation.page_key(page), Some(bytes)));
+    let freed = free.into_iter().map(|page| (generation.page_key(page), None));
     // A note on each detached subtree lets the garbage collector delete its pages later.
-    let notes =
-        cut_off.into_iter().map(|top| (life.cut_off_key(top.page), Some(top.stamp.to_be_bytes().to_vec().into())));
+    let notes = detached
+        .into_iter()
+        .map(|top| (generation.cut_off_key(top.page), Some(top.page_version.to_be_bytes().to_vec().into())));
     let rows = written.chain(freed).chain(notes).collect();
-    (head_of(life, next_page, 0, tops.into_iter(), header), PageWrites { life, rows })
+    (encode_head(generation, next_page, 0, tops.into_iter(), stream_header), PageWrites { life: generation, rows })
 }
 
 /// Encodes a head, in the layout at the top of this file.
-fn head_of(
-    life: Generation,
+fn encode_head(
+    generation: Generation,
     next_page: u64,
-    carried: usize,
+    rewritten_bytes: usize,
     tops: impl Iterator<Item = Vec<u8>>,
-    header: Option<&[u8]>,
+    stream_header: Option<&[u8]>,
 ) -> Bytes {
     let mut head =
-        [&[FORMAT][..], &life.0.to_be_bytes(), &next_page.to_be_bytes(), &narrow(carried).to_be_bytes()].concat();
-    let mut cells = CellsBuilder::default();
-    tops.for_each(|top| cells.push(&top));
-    header.into_iter().for_each(|header| cells.push(header));
-    cells.write(&mut head);
+        [&[FORMAT][..], &generation.0.to_be_bytes(), &next_page.to_be_bytes(), &to_u32(rewritten_bytes).to_be_bytes()]
+            .concat();
+    let mut parts = CellsBuilder::default();
+    tops.for_each(|top| parts.push(&top));
+    if let Some(stream_header) = stream_header {
+        parts.push(stream_header);
+    }
+    parts.write(&mut head);
     head.into()
 }

@@ -11,10 +11,10 @@ use std::ops::ControlFlow;
 
 use super::changes::ChangesBuilder;
 use super::tree::Tree;
-use crate::collections::cells::{narrow, read};
+use crate::collections::cells::{read, to_u32};
 
 pub(super) fn named_cell(name: &[u8], value: &[u8]) -> Vec<u8> {
-    [&crc32c::crc32c(name).to_be_bytes(), &narrow(name.len()).to_be_bytes(), name, value].concat()
+    [&crc32c::crc32c(name).to_be_bytes(), &to_u32(name.len()).to_be_bytes(), name, value].concat()
 }
 
 pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
@@ -25,8 +25,8 @@ pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
 impl Tree {
     /// The index at which the cell that begins with `start` is or would be inserted, and the rest of that cell if it exists.
     fn seek(&self, start: &[u8]) -> (usize, Option<&[u8]>) {
-        let place = self.rank(start);
-        (place, self.get(place).strip_prefix(start))
+        let index = self.rank(start);
+        (index, self.get(index).strip_prefix(start))
     }
 
     pub(in crate::collections) fn value_of(&self, name: &[u8]) -> Option<&[u8]> {
@@ -46,11 +46,11 @@ impl Tree {
         named.dedup_by(|earlier, later| earlier.0 == later.0);
         let mut changes = ChangesBuilder::default();
         for (mut cell, value) in named {
-            let ((place, old), value) = (self.seek(&cell), value.as_ref().map(AsRef::as_ref));
+            let ((index, old), value) = (self.seek(&cell), value.as_ref().map(AsRef::as_ref));
             if old == value {
                 continue;
             }
-            changes.remove(place..place + usize::from(old.is_some()));
+            changes.remove(index..index + usize::from(old.is_some()));
             if let Some(value) = value {
                 cell.extend_from_slice(value);
                 changes.push(&cell);

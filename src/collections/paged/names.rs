@@ -40,8 +40,8 @@ impl Generation {
 
     /// The generation that the page with this key belongs to.
     pub fn of_page(key: &Key) -> Option<Self> {
-        let (life, _) = key.as_str().strip_prefix(PAGES_PREFIX)?.split_once('.')?;
-        u64::from_str_radix(life, 16).ok().map(Self)
+        let (generation, _) = key.as_str().strip_prefix(PAGES_PREFIX)?.split_once('.')?;
+        u64::from_str_radix(generation, 16).ok().map(Self)
     }
 
     /// The generation that an anchor's key names. For the note on a detached page, also the page's number.

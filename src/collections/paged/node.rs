@@ -1,15 +1,16 @@
 //! The stored form of a node in the tree of a large collection, and the source from which nodes are loaded. Each node is one row, a *page*.
-//! A node buffers changes for its children: *marks* say where they apply, and its *own cells* are the byte strings that they insert
-//! (`changes.rs`).
+//!
+//! As in a B-epsilon tree, a node buffers changes that are meant for its children. It stores them as *splices*, such as "keep 2 cells,
+//! remove 1, insert 2", and the list of all *inserted cells* (`changes.rs`). A *cell* is one byte string of a sequence.
 //!
 //! ```text
 //!   page     page version, 8 bytes │ node
-//!   node     height, 1 byte │ cells: marks, own cells, then one for each child
-//!   child    page, 8 │ page version, 8 │ bytes, 8 │ length, 4 │ children, 1 │ floor
+//!   node     height, 1 byte │ parts: splices, inserted cells, then one for each child
+//!   child    page, 8 │ page version, 8 │ bytes, 8 │ length, 4 │ child count, 1 │ separator key
 //! ```
 //!
-//! Numbers are big-endian. A *cell* is one byte string of a sequence (`collections/cells.rs`). A leaf has the height 0 and no children, so
-//! its own cells are all that it holds.
+//! Numbers are big-endian, and the parts are encoded like cells (`collections/cells.rs`). A leaf has the height 0 and no children, so its
+//! inserted cells are all that it holds.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -18,36 +19,44 @@ use bytes::{Buf as _, Bytes};
 
 use super::changes::Changes;
 use super::names::Generation;
-use crate::collections::cells::{Cells, CellsBuilder, narrow};
+use crate::collections::cells::{Cells, CellsBuilder, to_u32};
 use crate::types::Key;
 
-/// The size of a `child` in the layout above, without its floor.
+/// The size of a `child` in the layout above, without its separator key.
 const POINTER_BYTES: usize = 29;
-/// The size of a page version, which the code calls a *stamp*.
-const STAMP_BYTES: usize = 8;
+const PAGE_VERSION_BYTES: usize = 8;
+
+// The indexes of a node's parts.
+const SPLICES_PART: usize = 0;
+const INSERTED_PART: usize = 1;
+const FIRST_CHILD_PART: usize = 2;
 
 /// What a node knows of a child.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct PagePointer {
     pub(super) page: u64,
-    /// The page version, drawn at random whenever the page is written. It distinguishes the expected version from every other.
-    pub(super) stamp: u64,
+    /// Drawn at random whenever the page is written. It distinguishes the expected version from every other.
+    pub(super) page_version: u64,
     /// The size of the page and of all pages below it.
     pub(super) bytes: u64,
     /// How many cells the subtree holds.
     pub(super) len: usize,
-    pub(super) children: u8,
+    pub(super) child_count: u8,
 }
 
-/// A child, and its *floor* (the separator key): in a sorted tree, the cells from the floor on belong to this child or a later one. The
-/// first child's floor is ignored.
-pub(super) type TreeChild = (Bytes, PagePointer);
+/// A node's entry for one child.
+#[derive(Default)]
+pub(super) struct TreeChild {
+    /// In a sorted tree, the cells from this key on belong to this child or a later one. The first child's is ignored.
+    pub(super) separator: Bytes,
+    pub(super) pointer: PagePointer,
+}
 
 #[derive(Debug, Clone, Default)]
 pub struct TreeNode {
     pub(super) height: u8,
     pub(super) changes: Changes,
-    /// The encoded node: cell 0 holds the marks, cell 1 the own cells, and cell `2 + n` the pointer and floor of child `n`.
+    /// The encoded node, from which the children's entries are read on demand.
     parts: Cells,
     /// The children that have been loaded. Copies of the node share them.
     pub(super) loaded: Rc<[OnceCell<Option<Self>>]>,
@@ -56,52 +65,66 @@ pub struct TreeNode {
 impl TreeNode {
     pub(super) fn encode(height: u8, changes: &Changes, children: &[TreeChild], out: &mut Vec<u8>) {
         let mut parts = CellsBuilder::default();
-        parts.push(&changes.marks);
+        parts.push(&changes.splices);
         parts.push(changes.cells.bytes());
-        for (floor, PagePointer { page, stamp, bytes, len, children }) in children {
-            let numbers = [page, stamp, bytes].map(|number| number.to_be_bytes());
-            parts.push_joined(&[numbers.as_flattened(), &narrow(*len).to_be_bytes(), &[*children], floor]);
+        for TreeChild { separator, pointer } in children {
+            let PagePointer { page, page_version, bytes, len, child_count } = pointer;
+            let numbers = [page, page_version, bytes].map(|number| number.to_be_bytes());
+            parts.push_joined(&[numbers.as_flattened(), &to_u32(*len).to_be_bytes(), &[*child_count], separator]);
         }
         out.push(height);
         parts.write(out);
     }
 
     /// Decodes a node. `None` if it is malformed, as a leaf with children or an inner node without any.
-    pub(super) fn open(bytes: &Bytes) -> Option<Self> {
+    pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let height = *bytes.first()?;
         let parts = Cells::open(bytes.slice(1..)).ok()?;
-        let children = parts.len().checked_sub(2).filter(|children| (*children == 0) == (height == 0))?;
-        let cells = if parts.get(1).is_empty() { Cells::default() } else { Cells::open(parts.shared(1)).ok()? };
-        let changes = Changes { marks: parts.shared(0), cells };
-        Some(Self { height, changes, parts, loaded: (0..children).map(|_| OnceCell::new()).collect() })
+        let child_count = parts.len().checked_sub(FIRST_CHILD_PART)?;
+        let is_leaf = height == 0;
+        if is_leaf != (child_count == 0) {
+            return None;
+        }
+        let cells = if parts.get(INSERTED_PART).is_empty() {
+            Cells::default()
+        } else {
+            Cells::open(parts.shared(INSERTED_PART)).ok()?
+        };
+        let changes = Changes { splices: parts.shared(SPLICES_PART), cells };
+        Some(Self { height, changes, parts, loaded: (0..child_count).map(|_| OnceCell::new()).collect() })
     }
 
-    pub(super) fn children(&self) -> usize {
+    pub(super) fn child_count(&self) -> usize {
         self.loaded.len()
     }
 
     pub(super) fn pointer(&self, child: usize) -> PagePointer {
-        let Some(mut bytes) = self.parts.get(2 + child).get(..POINTER_BYTES) else { return PagePointer::default() };
+        let Some(mut bytes) = self.parts.get(FIRST_CHILD_PART + child).get(..POINTER_BYTES) else {
+            return PagePointer::default();
+        };
         PagePointer {
             page: bytes.get_u64(),
-            stamp: bytes.get_u64(),
+            page_version: bytes.get_u64(),
             bytes: bytes.get_u64(),
             len: bytes.get_u32() as usize,
-            children: bytes.get_u8(),
+            child_count: bytes.get_u8(),
         }
     }
 
-    pub(super) fn floor(&self, child: usize) -> &[u8] {
-        self.parts.get(2 + child).get(POINTER_BYTES..).unwrap_or_default()
+    pub(super) fn separator(&self, child: usize) -> &[u8] {
+        self.parts.get(FIRST_CHILD_PART + child).get(POINTER_BYTES..).unwrap_or_default()
     }
 
     pub(super) fn all_children(&self) -> Vec<TreeChild> {
-        let child = |child| (self.parts.bytes().slice_ref(self.floor(child)), self.pointer(child));
-        (0..self.children()).map(child).collect()
+        let entry = |child| TreeChild {
+            separator: self.parts.bytes().slice_ref(self.separator(child)),
+            pointer: self.pointer(child),
+        };
+        (0..self.child_count()).map(entry).collect()
     }
 }
 
-/// One version of a page.
+/// A reference to one version of a page, for loading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WantedPage {
     /// The generation of the collection that the page belongs to. Together with the page's number it gives the row's key.
@@ -115,25 +138,27 @@ impl WantedPage {
         self.life.page_key(self.pointer.page)
     }
 
-    /// `None` if the bytes are another version of the page, or not a page.
+    /// Decodes the page's row. `None` if the bytes are another version of the page, or not a page.
     pub fn open(&self, page: &Bytes) -> Option<TreeNode> {
-        let node = page.starts_with(&self.pointer.stamp.to_be_bytes()).then(|| page.slice(STAMP_BYTES..))?;
-        TreeNode::open(&node).filter(|node| node.height == self.height)
+        let node =
+            page.starts_with(&self.pointer.page_version.to_be_bytes()).then(|| page.slice(PAGE_VERSION_BYTES..))?;
+        TreeNode::decode(&node).filter(|node| node.height == self.height)
     }
 }
 
 /// Where a paged collection finds its pages.
 pub trait PageSource {
     /// `None` if the page is not available. The collection then gives wrong results, so the source has to record the miss. If
-    /// `is_kept`, the page stays in memory as long as its collection.
-    fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode>;
+    /// `is_pinned`, the page stays in memory as long as its collection.
+    fn page(&self, wanted: WantedPage, is_pinned: bool) -> Option<TreeNode>;
 }
 
 /// A page below another.
 #[derive(Debug, Clone, Copy)]
 pub struct ChildPage {
     pub page: u64,
-    pub stamp: [u8; STAMP_BYTES],
+    /// The page version.
+    pub stamp: [u8; PAGE_VERSION_BYTES],
     pub height: u8,
     /// The size of the page and of all pages below it.
     pub bytes: u64,
@@ -141,13 +166,13 @@ pub struct ChildPage {
 
 /// The children of a page, if its height is at most `height_max`. An invalid page has none.
 pub fn children_of(page: &Bytes, height_max: u8) -> Vec<ChildPage> {
-    let node = (page.len() > STAMP_BYTES).then(|| TreeNode::open(&page.slice(STAMP_BYTES..))).flatten();
+    let node = (page.len() > PAGE_VERSION_BYTES).then(|| TreeNode::decode(&page.slice(PAGE_VERSION_BYTES..))).flatten();
     let node = node.filter(|node| node.height <= height_max).unwrap_or_default();
-    let child = |PagePointer { page, stamp, bytes, .. }| ChildPage {
+    let child = |PagePointer { page, page_version, bytes, .. }| ChildPage {
         page,
-        stamp: stamp.to_be_bytes(),
+        stamp: page_version.to_be_bytes(),
         height: node.height - 1,
         bytes,
     };
-    (0..node.children()).map(|place| child(node.pointer(place))).collect()
+    (0..node.child_count()).map(|index| child(node.pointer(index))).collect()
 }

@@ -39,7 +39,7 @@ impl Paged {
     }
 
     /// How many members have at most this score.
-    pub(in crate::collections) fn rank_behind(&self, score: f64) -> usize {
+    pub(in crate::collections) fn rank_after(&self, score: f64) -> usize {
         // Count the cells below the next higher stored score.
         self.tree.rank(&u64::from_be_bytes(sortable(score)).saturating_add(1).to_be_bytes())
     }
@@ -58,24 +58,30 @@ impl Paged {
         cells.sort_unstable();
         let mut changes = ChangesBuilder::default();
         for (cell, is_inserted) in cells {
-            // `changes` is built from left to right. For an insertion the removed range is empty, and only moves on to this rank.
-            let place = self.tree.rank(&cell);
-            changes.remove(place..place + usize::from(!is_inserted));
+            // `changes` is built from left to right.
+            let rank = self.tree.rank(&cell);
             if is_inserted {
+                changes.keep_to(rank);
                 changes.push(&cell);
+            } else {
+                changes.remove(rank..rank + 1);
             }
         }
-        let named = scores.iter().map(|&(member, score)| (member, score.map(sortable)));
-        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(named));
+        let entries_by_name = scores.iter().map(|&(member, score)| (member, score.map(sortable)));
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(entries_by_name));
         Self { by_name, ..self.with_tree(self.tree.changed(&changes.finish())) }
     }
 
     /// A copy without the members at these ranks.
     pub(in crate::collections) fn without_ranks(&self, ranks: Range<usize>) -> Self {
-        // Read by index, not by a walk, so that the page source counts the pages as kept in memory.
-        let members = ranks.clone().map(|rank| self.tree.get(rank)).take_while(|cell| !cell.is_empty());
-        let named = members.map(|cell| (score_and_member(cell).1, None::<&[u8]>));
-        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(named));
-        Self { by_name, ..self.spliced([ranks], []) }
+        // `get` keeps each page in memory, which the borrowed names need. It returns an empty cell past the end, or if a page is missing.
+        let cells = ranks.clone().map(|rank| self.tree.get(rank)).take_while(|cell| !cell.is_empty());
+        let entries_by_name = cells.map(|cell| {
+            let (_score, member) = score_and_member(cell);
+            (member, None::<&[u8]>)
+        });
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(entries_by_name));
+        let (removed, inserted) = ([ranks], []);
+        Self { by_name, ..self.spliced(removed, inserted) }
     }
 }

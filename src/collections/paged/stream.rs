@@ -20,10 +20,10 @@ impl Paged {
         splices: impl Iterator<Item = Splice<'a>>,
     ) -> Self {
         let mut changes = ChangesBuilder::default();
-        for Splice { places, cell, .. } in splices {
-            changes.remove(places.start.saturating_sub(1)..places.end.saturating_sub(1));
+        for Splice { range, cell, .. } in splices {
+            changes.remove(range.start.saturating_sub(1)..range.end.saturating_sub(1));
             cell.into_iter().for_each(|cell| changes.push(cell));
         }
-        Self { header: Some(header), ..self.with_tree(self.tree.changed(&changes.finish())) }
+        Self { stream_header: Some(header), ..self.with_tree(self.tree.changed(&changes.finish())) }
     }
 }

@@ -16,19 +16,21 @@ use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
 /// The generation of the collections in `compare_with_flat`: the number that is part of the keys of all their pages.
-const LIFE: Generation = Generation(7);
+const GENERATION: Generation = Generation(7);
+
+const ANY_HEIGHT: u8 = u8::MAX;
 
 /// An in-memory store of pages, which counts reads, misses and written bytes.
 #[derive(Default)]
-struct PageShelf {
+struct MemoryPageStore {
     rows: RefCell<BTreeMap<Key, Bytes>>,
     read: Cell<usize>,
     missed: Cell<usize>,
     written_bytes: Cell<usize>,
 }
 
-impl PageSource for PageShelf {
-    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+impl PageSource for MemoryPageStore {
+    fn page(&self, wanted: WantedPage, _is_pinned: bool) -> Option<TreeNode> {
         let found = self.rows.borrow().get(&wanted.key()).and_then(|page| wanted.open(page));
         self.read.set(self.read.get() + 1);
         self.missed.set(self.missed.get() + usize::from(found.is_none()));
@@ -36,9 +38,9 @@ impl PageSource for PageShelf {
     }
 }
 
-impl PageShelf {
+impl MemoryPageStore {
     /// Applies the page writes, and opens the collection from its new `head`, the value of its own key.
-    fn store<C: Collection>(self: &Rc<Self>, head: Bytes, writes: Option<PageWrites>) -> C {
+    fn apply_and_open<C: Collection>(self: &Rc<Self>, head: Bytes, writes: Option<PageWrites>) -> C {
         self.written_bytes.set(self.written_bytes.get() + head.len());
         for (key, page) in writes.into_iter().flat_map(|writes| writes.rows) {
             self.written_bytes.set(self.written_bytes.get() + page.as_ref().map_or(0, Bytes::len));
@@ -50,31 +52,37 @@ impl PageShelf {
 
     /// Stores a changed collection as a node would, and opens it again.
     fn save<C: Collection>(self: &Rc<Self>, changed: &C, random: &mut StdRng) -> C {
-        let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
-        let (head, writes) = changed.form().stored(C::KIND, how, || random.random());
-        self.store(head, writes)
+        let options = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+        let (head, writes) = changed.form().stored(C::KIND, options, || random.random());
+        self.apply_and_open(head, writes)
     }
 
     /// Whether no page is leaked or shared: each is reachable exactly once, from a root or from a *detached* page. That is the top of a
-    /// subtree that was cut off, and which a note under an internal key records for the garbage collector.
-    fn is_tidy(&self) -> bool {
+    /// removed subtree, which a row of its own lists for the garbage collector (`names.rs`).
+    fn has_no_leaked_pages(&self) -> bool {
         let rows = self.rows.borrow();
-        let notes = rows.keys().filter_map(Generation::of_anchor).filter_map(|(_, page)| page);
-        let roots = ROOT_PAGES.into_iter().filter(|root| rows.contains_key(&LIFE.page_key(*root)));
-        let (mut left, mut seen): (Vec<_>, _) = (roots.chain(notes).collect(), BTreeSet::new());
-        while let Some(page) = left.pop() {
-            assert!(seen.insert(LIFE.page_key(page)), "page {page} is used twice");
-            left.extend(children_of(&rows[&LIFE.page_key(page)], u8::MAX).into_iter().map(|child| child.page));
+        let detached =
+            rows.keys().filter_map(Generation::of_anchor).filter_map(|(_generation, detached_page)| detached_page);
+        let roots = ROOT_PAGES.into_iter().filter(|root| rows.contains_key(&GENERATION.page_key(*root)));
+        let (mut to_visit, mut seen): (Vec<_>, _) = (roots.chain(detached).collect(), BTreeSet::new());
+        while let Some(page) = to_visit.pop() {
+            assert!(seen.insert(GENERATION.page_key(page)), "page {page} is used twice");
+            to_visit
+                .extend(children_of(&rows[&GENERATION.page_key(page)], ANY_HEIGHT).into_iter().map(|child| child.page));
         }
         rows.keys().filter(|key| key.as_str().starts_with(PAGES_PREFIX)).eq(&seen)
     }
 }
 
 fn paged_of(collection: &impl Collection) -> &Paged {
-    let Form::Paged(paged) = collection.form() else { panic!("it is flat") };
+    let Form::Paged(paged) = collection.form() else { panic!("the collection should be paged") };
     paged
 }
 
+const FORWARD: bool = false;
+const BACKWARD: bool = true;
+
+/// Each element's name, value and the bits of its score.
 fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
     let mut all = Vec::new();
     collection.walk(0..collection.len(), is_reverse, |element| {
@@ -82,6 +90,53 @@ fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, 
         ControlFlow::Continue(())
     });
     all
+}
+
+/// Usually a few names, and sometimes many. They are numbers, of which a few are padded to more than a whole leaf may hold.
+fn random_names(random: &mut StdRng) -> Vec<Vec<u8>> {
+    let name = |number: u32| {
+        let width = if number.is_multiple_of(61) { 150 } else { 1 };
+        format!("{number:0width$}").into_bytes()
+    };
+    let count_max = if random.random_bool(0.1) { 60 } else { 5 };
+    (0..random.random_range(0..count_max)).map(|_| name(random.random_range(0..700))).collect()
+}
+
+/// Stores `paged`, whose elements equal those of `flat`, and opens it again. Builds a tree if there is none yet. Otherwise it writes only
+/// the head, or flushes it, at random.
+fn store_as_tree<C: Collection>(pages: &Rc<MemoryPageStore>, paged: &C, flat: &C, random: &mut StdRng) -> C {
+    match paged.form() {
+        _ if flat.is_empty() => C::default(),
+        Form::Flat(_) => {
+            pages.rows.take();
+            let elements = (0..flat.len()).map(|index| flat.element(index));
+            let (head, writes) = Paged::create(C::KIND, &elements, GENERATION, random.random());
+            pages.apply_and_open(head, Some(writes))
+        }
+        Form::Paged(paged) if random.random_bool(0.5) => {
+            let is_new_write = true;
+            pages.apply_and_open(paged.to_head(is_new_write), None)
+        }
+        Form::Paged(paged) => {
+            let (head, writes) = paged.flushed_within(TINY, C::KIND, random.random());
+            pages.apply_and_open(head, Some(writes))
+        }
+    }
+}
+
+fn assert_same_elements<C: Collection>(flat: &C, paged: &C, context: &str) {
+    let (mut expected, found) = (elements_of(flat, FORWARD), elements_of(paged, FORWARD));
+    assert!(
+        found.iter().rev().eq(&elements_of(paged, BACKWARD)),
+        "{context}: a backward walk should mirror a forward one"
+    );
+    let sampled_names = found.iter().step_by(7).map(|(name, ..)| &name[..]);
+    assert!(sampled_names.eq(paged.names().step_by(7)), "{context}: access by index should agree with a walk");
+    // A paged hash or set is ordered by its cells, which begin with a checksum of the name.
+    if matches!(C::KIND, ValueType::Hash | ValueType::Set) {
+        expected.sort_by_cached_key(|(name, ..)| named_cell(name, &[]));
+    }
+    assert_eq!(found, expected, "{context}");
 }
 
 /// Has `change` make the same random changes to a flat collection and to a paged one, which grow and then shrink.
@@ -93,50 +148,28 @@ fn compare_with_flat<C: Collection>(
     compare: impl Fn(&C, &C, &[u8]),
 ) {
     for seed in 0..2 {
-        let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
+        let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(seed));
         let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
         for round in 0..400 {
-            // A few names are longer than a whole leaf may be.
-            let name = |number: u32| {
-                format!("{number:0width$}", width = if number.is_multiple_of(61) { 150 } else { 1 }).into_bytes()
-            };
-            let count = if random.random_bool(0.1) { 60 } else { 5 };
-            let names: Vec<_> = (0..random.random_range(0..count)).map(|_| name(random.random_range(0..700))).collect();
+            let context = format!("seed {seed}, round {round}");
+            let names = random_names(&mut random);
             let names: Vec<_> = names.iter().map(Vec::as_slice).collect();
-            let (adds, chance) = (random.random_bool(if round < 200 { 0.9 } else { 0.25 }), random.random());
-            [flat, paged] = [flat, paged].map(|one| change(&one, adds, &names, &mut StdRng::seed_from_u64(chance)));
-            assert_eq!(paged.len(), flat.len(), "seed {seed}, round {round}");
-            // Store the result: build a tree if there is none yet, and otherwise write only the head or flush it, at random.
-            paged = match paged.form() {
-                _ if flat.is_empty() => C::default(),
-                Form::Flat(_) => {
-                    shelf.rows.take();
-                    let elements = (0..flat.len()).map(|place| flat.element(place));
-                    let (head, writes) = Paged::create(C::KIND, &elements, LIFE, random.random());
-                    shelf.store(head, Some(writes))
-                }
-                Form::Paged(paged) if random.random_bool(0.5) => shelf.store(paged.to_head(true), None),
-                Form::Paged(paged) => {
-                    let (head, writes) = paged.flushed_within(TINY, C::KIND, random.random());
-                    shelf.store(head, Some(writes))
-                }
-            };
+            let adds = random.random_bool(if round < 200 { 0.9 } else { 0.25 });
+            let change_seed = random.random();
+            flat = change(&flat, adds, &names, &mut StdRng::seed_from_u64(change_seed));
+            paged = change(&paged, adds, &names, &mut StdRng::seed_from_u64(change_seed));
+            assert_eq!(paged.len(), flat.len(), "{context}");
+
+            paged = store_as_tree(&pages, &paged, &flat, &mut random);
             names.iter().take(3).for_each(|name| compare(&flat, &paged, name));
             if round % 8 == 0 && !flat.is_empty() {
-                let (mut want, got) = (elements_of(&flat, false), elements_of(&paged, false));
-                assert!(got.iter().rev().eq(&elements_of(&paged, true)));
-                assert!(got.iter().step_by(7).map(|(name, ..)| &name[..]).eq(paged.names().step_by(7)));
-                // A paged hash or set is ordered by its cells, which begin with a checksum of the name.
-                if matches!(C::KIND, ValueType::Hash | ValueType::Set) {
-                    want.sort_by_cached_key(|(name, ..)| named_cell(name, &[]));
-                }
-                assert_eq!(got, want, "seed {seed}, round {round}");
-                assert!(shelf.is_tidy(), "seed {seed}, round {round}");
+                assert_same_elements(&flat, &paged, &context);
+                assert!(pages.has_no_leaked_pages(), "{context}: every page should be reachable");
                 height = height.max(paged_of(&paged).tree.top.height);
             }
         }
-        // No page was ever missing, and the tree grew deep enough to have inner nodes.
-        assert_eq!((shelf.missed.get(), height > 2), (0, true), "seed {seed}");
+        assert_eq!(pages.missed.get(), 0, "seed {seed}: no page should ever be missing");
+        assert!(height > 2, "seed {seed}: the tree should have grown inner nodes");
     }
 }
 
@@ -176,7 +209,11 @@ fn a_paged_list_behaves_like_a_flat_one() {
                 _ => list.spliced(start.saturating_sub(names.len())..len.min(start + names.len()), []),
             }
         },
-        |flat, paged, name| assert_eq!(paged.name(name.len() * 3), flat.name(name.len() * 3)),
+        |flat, paged, name| {
+            // A list has no lookup by name, so derive an arbitrary index from the name.
+            let index = name.len() * 3;
+            assert_eq!(paged.name(index), flat.name(index));
+        },
     );
 }
 
@@ -186,11 +223,14 @@ fn a_paged_stream_behaves_like_a_flat_one() {
         let mut edit = stream.edit();
         let (group, last) = ([b'g', random.random_range(0..3)], stream.header().last_id.millis);
         let any_id = |random: &mut StdRng| StreamId { millis: random.random_range(0..=last), sequence: 0 };
+        // The random number picks the kind of change.
         match (adds, random.random_range(0..8)) {
+            // Append an entry for each name.
             (true, 0..5) => {
                 let ids = (last + 1..).map(|millis| StreamId { millis, sequence: 0 });
                 ids.zip(names).for_each(|(id, name)| _ = edit.set_entry(id, [*name, *name].into_iter()));
             }
+            // Create or update a group, with a consumer and a pending entry for each name.
             (true, _) => {
                 edit.set_group(ConsumerGroup {
                     name: group.to_vec(),
@@ -206,6 +246,7 @@ fn a_paged_stream_behaves_like_a_flat_one() {
             (false, 0) => edit.remove_group(&group),
             (false, 1) => edit.remove_consumer(&group, b"1"),
             (false, 2..5) => edit.trim(names.len().min(stream.header().length / 2)),
+            // Acknowledge and delete random entries.
             (false, _) => {
                 for id in names.iter().map(|_| any_id(random)) {
                     _ = (edit.remove_pending(&group, id), edit.delete_entry(id));
@@ -240,8 +281,8 @@ fn a_paged_sorted_set_behaves_like_a_flat_one() {
         |flat, paged, member| {
             assert_eq!(paged.rank(member), flat.rank(member));
             assert_eq!(paged.scores([member].into_iter()), flat.scores([member].into_iter()));
-            for (score, is_behind) in SCORES.into_iter().zip([true, false].into_iter().cycle().skip(member.len())) {
-                assert_eq!(paged.rank_of_score(score, is_behind), flat.rank_of_score(score, is_behind));
+            for (score, is_inclusive) in SCORES.into_iter().zip([true, false].into_iter().cycle().skip(member.len())) {
+                assert_eq!(paged.rank_of_score(score, is_inclusive), flat.rank_of_score(score, is_inclusive));
             }
         },
     );
@@ -251,8 +292,8 @@ fn fields(numbers: Range<u32>) -> Vec<Vec<u8>> {
     numbers.map(|number| format!("field:{number}").into_bytes()).collect()
 }
 
-fn hash_of(count: u32, shelf: &Rc<PageShelf>, random: &mut StdRng) -> Hash {
-    shelf.save(
+fn hash_of(count: u32, pages: &Rc<MemoryPageStore>, random: &mut StdRng) -> Hash {
+    pages.save(
         &Hash::default().with(fields(0..count).iter().map(|field| (&field[..], &b"a value of 19 bytes"[..]))),
         random,
     )
@@ -260,34 +301,34 @@ fn hash_of(count: u32, shelf: &Rc<PageShelf>, random: &mut StdRng) -> Hash {
 
 #[test]
 fn a_change_writes_a_few_kilobytes_and_reads_a_few_pages_however_large_the_hash_is() {
-    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
-    let mut hash = hash_of(60_000, &shelf, &mut random);
-    shelf.written_bytes.set(0);
+    let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(1));
+    let mut hash = hash_of(60_000, &pages, &mut random);
+    pages.written_bytes.set(0);
     for field in fields(0..2_000) {
-        hash = shelf.save(&hash.with([(&field[..], &b"another value of 25 bytes"[..])]), &mut random);
+        hash = pages.save(&hash.with([(&field[..], &b"another value of 25 bytes"[..])]), &mut random);
     }
     // On average, each of the 2,000 changes writes less than 2,000 bytes and reads fewer than 5 pages.
-    assert!(shelf.written_bytes.get() < 2_000 * 2_000, "{} bytes", shelf.written_bytes.get());
-    assert!(shelf.read.get() < 2_000 * 5, "{} pages", shelf.read.get());
+    assert!(pages.written_bytes.get() < 2_000 * 2_000, "{} bytes", pages.written_bytes.get());
+    assert!(pages.read.get() < 2_000 * 5, "{} pages", pages.read.get());
     assert_eq!((hash.len(), hash.get(b"field:1999")), (60_000, Some(&b"another value of 25 bytes"[..])));
 }
 
 #[test]
 fn a_list_that_is_trimmed_leaves_its_pages_unread_and_becomes_one_value_again() {
-    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
+    let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(1));
     let elements = fields(0..200_000);
-    let list: List = shelf.save(&List::default().spliced(0..0, elements.iter().map(Vec::as_slice)), &mut random);
-    let list = shelf.save(&list.trimmed(150_000..155_000), &mut random);
-    assert!(shelf.read.get() < 12, "{} pages", shelf.read.get());
+    let list: List = pages.save(&List::default().spliced(0..0, elements.iter().map(Vec::as_slice)), &mut random);
+    let list = pages.save(&list.trimmed(150_000..155_000), &mut random);
+    assert!(pages.read.get() < 12, "{} pages", pages.read.get());
     assert!(list.is_paged() && list.names().eq(&elements[150_000..155_000]));
-    let list = shelf.save(&list.trimmed(7..10), &mut random);
+    let list = pages.save(&list.trimmed(7..10), &mut random);
     assert!(!list.is_paged() && list.names().eq(&elements[150_007..150_010]));
 }
 
 #[test]
 fn a_scan_gives_each_field_that_stays_once_while_others_come_and_go() {
-    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
-    let (mut hash, mut seen, mut cursor) = (hash_of(3_000, &shelf, &mut random), Vec::new(), Some(0));
+    let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(1));
+    let (mut hash, mut seen, mut cursor) = (hash_of(3_000, &pages, &mut random), Vec::new(), Some(0));
     for round in 0.. {
         let (Some(start), until) = (cursor, seen.len() + 50) else { break };
         cursor = paged_of(&hash).scan(start, |field| {
@@ -298,7 +339,7 @@ fn a_scan_gives_each_field_that_stays_once_while_others_come_and_go() {
             (fields(2_000 + 10 * round..2_010 + 10 * round), fields(9_000 + 9 * round..9_009 + 9 * round));
         let changed =
             hash.without(gone.iter().map(Vec::as_slice)).with(new.iter().map(|field| (&field[..], &field[..])));
-        hash = shelf.save(&changed, &mut random);
+        hash = pages.save(&changed, &mut random);
     }
     let distinct: BTreeSet<_> = seen.iter().collect();
     assert!(distinct.len() == seen.len() && fields(0..2_000).iter().all(|field| distinct.contains(field)));
@@ -306,25 +347,27 @@ fn a_scan_gives_each_field_that_stays_once_while_others_come_and_go() {
 
 #[test]
 fn a_page_of_another_version_counts_as_missing_and_corrupt_pages_cause_no_panic() {
-    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
-    let hash = hash_of(2_000, &shelf, &mut random);
-    let (head, rows) = (hash.bytes().clone(), shelf.rows.borrow().clone());
+    let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(1));
+    let hash = hash_of(2_000, &pages, &mut random);
+    let (head, rows) = (hash.bytes().clone(), pages.rows.borrow().clone());
     // Overwrite the pages, then read through the old head, which points to their previous versions.
-    let _: Hash = shelf.save(&hash.without(fields(0..900).iter().map(Vec::as_slice)), &mut random);
-    assert_eq!((shelf.store::<Hash>(head.clone(), None).get(b"field:1"), shelf.missed.get()), (None, 1));
+    let _: Hash = pages.save(&hash.without(fields(0..900).iter().map(Vec::as_slice)), &mut random);
+    assert_eq!((pages.apply_and_open::<Hash>(head.clone(), None).get(b"field:1"), pages.missed.get()), (None, 1));
 
     // Change one random byte near the start of every page. Reading, changing and flushing may then give anything, but must not panic.
     for _ in 0..300 {
         let mut rows = rows.clone();
         for page in rows.values_mut() {
             let mut bytes = page.to_vec();
-            let place = random.random_range(8..bytes.len().min(120));
-            bytes[place] = random.random();
+            let offset = random.random_range(8..bytes.len().min(120));
+            bytes[offset] = random.random();
             *page = bytes.into();
         }
-        *shelf.rows.borrow_mut() = rows;
-        let changed = shelf.store::<Hash>(head.clone(), None).without(fields(0..20).iter().map(Vec::as_slice));
-        changed.walk(0..100, random.random(), |_| ControlFlow::Continue(()));
-        paged_of(&changed).flushed_within(BOUNDS, ValueType::Hash, 1);
+        *pages.rows.borrow_mut() = rows;
+        let changed = pages.apply_and_open::<Hash>(head.clone(), None).without(fields(0..20).iter().map(Vec::as_slice));
+        let is_reverse = random.random();
+        changed.walk(0..100, is_reverse, |_| ControlFlow::Continue(()));
+        let page_version = 1;
+        paged_of(&changed).flushed_within(BOUNDS, ValueType::Hash, page_version);
     }
 }

@@ -1,15 +1,14 @@
 //! Reads the tree of a large collection, a sequence of *cells* (byte strings) stored in pages: by index, by binary search if it is sorted,
 //! or by walking a range.
 //!
-//! Each node buffers changes to what its children hold (`changes.rs`). So at each level an index leads either to one of the node's *own*
-//! cells, which those changes insert, or to an index among the children. `place` and `places` are such indexes. A `Stretch` is a run
-//! of them that all lead the same way.
+//! Each node buffers changes to what its children hold (`changes.rs`). So at each level an index leads either to a cell that the node's
+//! changes insert, or to an index among the cells of its children.
 
 use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 
-use super::changes::{Changes, Stretch};
+use super::changes::{CellRun, Changes};
 use super::names::Generation;
 use super::node::{PageSource, TreeNode, WantedPage};
 use crate::collections::cells::partition;
@@ -17,7 +16,7 @@ use crate::collections::cells::partition;
 #[derive(Clone)]
 pub(in crate::collections) struct Tree {
     /// The id that the keys of all this collection's pages share.
-    pub(super) life: Generation,
+    pub(super) generation: Generation,
     pub(super) source: Rc<dyn PageSource>,
     /// The node that is stored in the head. Its only child is the root.
     pub(super) top: TreeNode,
@@ -26,21 +25,37 @@ pub(in crate::collections) struct Tree {
 
 impl fmt::Debug for Tree {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tree").field("life", &self.life).field("len", &self.len).finish_non_exhaustive()
+        f.debug_struct("Tree").field("generation", &self.generation).field("len", &self.len).finish_non_exhaustive()
     }
 }
 
 type CellVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
-/// The child that a walk visited last, at each level down the tree: its index, its node unless the page is missing, and the path below it.
-/// A walk keeps nothing else in memory.
+/// The child that a walk visited last, at each level down the tree. A walk keeps nothing else in memory.
 #[derive(Default)]
-struct WalkedPath(Option<Box<(usize, Option<TreeNode>, Self)>>);
+struct WalkedPath {
+    last_child: Option<Box<VisitedChild>>,
+}
+
+struct VisitedChild {
+    index: usize,
+    /// `None` if its page is missing.
+    node: Option<TreeNode>,
+    path: WalkedPath,
+}
+
+impl WalkedPath {
+    /// Moves to the child at `index`. Calls `load` unless that child was also the last one visited.
+    fn descend(&mut self, index: usize, load: impl FnOnce() -> Option<TreeNode>) -> &mut VisitedChild {
+        self.last_child.take_if(|last| last.index != index);
+        self.last_child.get_or_insert_with(|| Box::new(VisitedChild { index, node: load(), path: Self::default() }))
+    }
+}
 
 impl Tree {
     /// The tree below `top`. Reads no page.
-    pub(super) fn new(life: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
-        Self { life, source, len: top.changes.len_after(top.pointer(0).len), top }
+    pub(super) fn new(generation: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
+        Self { generation, source, len: top.changes.len_after(top.pointer(0).len), top }
     }
 
     pub(in crate::collections) fn len(&self) -> usize {
@@ -50,14 +65,14 @@ impl Tree {
     /// A copy with these changes added to the top node's buffer. No page changes.
     pub(super) fn changed(&self, changes: &Changes) -> Self {
         let mut top = self.top.clone();
-        top.changes = top.changes.then(changes);
-        Self::new(self.life, Rc::clone(&self.source), top)
+        top.changes = top.changes.followed_by(changes);
+        Self::new(self.generation, Rc::clone(&self.source), top)
     }
 
-    /// Reads a child's page. `is_kept` tells the source that the page stays in memory with the collection.
-    fn load(&self, node: &TreeNode, child: usize, is_kept: bool) -> Option<TreeNode> {
+    /// Reads a child's page. `is_pinned` tells the source that the page stays in memory with the collection.
+    fn load(&self, node: &TreeNode, child: usize, is_pinned: bool) -> Option<TreeNode> {
         let height = node.height.checked_sub(1)?;
-        self.source.page(WantedPage { life: self.life, pointer: node.pointer(child), height }, is_kept)
+        self.source.page(WantedPage { life: self.generation, pointer: node.pointer(child), height }, is_pinned)
     }
 
     /// A child, which is loaded once and then cached in its parent.
@@ -65,19 +80,27 @@ impl Tree {
         node.loaded.get(child)?.get_or_init(|| self.load(node, child, true)).as_ref()
     }
 
-    /// The cell at the index `place`, or an empty one past the end.
-    pub(in crate::collections) fn get(&self, place: usize) -> &[u8] {
-        if place < self.len { self.find(&self.top, place).unwrap_or_default() } else { &[] }
+    /// A child from its parent's cache if it is there, and otherwise from its page.
+    fn child_without_caching(&self, node: &TreeNode, child: usize) -> Option<TreeNode> {
+        match node.loaded.get(child).and_then(|cache| cache.get()) {
+            Some(cached) => cached.clone(),
+            None => self.load(node, child, false),
+        }
     }
 
-    /// The cell at the index `place` in the subtree of `node`. `None` if a page on the way is missing.
-    fn find<'a>(&self, node: &'a TreeNode, place: usize) -> Option<&'a [u8]> {
-        let Stretch { is_own, places } = node.changes.reader().next_in(place..place + 1)?;
-        if is_own {
-            return Some(node.changes.cells.get(places.start));
+    /// The cell at `index`, or an empty one past the end.
+    pub(in crate::collections) fn get(&self, index: usize) -> &[u8] {
+        if index < self.len { self.find(&self.top, index).unwrap_or_default() } else { &[] }
+    }
+
+    /// The cell at `index` in the subtree of `node`. `None` if a page on the way is missing.
+    fn find<'a>(&self, node: &'a TreeNode, index: usize) -> Option<&'a [u8]> {
+        let CellRun { is_inserted, source_range } = node.changes.reader().runs_in(index..index + 1).next()?;
+        if is_inserted {
+            return Some(node.changes.cells.get(source_range.start));
         }
-        let (child, places) = among_children(node, places).next()?;
-        self.find(self.child(node, child)?, places.start)
+        let (child, range_in_child) = among_children(node, source_range).next()?;
+        self.find(self.child(node, child)?, range_in_child.start)
     }
 
     /// How many cells of a sorted tree are less than `probe`.
@@ -86,16 +109,19 @@ impl Tree {
     }
 
     fn rank_in(&self, node: &TreeNode, probe: &[u8]) -> usize {
-        // Pick the child by its separator key (`floor`), rank the probe within it, and correct for this node's buffered changes.
-        let child = partition(node.children().saturating_sub(1), |before| node.floor(before + 1) <= probe);
-        let before: usize = (0..child).map(|child| node.pointer(child).len).sum();
-        node.changes.rank(before + self.child(node, child).map_or(0, |child| self.rank_in(child, probe)), probe)
+        let last_child = node.child_count().saturating_sub(1);
+        let is_probe_after = |child| node.separator(child + 1) <= probe;
+        let child = partition(last_child, is_probe_after);
+        let cells_before_child: usize = (0..child).map(|earlier| node.pointer(earlier).len).sum();
+        let rank_in_child = self.child(node, child).map_or(0, |child| self.rank_in(child, probe));
+        // Correct for this node's buffered changes.
+        node.changes.rank(cells_before_child + rank_in_child, probe)
     }
 
-    /// Passes the cells at `places` to `visit`, until `visit` breaks. Memory use does not grow with their number.
-    pub(in crate::collections) fn walk(&self, places: Range<usize>, is_reverse: bool, visit: CellVisitor<'_>) {
-        let places = places.start..places.end.min(self.len);
-        let _ = self.walk_in(&self.top, &mut WalkedPath::default(), places, is_reverse, visit);
+    /// Passes the cells at `range` to `visit`, until `visit` breaks. Memory use does not grow with their number.
+    pub(in crate::collections) fn walk(&self, range: Range<usize>, is_reverse: bool, visit: CellVisitor<'_>) {
+        let range = range.start..range.end.min(self.len);
+        let _ = self.walk_in(&self.top, &mut WalkedPath::default(), range, is_reverse, visit);
     }
 
     /// Walks one node: splits the range into runs of cells, then visits each run, descending into a child if it holds the run.
@@ -103,37 +129,34 @@ impl Tree {
         &self,
         node: &TreeNode,
         path: &mut WalkedPath,
-        places: Range<usize>,
+        range: Range<usize>,
         is_reverse: bool,
         visit: CellVisitor<'_>,
     ) -> ControlFlow<()> {
-        // Each run is either the node's own cells, or cells of one child.
-        let (mut reader, mut runs) = (node.changes.reader(), Vec::new());
-        while let Some(Stretch { is_own, places }) = reader.next_in(places.clone()) {
-            if is_own {
-                runs.push((None, places.start..places.end.min(node.changes.cells.len())));
+        // Each run has the child that holds it, or `None` for cells that this node's changes insert.
+        let mut runs = Vec::new();
+        for CellRun { is_inserted, source_range } in node.changes.reader().runs_in(range) {
+            if is_inserted {
+                runs.push((None, source_range.start..source_range.end.min(node.changes.cells.len())));
             } else {
-                runs.extend(among_children(node, places).map(|(child, places)| (Some(child), places)));
+                runs.extend(
+                    among_children(node, source_range).map(|(child, range_in_child)| (Some(child), range_in_child)),
+                );
             }
         }
         if is_reverse {
             runs.reverse();
         }
-        for (child, mut places) in runs {
+        for (child, mut run) in runs {
             let Some(child) = child else {
-                let own = |place| visit(node.changes.cells.get(place));
-                if is_reverse { places.rev().try_for_each(own) } else { places.try_for_each(own) }?;
+                let visit_inserted = |index| visit(node.changes.cells.get(index));
+                if is_reverse { run.rev().try_for_each(visit_inserted) } else { run.try_for_each(visit_inserted) }?;
                 continue;
             };
-            // Reuse the child of the previous run if it is the same. Otherwise take it from the node's cache, or load it without caching
-            // it.
-            path.0.take_if(|last| last.0 != child);
-            let load = || node.loaded.get(child).and_then(|kept| kept.get().cloned());
-            let load = || load().unwrap_or_else(|| self.load(node, child, false));
-            let (_, loaded, below) = &mut **path.0.get_or_insert_with(|| Box::new((child, load(), WalkedPath(None))));
+            let visited = path.descend(child, || self.child_without_caching(node, child));
             // Continue past a missing page, so that the source learns of the other missing pages too.
-            if let Some(loaded) = loaded {
-                self.walk_in(loaded, below, places, is_reverse, visit)?;
+            if let Some(child_node) = &visited.node {
+                self.walk_in(child_node, &mut visited.path, run, is_reverse, visit)?;
             }
         }
         ControlFlow::Continue(())
@@ -141,12 +164,12 @@ impl Tree {
 }
 
 /// The children that hold these indexes, and the indexes within each child.
-fn among_children(node: &TreeNode, places: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
+fn among_children(node: &TreeNode, range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
     let mut end = 0;
-    (0..node.children()).filter_map(move |child| {
+    (0..node.child_count()).filter_map(move |child| {
         let start = end;
         end += node.pointer(child).len;
-        let (from, to) = (places.start.max(start), places.end.min(end));
+        let (from, to) = (range.start.max(start), range.end.min(end));
         (from < to).then(|| (child, from - start..to - start))
     })
 }

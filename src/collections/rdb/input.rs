@@ -45,7 +45,7 @@ impl<'a> RdbInput<'a> {
     }
 
     /// Reads the low byte of a two-byte number, and combines it with `high`, which has already been read.
-    pub(super) fn below(&mut self, high: u8) -> Result<u16, Unreadable> {
+    pub(super) fn u16_with_high_byte(&mut self, high: u8) -> Result<u16, Unreadable> {
         self.array().map(|[low]| u16::from_be_bytes([high, low]))
     }
 
@@ -53,7 +53,7 @@ impl<'a> RdbInput<'a> {
     pub(super) fn length(&mut self) -> Result<usize, Unreadable> {
         match self.array()? {
             [short @ ..0x40] => Ok(short.into()),
-            [high @ 0x40..0x80] => self.below(high & 0x3f).map(usize::from),
+            [high @ 0x40..0x80] => self.u16_with_high_byte(high & 0x3f).map(usize::from),
             [0x80] => Ok(u32::from_be_bytes(self.array()?) as usize),
             [0x81] => usize::try_from(u64::from_be_bytes(self.array()?)).map_err(|_| Unreadable::Malformed),
             _ => Err(Unreadable::Malformed),
@@ -110,9 +110,9 @@ pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
             let (low, rest) = rest.split_first()?;
             let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;
             let from = bytes.len().checked_sub(back)?;
-            for place in from..from + (control >> 5) + usize::from(*more) + 2 {
+            for index in from..from + (control >> 5) + usize::from(*more) + 2 {
                 // A back-reference may overlap the bytes that it produces.
-                bytes.push(*bytes.get(place)?);
+                bytes.push(*bytes.get(index)?);
             }
             packed = rest;
         }

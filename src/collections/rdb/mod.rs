@@ -109,7 +109,7 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
     let bytes = match kind {
         ValueType::String => input.string(bytes_max)?.into_owned().into(),
         ValueType::Stream => stream::read(form, &mut input, bytes_max)?,
-        _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::within(kind, bytes_max, names_max))?)
+        _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::with_limits(kind, bytes_max, names_max))?)
             .ok_or(Unreadable::Malformed)?,
     };
     input.end()?;

@@ -1,7 +1,7 @@
 //! Writes the numbers, strings and listpacks of RDB, Redis' serialization format. A *listpack* packs many small items into one string. Each
 //! item begins with a tag that says its type and size.
 
-use crate::collections::cells::narrow;
+use crate::collections::cells::to_u32;
 
 pub(super) fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
     write_number(bytes.len() as u64, out);
@@ -42,7 +42,7 @@ impl ListpackWriter {
 
     /// Adds a string, after a tag that holds its length in 6, 12 or 32 bits.
     pub(super) fn string(&mut self, bytes: &[u8]) {
-        match narrow(bytes.len()).to_le_bytes() {
+        match to_u32(bytes.len()).to_le_bytes() {
             [low @ ..0x40, 0, 0, 0] => self.item(&[0x80 | low], bytes),
             [low, high @ ..0x10, 0, 0] => self.item(&[0xe0 | high, low], bytes),
             [a, b, c, d] => self.item(&[0xf0, a, b, c, d], bytes),
@@ -55,14 +55,14 @@ impl ListpackWriter {
         let length = form.len() + bytes.len();
         // How many bytes the length takes. The array has the smallest length that takes 1, 2, 3, 4 and 5 bytes.
         let width = [0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length);
-        let digit = |place: usize| (length >> (7 * place)) as u8 & 0x7f | u8::from(place + 1 < width) << 7;
+        let digit = |index: usize| (length >> (7 * index)) as u8 & 0x7f | u8::from(index + 1 < width) << 7;
         self.items.extend(form.iter().chain(bytes).copied().chain((0..width).rev().map(digit)));
         self.len += 1;
     }
 
     pub(super) fn finish(self) -> Vec<u8> {
         // The 7 bytes around the items: 4 for the total size, 2 for the count, and the end marker.
-        let (bytes, count) = (narrow(self.items.len() + 7), u16::try_from(self.len).unwrap_or(u16::MAX));
+        let (bytes, count) = (to_u32(self.items.len() + 7), u16::try_from(self.len).unwrap_or(u16::MAX));
         [&bytes.to_le_bytes()[..], &count.to_le_bytes(), &self.items, &[0xff]].concat()
     }
 }

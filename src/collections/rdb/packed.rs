@@ -10,6 +10,11 @@ use crate::types::ValueType;
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
 
+/// A score as text takes up to this many times its stored size.
+const TEXT_EXPANSION_MAX: usize = 3;
+/// More than the header and the end of any packed form take.
+const PACKED_OVERHEAD_BYTES: usize = 16;
+
 /// The items of a dumped collection, each as a string, in their order.
 pub(super) struct Unpacked {
     bytes: Vec<u8>,
@@ -24,7 +29,7 @@ pub(super) struct Unpacked {
 
 impl Unpacked {
     /// An empty list that refuses to grow beyond `bytes_max` as a stored collection, or beyond `names_max` fields or members.
-    pub(super) fn within(kind: ValueType, bytes_max: usize, names_max: usize) -> Self {
+    pub(super) fn with_limits(kind: ValueType, bytes_max: usize, names_max: usize) -> Self {
         let items_max = match kind {
             ValueType::Set => names_max,
             ValueType::Hash | ValueType::SortedSet => names_max.saturating_mul(2),
@@ -33,10 +38,15 @@ impl Unpacked {
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
 
-    /// The largest listpack, ziplist or intset that may still be read. A score as text takes up to three times its stored size, hence the
-    /// factor of 3 here and in `end_item`.
+    /// The largest listpack, ziplist or intset that may still be read.
     pub(super) fn packed_bytes_max(&self) -> usize {
-        self.bytes_max.saturating_sub(self.bytes.len() / 3).saturating_mul(3).saturating_add(16)
+        let free_bytes = self.bytes_max.saturating_sub(self.stored_bytes_of_text());
+        free_bytes.saturating_mul(TEXT_EXPANSION_MAX).saturating_add(PACKED_OVERHEAD_BYTES)
+    }
+
+    /// The least stored size that the items' text is counted as. It bounds the memory, even if scores have absurdly long texts.
+    fn stored_bytes_of_text(&self) -> usize {
+        self.bytes.len() / TEXT_EXPANSION_MAX
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
@@ -58,59 +68,77 @@ impl Unpacked {
 
     /// Ends the string that was just appended, and checks the limits.
     fn end_item(&mut self) -> Result<(), Unreadable> {
+        // `bounds` has one more entry than there are finished items, so its length counts the new item too.
+        let item_count = self.bounds.len();
+        let item_start = self.bounds.last().map_or(0, |start| *start as usize);
         // A sorted set's items alternate between member and score. A score is stored in eight bytes, however long its text is.
-        let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
-        let is_score = self.kind == ValueType::SortedSet && items.is_multiple_of(2);
-        self.stored_bytes += if is_score { size_of::<f64>() } else { self.bytes.len() - start + CELL_OVERHEAD_BYTES };
-        let bytes = self.stored_bytes.max(self.bytes.len() / 3);
-        let end = u32::try_from(self.bytes.len()).ok().filter(|_| bytes <= self.bytes_max && items <= self.items_max);
-        self.bounds.push(end.ok_or(Unreadable::TooLarge { bytes })?);
+        let is_score = self.kind == ValueType::SortedSet && item_count.is_multiple_of(2);
+        self.stored_bytes +=
+            if is_score { size_of::<f64>() } else { self.bytes.len() - item_start + CELL_OVERHEAD_BYTES };
+        let bytes = self.stored_bytes.max(self.stored_bytes_of_text());
+        let too_large = Unreadable::TooLarge { bytes };
+        if bytes > self.bytes_max || item_count > self.items_max {
+            return Err(too_large);
+        }
+        self.bounds.push(u32::try_from(self.bytes.len()).map_err(|_| too_large)?);
         Ok(())
     }
 
-    /// Appends the items of a listpack, integers as decimal text. The tags are: below 0x80 a 7-bit integer; from 0x80 a string with a
-    /// 6-bit length; from 0xc0 a 13-bit integer; from 0xe0 a string with a 12-bit length; 0xf0 one with a 32-bit length; and 0xf1 to 0xf4
-    /// an integer of 2, 3, 4 or 8 bytes. `below` joins a tag with the next byte into 16 bits.
+    /// Appends the items of a listpack, integers as decimal text. Each is a tag, the data, and the length of those two.
     pub(super) fn listpack(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
         // The rest of the header is the number of items.
         let mut input = entries_of(packed, 2)?;
         loop {
-            let before = input.0.len();
+            let unread_before = input.0.len();
             match input.array()? {
                 [END] => return input.end(),
-                [small @ ..0x80] => self.push_integer(small.into()),
-                [short @ 0x80..0xc0] => self.push(input.take((short & 0x3f).into())?),
-                // 13 bits, the first of them the sign.
-                [high @ 0xc0..0xe0] => self.push_integer((input.below(high)?.cast_signed() << 3 >> 3).into()),
-                [high @ 0xe0..0xf0] => {
-                    self.push(input.below(high & 0x0f).and_then(|length| input.take(length.into()))?)
+                // A 7-bit integer.
+                [tag @ ..0x80] => self.push_integer(tag.into()),
+                // A string with a 6-bit length.
+                [tag @ 0x80..0xc0] => self.push(input.take((tag & 0x3f).into())?),
+                // A 13-bit integer. The shifts remove the tag's 3 high bits, and extend the sign.
+                [tag @ 0xc0..0xe0] => {
+                    self.push_integer((input.u16_with_high_byte(tag)?.cast_signed() << 3 >> 3).into())
                 }
-                [0xf0] => self.push(input.array().and_then(|length| input.take(u32::from_le_bytes(length) as usize))?),
-                [form @ 0xf1..=0xf3] => self.push_integer(input.integer(usize::from(form & 3) + 1)?),
+                // A string with a 12-bit length.
+                [tag @ 0xe0..0xf0] => {
+                    let length = input.u16_with_high_byte(tag & 0x0f)?;
+                    self.push(input.take(length.into())?)
+                }
+                // A string with a 32-bit length.
+                [0xf0] => {
+                    let length = u32::from_le_bytes(input.array()?);
+                    self.push(input.take(length as usize)?)
+                }
+                // Integers of 2, 3, 4 and 8 bytes.
+                [0xf1] => self.push_integer(input.integer(2)?),
+                [0xf2] => self.push_integer(input.integer(3)?),
+                [0xf3] => self.push_integer(input.integer(4)?),
                 [0xf4] => self.push_integer(input.integer(8)?),
                 _ => Err(Unreadable::Malformed),
             }?;
-            // The entry's length follows, for reading backward. Skip it: it takes one byte for every seven bits of the length.
-            let length = before - input.0.len();
-            // Older servers switch to each further byte at a length that is one too low. The first byte is then a zero.
-            let padding = usize::from(input.0.first() == Some(&0));
-            input.take(padding + [0, 1 << 7, 1 << 14, 1 << 21, 1 << 28].partition_point(|from| *from <= length))?;
+            let entry_length = unread_before - input.0.len();
+            skip_back_length(&mut input, entry_length)?;
         }
     }
 
     /// Reads the listpack of a hash in which a field has ever had a time to live: triples of field, value and time. A time of 0 means
     /// none.
     pub(super) fn listpack_with_times(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
-        let mut all = Self::within(ValueType::List, self.bytes_max.saturating_mul(2), usize::MAX);
+        let mut all = Self::with_limits(ValueType::List, self.bytes_max.saturating_mul(2), usize::MAX);
         all.listpack(packed)?;
         if !all.iter().len().is_multiple_of(3) {
             return Err(Unreadable::Malformed);
         }
-        all.iter().enumerate().try_for_each(|(place, item)| match (place % 3, item) {
-            (2, b"0") => Ok(()),
-            (2, _) => Err(Unreadable::ExpiringFields),
-            _ => self.push(item),
-        })
+        for (index, item) in all.iter().enumerate() {
+            let is_time = index % 3 == 2;
+            if !is_time {
+                self.push(item)?;
+            } else if item != b"0" {
+                return Err(Unreadable::ExpiringFields);
+            }
+        }
+        Ok(())
     }
 
     /// Appends the items of a ziplist. Each is the previous item's length, a tag and the data. A tag below 0xc0 begins a string. The
@@ -152,12 +180,26 @@ impl Unpacked {
     }
 }
 
-/// The entries, which follow the total length and `more` further bytes of header.
-fn entries_of(packed: &[u8], more: usize) -> Result<RdbInput<'_>, Unreadable> {
+/// Skips the length that ends a listpack's entry, for reading backward. It takes one byte for every seven bits of `entry_length`.
+fn skip_back_length(input: &mut RdbInput<'_>, entry_length: usize) -> Result<(), Unreadable> {
+    let width = match entry_length {
+        ..0x80 => 1,
+        0x80..0x4000 => 2,
+        0x4000..0x20_0000 => 3,
+        0x20_0000..0x1000_0000 => 4,
+        _ => 5,
+    };
+    // Older servers take a byte too many for the highest length of a width: 3 bytes for 16,383, for example. The first is then a zero.
+    let padding = usize::from(input.0.first() == Some(&0));
+    input.take(padding + width).map(drop)
+}
+
+/// The entries, which follow the total length and further `header_bytes`.
+fn entries_of(packed: &[u8], header_bytes: usize) -> Result<RdbInput<'_>, Unreadable> {
     let mut input = RdbInput(packed);
     if u32::from_le_bytes(input.array()?) as usize != packed.len() {
         return Err(Unreadable::Malformed);
     }
-    input.take(more)?;
+    input.take(header_bytes)?;
     Ok(input)
 }

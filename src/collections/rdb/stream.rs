@@ -41,7 +41,7 @@ const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
 /// Writes a flat stream (one that is a single value, not in pages) as [`STREAM_ACTIVE`].
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     let (header, mut listpacks, mut bytes) = (stream.header(), Vec::<Vec<StreamEntry<'_>>>::new(), 0);
-    for entry in stream.entries().map(|place| stream.entry(place)) {
+    for entry in stream.entries().map(|index| stream.entry(index)) {
         let more: usize = entry.words().map(<[u8]>::len).sum();
         bytes += more;
         match listpacks.last_mut().filter(|last| last.len() < LISTPACK_ENTRIES_MAX && bytes < LISTPACK_BYTES_SOFT_MAX) {
@@ -58,7 +58,7 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     [header.last_id, stream.first_entry_id(), header.max_deleted_id].into_iter().for_each(|id| write_id(id, out));
     write_number(header.entries_added.cast_unsigned(), out);
     write_number(stream.groups().len() as u64, out);
-    stream.groups().for_each(|place| write_group(stream, &stream.group_at(place), out));
+    stream.groups().for_each(|index| write_group(stream, &stream.group_at(index), out));
 }
 
 fn write_id(id: StreamId, out: &mut Vec<u8>) {
@@ -95,18 +95,18 @@ fn write_group(stream: &Stream, group: &ConsumerGroup, out: &mut Vec<u8>) {
     write_number(group.entries_read.unwrap_or(-1).cast_unsigned(), out);
     let (pending, consumers) = (stream.pending(&group.name, None), stream.consumers(&group.name));
     write_number(pending.len() as u64, out);
-    for entry in pending.map(|place| stream.pending_at(place)) {
+    for entry in pending.map(|index| stream.pending_at(index)) {
         out.extend(entry.id.to_bytes());
         out.extend(entry.delivered_at.to_le_bytes());
         write_number(entry.deliveries.cast_unsigned(), out);
     }
     write_number(consumers.len() as u64, out);
-    for consumer in consumers.map(|place| stream.consumer_at(place)) {
+    for consumer in consumers.map(|index| stream.consumer_at(index)) {
         write_string(&consumer.name, out);
         out.extend([consumer.seen_at, consumer.active_at.unwrap_or(-1)].map(i64::to_le_bytes).as_flattened());
         let owned = stream.pending(&group.name, Some(&consumer.name));
         write_number(owned.len() as u64, out);
-        owned.for_each(|place| out.extend(stream.pending_at(place).id.to_bytes()));
+        owned.for_each(|index| out.extend(stream.pending_at(index).id.to_bytes()));
     }
 }
 
@@ -166,7 +166,7 @@ impl StreamReader<'_, '_> {
             // Each listpack is preceded by its base id, as a string of 16 bytes.
             let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
             let (listpack, mut items) =
-                (self.input.string(bytes_left)?, Unpacked::within(ValueType::List, bytes_left, 0));
+                (self.input.string(bytes_left)?, Unpacked::with_limits(ValueType::List, bytes_left, 0));
             items.listpack(&listpack)?;
             bytes_left = bytes_left.saturating_sub(listpack.len());
             self.listpack(StreamId::from_bytes(first), &items.iter().collect::<Vec<_>>())?;

@@ -1,9 +1,9 @@
 //! Validates a stream that comes from outside, as from a dump or a backup: its records (`records.rs`) must be in order, and must agree with
-//! each other and with the header's counts.
+//! each other and with the header's counts. The error messages call a record a part.
 
 use super::id::StreamId;
 use super::read::Stream;
-use super::records::StreamRecord;
+use super::records::{CellKey, StreamRecord};
 use crate::collections::Collection as _;
 use crate::collections::cells::{Malformed, require};
 
@@ -11,12 +11,12 @@ impl Stream {
     /// Validates a *flat* stream: one that is stored as a single value, not in pages.
     pub(in crate::collections) fn check(&self) -> Result<(), Malformed> {
         require(matches!(self.record(0), Some(StreamRecord::Header(_))), "it has no header")?;
-        let (header, mut last_key) = (self.header(), Vec::new());
-        let (mut entries, mut pending, mut owned) = (0, 0, 0);
-        // Each cell is one encoded record. `Owned` records index the pending entries by consumer, so each pending entry needs exactly one.
-        for cell in self.names() {
-            let record = StreamRecord::read(cell).ok_or(Malformed("a name is too long, or a part is unreadable"))?;
-            let key = record.key().0;
+        let header = self.header();
+        let mut last_key = Vec::new();
+        let (mut entries, mut pending, mut pending_by_consumer) = (0, 0, 0);
+        for index in 0..self.len() {
+            let record = self.record(index).ok_or(Malformed("a name is too long, or a part is unreadable"))?;
+            let CellKey(key) = record.key();
             require(last_key < key, "its parts are out of order, or there twice")?;
             last_key = key;
             match record {
@@ -32,18 +32,19 @@ impl Stream {
                 StreamRecord::Consumer(group, _) => require(self.group(&group).is_some(), "a consumer has no group")?,
                 StreamRecord::Pending(group, entry) => {
                     require(self.consumer(&group, &entry.consumer).is_some(), "a pending entry has no consumer")?;
-                    let own = StreamRecord::Owned(group, entry.consumer, entry.id).key();
-                    require(self.seek(&own).1.is_some(), "a consumer lacks a pending entry")?;
+                    // Each pending entry is listed a second time, under its consumer.
+                    let key_by_consumer = StreamRecord::PendingByConsumer(group, entry.consumer, entry.id).key();
+                    require(self.find(&key_by_consumer).is_some(), "a consumer lacks a pending entry")?;
                     pending += 1;
                 }
-                StreamRecord::Owned(..) => owned += 1,
+                StreamRecord::PendingByConsumer(..) => pending_by_consumer += 1,
             }
         }
-        require(entries == header.length && owned == pending, "its counts are wrong")
+        require(entries == header.length && pending_by_consumer == pending, "its counts are wrong")
     }
 
     /// The size of the stream's largest entry: the bytes of its fields and values together.
     pub(in crate::collections) fn longest(&self) -> usize {
-        self.entries().map(|place| self.entry(place).words().map(<[u8]>::len).sum()).max().unwrap_or(0)
+        self.entries().map(|index| self.entry(index).words().map(<[u8]>::len).sum()).max().unwrap_or(0)
     }
 }

@@ -13,7 +13,7 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
 use crate::collections::form::Form;
 
-/// The changes that a command has made to a stream so far. Indexes, called `place` below, count the cells of the stream before the edit. No
+/// The changes that a command has made to a stream so far. Indexes, called `index` below, count the cells of the stream before the edit. No
 /// cell is both set and in a range that is removed.
 pub struct StreamEdit<'a> {
     before: &'a Stream,
@@ -80,8 +80,8 @@ impl StreamEdit<'_> {
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8]) {
-        // `Owned` is the index of pending entries by consumer. `below` gives the range of the cells whose keys have a prefix.
-        let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
+        // `PendingByConsumer` is the index of pending entries by consumer. `below` gives the range of the cells whose keys have a prefix.
+        let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::PendingByConsumer];
         self.removed.extend(sections.map(|section| self.before.below(CellKey::of(section).name(name))));
     }
 
@@ -92,8 +92,8 @@ impl StreamEdit<'_> {
     /// Removes a consumer with its pending entries.
     pub fn remove_consumer(&mut self, group: &[u8], name: &[u8]) {
         let owned = self.before.pending(group, Some(name));
-        for place in owned.clone() {
-            if let Some(StreamRecord::Owned(.., id)) = self.before.record(place) {
+        for index in owned.clone() {
+            if let Some(StreamRecord::PendingByConsumer(.., id)) = self.before.record(index) {
                 self.set(CellKey::of(Section::Pending).name(group).id(id), None);
             }
         }
@@ -114,7 +114,7 @@ impl StreamEdit<'_> {
     /// Sets a pending entry, and takes it from the consumer that had it. Returns false if it was already pending.
     pub fn set_pending(&mut self, group: &[u8], pending: PendingEntry) -> bool {
         let was_pending = self.remove_pending(group, pending.id);
-        self.put(&StreamRecord::Owned(group.to_vec(), pending.consumer.clone(), pending.id));
+        self.put(&StreamRecord::PendingByConsumer(group.to_vec(), pending.consumer.clone(), pending.id));
         self.put(&StreamRecord::Pending(group.to_vec(), pending));
         !was_pending
     }
@@ -122,7 +122,7 @@ impl StreamEdit<'_> {
     /// False if the entry is not pending.
     pub fn remove_pending(&mut self, group: &[u8], id: StreamId) -> bool {
         let Some(pending) = self.pending_entry(group, id) else { return false };
-        self.set(CellKey::of(Section::Owned).name(group).name(&pending.consumer).id(id), None);
+        self.set(CellKey::of(Section::PendingByConsumer).name(group).name(&pending.consumer).id(id), None);
         self.set(CellKey::of(Section::Pending).name(group).id(id), None);
         true
     }
@@ -132,13 +132,13 @@ impl StreamEdit<'_> {
         let Self { before, mut header, cells, removed, .. } = self;
         // Turn the edit into splices, each a range of old cells and the cell that replaces them, if any. The removed ranges come first.
         let mut splices: Vec<_> =
-            removed.into_iter().filter(|places| !places.is_empty()).map(|places| (places, None)).collect();
+            removed.into_iter().filter(|range| !range.is_empty()).map(|range| (range, None)).collect();
         // Then one splice for each key whose value changes. `next` is the key of the highest id so far.
         let (entries, next) = (before.entries(), CellKey::of(Section::Entries).id(before.header().last_id));
         for (key, value) in cells {
             let (is_entry, key) = (key.first() == Some(&(Section::Entries as u8)), CellKey(key));
             // An entry with a higher id goes after all entries. That needs no search, so adding an entry reads no page.
-            let (place, old) = if is_entry && key.0 > next.0 { (entries.end, None) } else { before.seek(&key) };
+            let (index, old) = if is_entry && key.0 > next.0 { (entries.end, None) } else { before.seek(&key) };
             if old == value.as_deref() {
                 continue;
             }
@@ -146,21 +146,21 @@ impl StreamEdit<'_> {
                 header.length =
                     (header.length + usize::from(value.is_some())).saturating_sub(usize::from(old.is_some()));
             }
-            splices.push((place..place + usize::from(old.is_some()), value.map(|value| [key.0, value].concat())));
+            splices.push((index..index + usize::from(old.is_some()), value.map(|value| [key.0, value].concat())));
         }
         header.entries_added = header.entries_added.max(header.length as i64);
         if splices.is_empty() && header == before.header() && !before.is_empty() {
             return None;
         }
         // Apply the splices in index order, together with the new header, which is cell 0.
-        splices.sort_by_key(|(places, _)| (places.start, places.end));
+        splices.sort_by_key(|(range, _)| (range.start, range.end));
         let splices =
-            splices.iter().map(|(places, cell)| Splice { places: places.clone(), score: None, cell: cell.as_deref() });
+            splices.iter().map(|(range, cell)| Splice { range: range.clone(), score: None, cell: cell.as_deref() });
         let header = StreamRecord::Header(header);
         let header = [header.key().0, header.value()].concat();
         Some(Stream(match &before.0 {
             Form::Flat(cells) => {
-                let first = Splice { places: 0..1, score: None, cell: Some(&header) };
+                let first = Splice { range: 0..1, score: None, cell: Some(&header) };
                 Form::Flat(cells.spliced([first].into_iter().chain(splices)))
             }
             Form::Paged(paged) => paged.with_cells(header.clone().into(), splices).into_form(),

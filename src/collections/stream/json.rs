@@ -1,7 +1,7 @@
 //! A stream as JSON. Ids are strings, and times are Unix milliseconds.
 //!
 //! The `Json*` types mirror what Redis keeps of a stream: entries, consumer groups, and each consumer's *pending* entries, which were
-//! delivered but not acknowledged. A `place` is the index of such an item within the stored stream.
+//! delivered but not acknowledged. A `index` is the index of such an item within the stored stream.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -87,7 +87,7 @@ struct JsonEntries<'a>(&'a Stream);
 
 impl Serialize for JsonEntries<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.entries().map(|place| self.0.entry(place)).map(|entry| {
+        serializer.collect_seq(self.0.entries().map(|index| self.0.entry(index)).map(|entry| {
             let mut words = entry.words().map(JsonBytes);
             JsonEntry {
                 id: JsonId(entry.id),
@@ -105,7 +105,7 @@ impl Serialize for Stream {
             max_deleted_id: JsonId(header.max_deleted_id),
             entries_added: header.entries_added,
             entries: JsonEntries(self),
-            groups: self.groups().map(|place| self.json_group(self.group_at(place))).collect(),
+            groups: self.groups().map(|index| self.json_group(self.group_at(index))).collect(),
         };
         stream.serialize(serializer)
     }
@@ -113,12 +113,12 @@ impl Serialize for Stream {
 
 impl Stream {
     fn json_group(&self, group: ConsumerGroup) -> JsonGroup<JsonText> {
-        let pending = |place| {
-            let PendingEntry { id, delivered_at, deliveries, .. } = self.pending_at(place);
+        let pending = |index| {
+            let PendingEntry { id, delivered_at, deliveries, .. } = self.pending_at(index);
             JsonPending { id: JsonId(id), delivered_at, deliveries }
         };
-        let consumer = |place| {
-            let StreamConsumer { name, seen_at, active_at } = self.consumer_at(place);
+        let consumer = |index| {
+            let StreamConsumer { name, seen_at, active_at } = self.consumer_at(index);
             let pending = self.pending(&group.name, Some(&name)).map(pending).collect();
             JsonConsumer { name: JsonText(name), seen_at, active_at, pending }
         };

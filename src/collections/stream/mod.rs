@@ -1,8 +1,10 @@
-//! A stream: entries in the order of their ids, and its consumer groups.
+//! A Redis stream: entries in the order of their ids, and its consumer groups.
 //!
-//! The whole stream is one sorted sequence of cells (`records.rs`), either flat or in one tree of pages. So `XADD`, `XREADGROUP` and
-//! `XACK` each change one key, and an entry that is acknowledged before the next flush is never written to a page as pending. The first
-//! cell is the stream's header. A paged stream keeps the header in its head row.
+//! The whole stream is one sorted sequence of byte strings, called *cells*: its header first, and then one for each entry, group, consumer
+//! and pending entry (`records.rs`). So `XADD`, `XREADGROUP` and `XACK` each change only one key.
+//!
+//! A small stream is stored as one value. A large one is a tree of pages (`paged/`), whose header and most recent changes stay in the key's
+//! own row until that overflows. A pending entry that is acknowledged before then never reaches a page.
 
 mod check;
 mod edit;

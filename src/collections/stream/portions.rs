@@ -2,7 +2,7 @@
 //! of its pending entries. So merging any of the chunks, in any order, yields a valid stream.
 //!
 //! A stream is a sorted sequence of *cells* (byte strings), each of which encodes one *record*. They come in *sections*: the header,
-//! entries, groups, consumers, pending entries, and the `Owned` index (`records.rs`). The code calls a chunk a `portion`.
+//! entries, groups, consumers, pending entries, and the `PendingByConsumer` index (`records.rs`).
 
 use std::ops::ControlFlow;
 
@@ -15,19 +15,19 @@ impl Stream {
     /// A chunk with the cells from the index `start` on, until they take more than `bytes`. Also returns the index after the chunk. If
     /// a cell is unreadable, the chunk has no cells, and so fails every check.
     pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
-        // Stop before the last section, `Owned`. It indexes the pending entries by consumer, and copying those rebuilds it.
-        let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
-        let (mut portion, mut next_index, mut is_sound) = (none.edit(), start, true);
+        // Stop before the last section, `PendingByConsumer`. It indexes the pending entries by consumer, and copying those rebuilds it.
+        let (empty, end) = (Self::default(), self.rank(&CellKey::of(Section::PendingByConsumer)));
+        let (mut chunk, mut next_index, mut is_all_readable) = (empty.edit(), start, true);
         // The chunk has the stream's header, but counts only its own entries.
-        portion.header = self.header();
-        portion.header.length = 0;
+        chunk.header = self.header();
+        chunk.header.length = 0;
         self.walk(start..end, false, |cell| {
             next_index += 1;
-            is_sound &= StreamRecord::read(cell.name).map(|record| self.copy(record, &mut portion)).is_some();
-            if portion.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            is_all_readable &= StreamRecord::read(cell.name).map(|record| self.copy(record, &mut chunk)).is_some();
+            if chunk.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        let portion = if is_sound { portion.finish() } else { Self::default() };
-        (portion, if next_index < end && next_index > start { next_index } else { self.len() })
+        let chunk = if is_all_readable { chunk.finish() } else { Self::default() };
+        (chunk, if next_index < end && next_index > start { next_index } else { self.len() })
     }
 
     /// Copies one record, together with the records that it depends on.
@@ -56,13 +56,13 @@ impl Stream {
     }
 }
 
-/// Adds a record to an edit. The edit derives the header and the `Owned` index itself.
+/// Adds a record to an edit. The edit derives the header and the `PendingByConsumer` index itself.
 fn set(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
     match record {
         StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.words()),
         StreamRecord::Group(group) => _ = to.set_group(group),
         StreamRecord::Consumer(group, consumer) => _ = to.set_consumer(&group, consumer),
         StreamRecord::Pending(group, pending) => _ = to.set_pending(&group, pending),
-        StreamRecord::Header(_) | StreamRecord::Owned(..) => {}
+        StreamRecord::Header(_) | StreamRecord::PendingByConsumer(..) => {}
     }
 }

@@ -1,10 +1,11 @@
-//! Finds the entries, groups, consumers and pending entries of a stream. Each is one *cell*, a key and a value in one sorted sequence
-//! (`records.rs`), and is addressed by its index among all cells, its `place`.
+//! Finds the entries, groups, consumers and pending entries of a stream. Each is one *cell*: a key followed by a value, in one sorted
+//! sequence of byte strings (`records.rs`). A cell is addressed by its index in that sequence.
 //!
-//! The cells are in this order: the header at index 0, the entries, the groups, the consumers, the pending entries by group
-//! (`Section::Pending`), and an index of those by consumer (`Section::Owned`). `Collection::name` returns a whole cell, key and value.
+//! The cells are in this order: the header at index 0, the entries, the groups, the consumers, the pending entries by group, and the
+//! pending entries again by consumer.
 //!
-//! A large stream's cells are stored in pages. If a page is missing, an index yields the default value of its type.
+//! A large stream's cells are stored in pages. If a page is not available, the accessors return defaults. The page source records the miss,
+//! so that the caller can discard the result.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -35,27 +36,32 @@ impl Collection for Stream {
 
 /// Access to cells by index and by key.
 impl Stream {
-    pub(super) fn record(&self, place: usize) -> Option<StreamRecord<'_>> {
-        StreamRecord::read(self.name(place))
+    /// A whole cell, with key and value. It is empty past the end.
+    pub(super) fn cell(&self, index: usize) -> &[u8] {
+        self.name(index)
+    }
+
+    pub(super) fn record(&self, index: usize) -> Option<StreamRecord<'_>> {
+        StreamRecord::read(self.cell(index))
     }
 
     /// How many cells come before the key.
     pub(super) fn rank(&self, CellKey(key): &CellKey) -> usize {
         match &self.0 {
-            Form::Flat(cells) => partition(cells.len(), |place| cells.get(place) < key.as_slice()),
+            Form::Flat(cells) => partition(cells.len(), |index| cells.get(index) < key.as_slice()),
             Form::Paged(paged) => paged.rank_of_cell(key),
         }
     }
 
     /// The index at which the key is or would be inserted, and its value.
     pub(super) fn seek(&self, key: &CellKey) -> (usize, Option<&[u8]>) {
-        let place = self.rank(key);
-        (place, self.name(place).strip_prefix(key.0.as_slice()))
+        let index = self.rank(key);
+        (index, self.cell(index).strip_prefix(key.0.as_slice()))
     }
 
-    fn find(&self, key: &CellKey) -> Option<usize> {
-        let (place, value) = self.seek(key);
-        value.map(|_| place)
+    pub(super) fn find(&self, key: &CellKey) -> Option<usize> {
+        let (index, value) = self.seek(key);
+        value.map(|_| index)
     }
 
     /// The indexes of the keys that begin with `prefix`.
@@ -87,7 +93,10 @@ impl Stream {
 
     /// The indexes of all entries.
     pub fn entries(&self) -> Range<usize> {
-        self.len().min(1)..self.header().length.saturating_add(1).min(self.len())
+        // The entries follow the header. The default stream has no cells at all.
+        let cell_count = self.len();
+        let end = self.header().length.saturating_add(1);
+        cell_count.min(1)..end.min(cell_count)
     }
 
     /// The indexes of the entries whose id is in `ids`.
@@ -118,28 +127,28 @@ impl Stream {
     }
 
     /// The entry's page stays in memory as long as the stream.
-    pub fn entry(&self, place: usize) -> StreamEntry<'_> {
-        StreamEntry::read(self.name(place))
+    pub fn entry(&self, index: usize) -> StreamEntry<'_> {
+        StreamEntry::read(self.cell(index))
     }
 
-    /// Passes the entries at `places` to `visit`, until `visit` breaks. Keeps no pages in memory.
+    /// Passes the entries at `range` to `visit`, until `visit` breaks. Keeps no pages in memory.
     pub fn walk_entries(
         &self,
-        places: Range<usize>,
+        range: Range<usize>,
         is_reverse: bool,
         mut visit: impl FnMut(StreamEntry<'_>) -> ControlFlow<()>,
     ) {
-        self.walk(places, is_reverse, |cell| visit(StreamEntry::read(cell.name)));
+        self.walk(range, is_reverse, |cell| visit(StreamEntry::read(cell.name)));
     }
 
     /// Zero if there are no entries.
     pub fn first_entry_id(&self) -> StreamId {
-        self.entries().next().map_or(StreamId::ZERO, |place| self.entry(place).id)
+        self.entries().next().map_or(StreamId::ZERO, |index| self.entry(index).id)
     }
 
     /// Zero if there are no entries.
     pub fn last_entry_id(&self) -> StreamId {
-        self.entries().next_back().map_or(StreamId::ZERO, |place| self.entry(place).id)
+        self.entries().next_back().map_or(StreamId::ZERO, |index| self.entry(index).id)
     }
 }
 
@@ -150,12 +159,12 @@ impl Stream {
         self.below(CellKey::of(Section::Groups))
     }
 
-    pub fn group_at(&self, place: usize) -> ConsumerGroup {
-        if let Some(StreamRecord::Group(group)) = self.record(place) { group } else { ConsumerGroup::default() }
+    pub fn group_at(&self, index: usize) -> ConsumerGroup {
+        if let Some(StreamRecord::Group(group)) = self.record(index) { group } else { ConsumerGroup::default() }
     }
 
     pub fn group(&self, name: &[u8]) -> Option<ConsumerGroup> {
-        self.find(&CellKey::of(Section::Groups).name(name)).map(|place| self.group_at(place))
+        self.find(&CellKey::of(Section::Groups).name(name)).map(|index| self.group_at(index))
     }
 
     /// The indexes of a group's consumers, sorted by name.
@@ -163,12 +172,12 @@ impl Stream {
         self.below(CellKey::of(Section::Consumers).name(group))
     }
 
-    pub fn consumer_at(&self, place: usize) -> StreamConsumer {
-        if let Some(StreamRecord::Consumer(_, consumer)) = self.record(place) { consumer } else { Default::default() }
+    pub fn consumer_at(&self, index: usize) -> StreamConsumer {
+        if let Some(StreamRecord::Consumer(_, consumer)) = self.record(index) { consumer } else { Default::default() }
     }
 
     pub fn consumer(&self, group: &[u8], name: &[u8]) -> Option<StreamConsumer> {
-        self.find(&CellKey::of(Section::Consumers).name(group).name(name)).map(|place| self.consumer_at(place))
+        self.find(&CellKey::of(Section::Consumers).name(group).name(name)).map(|index| self.consumer_at(index))
     }
 
     /// The indexes of the pending entries of a group, or of one of its consumers, sorted by id.
@@ -179,16 +188,16 @@ impl Stream {
     /// Like `pending`, but only those whose id is in `ids`.
     pub fn pending_in(&self, group: &[u8], consumer: Option<&[u8]>, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         match consumer {
-            Some(consumer) => self.with_ids(CellKey::of(Section::Owned).name(group).name(consumer), ids),
+            Some(consumer) => self.with_ids(CellKey::of(Section::PendingByConsumer).name(group).name(consumer), ids),
             None => self.with_ids(CellKey::of(Section::Pending).name(group), ids),
         }
     }
 
     /// The pending entry at an index that `pending` returned. A consumer's cell has only the id, so the group's cell is looked up.
-    pub fn pending_at(&self, place: usize) -> PendingEntry {
-        match self.record(place) {
+    pub fn pending_at(&self, index: usize) -> PendingEntry {
+        match self.record(index) {
             Some(StreamRecord::Pending(_, pending)) => pending,
-            Some(StreamRecord::Owned(group, _, id)) => self.pending_entry(&group, id).unwrap_or_default(),
+            Some(StreamRecord::PendingByConsumer(group, _, id)) => self.pending_entry(&group, id).unwrap_or_default(),
             _ => PendingEntry::default(),
         }
     }

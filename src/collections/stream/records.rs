@@ -31,11 +31,17 @@ pub(super) enum Section {
     Consumers,
     Pending,
     /// The index of pending entries by consumer.
-    Owned,
+    PendingByConsumer,
 }
 
-const SECTIONS: [Section; 6] =
-    [Section::Header, Section::Entries, Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
+const SECTIONS: [Section; 6] = [
+    Section::Header,
+    Section::Entries,
+    Section::Groups,
+    Section::Consumers,
+    Section::Pending,
+    Section::PendingByConsumer,
+];
 
 /// The key of a cell, or a prefix of such keys.
 #[derive(Debug, Clone)]
@@ -150,7 +156,7 @@ pub struct PendingEntry {
     pub deliveries: i64,
 }
 
-/// One decoded cell. The last three variants begin with the name of their group. `Owned` then has the consumer's name.
+/// One decoded cell. The last three variants begin with the name of their group. `PendingByConsumer` then has the consumer's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StreamRecord<'a> {
     Header(StreamHeader),
@@ -158,7 +164,7 @@ pub(super) enum StreamRecord<'a> {
     Group(ConsumerGroup),
     Consumer(Vec<u8>, StreamConsumer),
     Pending(Vec<u8>, PendingEntry),
-    Owned(Vec<u8>, Vec<u8>, StreamId),
+    PendingByConsumer(Vec<u8>, Vec<u8>, StreamId),
 }
 
 impl<'a> StreamRecord<'a> {
@@ -191,7 +197,7 @@ impl<'a> StreamRecord<'a> {
                     consumer: input.rest().to_vec(),
                 },
             ),
-            Section::Owned => Self::Owned(input.name()?, input.name()?, input.id()?),
+            Section::PendingByConsumer => Self::PendingByConsumer(input.name()?, input.name()?, input.id()?),
         };
         input.0.is_empty().then_some(record)
     }
@@ -203,7 +209,9 @@ impl<'a> StreamRecord<'a> {
             Self::Group(group) => CellKey::of(Section::Groups).name(&group.name),
             Self::Consumer(group, consumer) => CellKey::of(Section::Consumers).name(group).name(&consumer.name),
             Self::Pending(group, pending) => CellKey::of(Section::Pending).name(group).id(pending.id),
-            Self::Owned(group, consumer, id) => CellKey::of(Section::Owned).name(group).name(consumer).id(*id),
+            Self::PendingByConsumer(group, consumer, id) => {
+                CellKey::of(Section::PendingByConsumer).name(group).name(consumer).id(*id)
+            }
         }
     }
 
@@ -221,7 +229,7 @@ impl<'a> StreamRecord<'a> {
             Self::Pending(_, pending) => {
                 [&number(pending.delivered_at)[..], &number(pending.deliveries), &pending.consumer].concat()
             }
-            Self::Owned(..) => Vec::new(),
+            Self::PendingByConsumer(..) => Vec::new(),
         }
     }
 }

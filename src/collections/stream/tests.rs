@@ -65,15 +65,15 @@ proptest! {
 
     #[test]
     fn groups_are_in_the_order_of_their_names(stream in stream()) {
-        prop_assert!(stream.groups().map(|place| stream.group_at(place).name).is_sorted_by(|one, next| one < next));
+        prop_assert!(stream.groups().map(|index| stream.group_at(index).name).is_sorted_by(|one, next| one < next));
     }
 
     #[test]
-    fn changed_bytes_do_no_harm(stream in stream(), place: prop::sample::Index, byte: u8) {
+    fn changed_bytes_do_no_harm(stream in stream(), index: prop::sample::Index, byte: u8) {
         // With one byte overwritten, reading the stored form must not panic, and a dump must be refused or yield a valid value.
         let spoilt = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
-            *place.get_mut(&mut bytes) = byte;
+            *index.get_mut(&mut bytes) = byte;
             Bytes::from(bytes)
         };
         let stored = spoilt(stream.bytes());

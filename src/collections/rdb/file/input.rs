@@ -42,32 +42,34 @@ pub(super) struct FileInput<R> {
     reader: R,
     /// How many bytes were read.
     pub(super) offset: u64,
-    /// The copy of the bytes read since the caller set this to `Some`. It becomes `None` if it would grow past `kept_bytes_max`.
-    pub(super) kept: Option<Vec<u8>>,
-    pub(super) kept_bytes_max: usize,
+    /// The copy of the bytes read since the caller set this to `Some`. It becomes `None` if it would grow past `recorded_bytes_max`.
+    pub(super) recorded: Option<Vec<u8>>,
+    pub(super) recorded_bytes_max: usize,
     /// The length of the longest string that was skipped for being too long.
-    pub(super) passed_over: u64,
+    pub(super) longest_skipped_bytes: u64,
 }
 
 impl<R: Read> FileInput<R> {
     pub(super) fn new(reader: R) -> Self {
-        Self { reader, offset: 0, kept: None, kept_bytes_max: 0, passed_over: 0 }
+        Self { reader, offset: 0, recorded: None, recorded_bytes_max: 0, longest_skipped_bytes: 0 }
     }
 
-    /// Accounts for bytes that were just read: advances the offset, and appends them to `kept`.
+    /// Accounts for bytes that were just read: advances the offset, and appends them to `recorded`.
     fn note(&mut self, bytes: &[u8]) {
         self.offset += bytes.len() as u64;
-        match &mut self.kept {
-            Some(kept) if kept.len() + bytes.len() <= self.kept_bytes_max => kept.extend_from_slice(bytes),
-            _ => self.kept = None,
+        match &mut self.recorded {
+            Some(recorded) if recorded.len() + bytes.len() <= self.recorded_bytes_max => {
+                recorded.extend_from_slice(bytes)
+            }
+            _ => self.recorded = None,
         }
     }
 
-    /// Runs `read` without adding the bytes that it reads to `kept`.
-    pub(super) fn unkept<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
-        let kept = self.kept.take();
+    /// Runs `read` without adding the bytes that it reads to `recorded`.
+    pub(super) fn without_recording<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let recorded = self.recorded.take();
         let read = read(self);
-        self.kept = kept;
+        self.recorded = recorded;
         read
     }
 
@@ -126,7 +128,8 @@ impl<R: Read> FileInput<R> {
             if io::copy(&mut self.reader.by_ref().take(stored), &mut io::sink())? < stored {
                 return Err(DecodeError::Truncated);
             }
-            (self.offset, self.kept, self.passed_over) = (self.offset + stored, None, self.passed_over.max(longest));
+            (self.offset, self.recorded, self.longest_skipped_bytes) =
+                (self.offset + stored, None, self.longest_skipped_bytes.max(longest));
             return Ok(Vec::new());
         }
         let bytes = self.bytes(stored as usize)?;

@@ -5,8 +5,11 @@
 //!   "REDIS0011" or "VALKEY080" │ entries: an opcode and its operands, or a type, a key and an object │ 0xff │ CRC-64
 //! ```
 //!
-//! [`read`](super::read) converts a dump to a value. This module only passes on an object's parts, so it can also parse objects that no
-//! node can store.
+//! - An *object* is one value in Redis' encoding. Its *type byte* says which kind of value and which encoding it is.
+//! - A *dump* is what `DUMP` returns: the type byte, the object, the RDB version and a checksum.
+//! - A *part* is one element of an object, such as a field of a hash (`parts.rs`).
+//!
+//! This module builds no value. It passes the parts to a callback, so it can also parse objects that no node can store.
 
 mod input;
 mod object;
@@ -27,10 +30,12 @@ pub use self::parts::{Omission, PartId, ValuePart};
 pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 /// The first version whose files end with a checksum.
 pub const CHECKSUM_VERSION_MIN: u16 = 5;
-/// The version of Redis 7.2, which has every type that an object kept as a dump can have.
-const KEPT_VERSION_MAX: u16 = 11;
+/// The highest RDB version that the dumps made here are marked with: that of Redis 7.2.
+const DUMP_VERSION_MAX: u16 = 11;
 
-/// The first of the opcodes that begin a file's entries. In Valkey's files, 243 has another meaning, and only a cluster writes it.
+// The opcodes with which a file's entries begin.
+
+/// In Valkey's files, 243 has another meaning, and only a cluster writes it.
 const KEY_METADATA: u8 = 243;
 const SLOT_INFO: u8 = 244;
 const FUNCTIONS: u8 = 245;
@@ -47,7 +52,7 @@ pub const END_OF_FILE: u8 = 255;
 /// How an object is encoded: its type, and the version of the file or dump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectForm {
-    form: u8,
+    type_byte: u8,
     version: u16,
 }
 
@@ -129,10 +134,9 @@ impl<R: Read> RdbReader<R> {
                     input.skip_key_metadata()?;
                     self.has_key_metadata = true;
                 }
-                [form] => {
-                    // Any other byte is an object's type. `passed_over` is the length of the longest string of this key that is skipped.
-                    input.passed_over = 0;
-                    let (key, form) = (input.string()?, ObjectForm { form, version: self.version });
+                [type_byte] => {
+                    input.longest_skipped_bytes = 0;
+                    let (key, form) = (input.string()?, ObjectForm { type_byte, version: self.version });
                     return Ok(FileEntry::Key { database: self.database, key, expires_at, form });
                 }
             }
@@ -142,20 +146,28 @@ impl<R: Read> RdbReader<R> {
     /// Passes the parts of the next object to `sink`. Also keeps the object as a dump, if it has at most `dump_bytes_max` bytes.
     pub fn read_object(
         &mut self,
-        ObjectForm { form, version }: ObjectForm,
+        ObjectForm { type_byte, version }: ObjectForm,
         dump_bytes_max: usize,
         sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
     ) -> Result<DecodedObject, DecodeError> {
-        // The input copies the bytes that it reads into `kept`. A dump is the type byte, those bytes, the version and a checksum.
-        self.input.kept = (dump_bytes_max > 0).then(|| vec![streams::kept_form(form)]);
-        self.input.kept_bytes_max = dump_bytes_max;
+        // For the dump, the input records the bytes that it reads. A newer stream is recorded in the format of Redis 7.2, with that type.
+        self.input.recorded = (dump_bytes_max > 0).then(|| vec![streams::dump_type_byte(type_byte)]);
+        self.input.recorded_bytes_max = dump_bytes_max;
         let omission = std::mem::take(&mut self.has_key_metadata).then_some(Omission::KeyMetadata);
         let mut reader = ObjectReader { input: &mut self.input, sink, omission };
-        if streams::is_stream(form) { streams::read(&mut reader, form) } else { reader.object(form, version) }?;
-        let huge = Some(reader.input.passed_over).filter(|bytes| *bytes > 0).map(Omission::HugeElement);
-        let (omission, mut dump) = (reader.omission.max(huge), self.input.kept.take());
+        if streams::is_stream(type_byte) {
+            streams::read(&mut reader, type_byte)?;
+        } else {
+            reader.object(type_byte, version)?;
+        }
+        let mut omission = reader.omission;
+        if self.input.longest_skipped_bytes > 0 {
+            // A string was too long to be read. The greater omission is the more serious one.
+            omission = omission.max(Some(Omission::HugeElement(self.input.longest_skipped_bytes)));
+        }
+        let mut dump = self.input.recorded.take();
         if let Some(dump) = &mut dump {
-            dump.extend(version.min(KEPT_VERSION_MAX).to_le_bytes());
+            dump.extend(version.min(DUMP_VERSION_MAX).to_le_bytes());
             dump.extend(CHECKSUM.checksum(dump).to_le_bytes());
         }
         Ok(DecodedObject { omission, dump })
@@ -168,18 +180,19 @@ pub fn read_dump(
     dump_bytes_max: usize,
     sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
 ) -> Result<DecodedObject, DecodeError> {
-    let (all, sum) = dump.split_last_chunk().ok_or(DecodeError::Truncated)?;
-    let (object, version) = all.split_last_chunk().ok_or(DecodeError::Truncated)?;
-    if CHECKSUM.checksum(all) != u64::from_le_bytes(*sum) {
+    let (checksummed, checksum) = dump.split_last_chunk().ok_or(DecodeError::Truncated)?;
+    let (object, version) = checksummed.split_last_chunk().ok_or(DecodeError::Truncated)?;
+    if CHECKSUM.checksum(checksummed) != u64::from_le_bytes(*checksum) {
         return Err(DecodeError::Malformed);
     }
     let mut reader = RdbReader::new(object);
-    let mut form = reader.input.array()?;
-    if form == [KEY_METADATA] {
+    let [mut type_byte] = reader.input.array()?;
+    if type_byte == KEY_METADATA {
         reader.input.skip_key_metadata()?;
-        (reader.has_key_metadata, form) = (true, reader.input.array()?);
+        reader.has_key_metadata = true;
+        [type_byte] = reader.input.array()?;
     }
-    let form = ObjectForm { form: u8::from_le_bytes(form), version: u16::from_le_bytes(*version) };
+    let form = ObjectForm { type_byte, version: u16::from_le_bytes(*version) };
     let decoded = reader.read_object(form, dump_bytes_max, sink)?;
     if reader.offset() == object.len() as u64 { Ok(decoded) } else { Err(DecodeError::Malformed) }
 }

@@ -1,5 +1,5 @@
-//! Decodes one object (a key's value) of RDB, Redis' snapshot format, into its parts: elements, fields or members. `form` is the object's
-//! type byte. Ziplists, listpacks and intsets are Redis' ways to pack many small items into one string.
+//! Decodes one object (a key's value) of RDB, Redis' snapshot format, into its parts: elements, fields or members. `type_byte` is the
+//! object's type byte. Ziplists, listpacks and intsets are Redis' ways to pack many small items into one string.
 
 use std::io::Read;
 use std::ops::ControlFlow;
@@ -45,8 +45,8 @@ impl<R: Read> ObjectReader<'_, R> {
     }
 
     /// Reads an object of any type but a stream. `version` is the file's RDB version.
-    pub(super) fn object(&mut self, form: u8, version: u16) -> Result<(), DecodeError> {
-        match (form, version >= VALKEY_VERSION_MIN) {
+    pub(super) fn object(&mut self, type_byte: u8, version: u16) -> Result<(), DecodeError> {
+        match (type_byte, version >= VALKEY_VERSION_MIN) {
             (STRING, _) => self.plain(ValuePart::Text),
             (LIST, _) => self.counted(|this| this.plain(ValuePart::Item)),
             (LIST_ZIPLIST, _) => self.packed(Unpacked::ziplist, ValuePart::Item),
@@ -59,16 +59,18 @@ impl<R: Read> ObjectReader<'_, R> {
             (SET, _) => self.counted(|this| this.plain(ValuePart::Member)),
             (SET_INTSET, _) => self.packed(Unpacked::intset, ValuePart::Member),
             (SET_LISTPACK, _) => self.packed(Unpacked::listpack, ValuePart::Member),
-            (ZSET | ZSET_TEXT, _) => self.counted(|this| this.scored(form)),
+            (ZSET | ZSET_TEXT, _) => self.counted(|this| this.scored(type_byte)),
             (ZSET_ZIPLIST, _) => self.tuples(Unpacked::ziplist, scored),
             (ZSET_LISTPACK, _) => self.tuples(Unpacked::listpack, scored),
             (HASH, _) => self.counted(Self::field),
             (HASH_ZIPLIST, _) => self.tuples(Unpacked::ziplist, field),
             (HASH_LISTPACK, _) => self.tuples(Unpacked::listpack, field),
-            (HASH_EXPIRING_OF_VALKEY, true) | (HASH_EXPIRING | HASH_LISTPACK_EXPIRING, false) => self.expiring(form),
+            (HASH_EXPIRING_OF_VALKEY, true) | (HASH_EXPIRING | HASH_LISTPACK_EXPIRING, false) => {
+                self.expiring(type_byte)
+            }
             (MODULE, _) => self.module(),
             (ARRAY, false) => self.array(),
-            _ => Err(DecodeError::UnknownType(form)),
+            _ => Err(DecodeError::UnknownType(type_byte)),
         }
     }
 
@@ -89,9 +91,9 @@ impl<R: Read> ObjectReader<'_, R> {
     }
 
     /// Reads a member of a sorted set. The older form has its score as text, with two special lengths for the infinities.
-    fn scored(&mut self, form: u8) -> Result<(), DecodeError> {
+    fn scored(&mut self, type_byte: u8) -> Result<(), DecodeError> {
         let member = self.input.string()?;
-        let score = match form {
+        let score = match type_byte {
             ZSET => f64::from_le_bytes(self.input.array()?),
             _ => match self.input.array()? {
                 [254] => f64::INFINITY,
@@ -105,9 +107,10 @@ impl<R: Read> ObjectReader<'_, R> {
     /// Unpacks the items of the next string. There are no items if the string is skipped for being too long.
     pub(super) fn unpack(&mut self, unpack: Unpack) -> Result<Unpacked, DecodeError> {
         // A plain list without size limits collects the items, whatever the object's type.
-        let (mut items, string) = (Unpacked::within(ValueType::List, usize::MAX, usize::MAX), self.input.string()?);
-        // A skipped string is read as empty, and sets `passed_over`.
-        if !string.is_empty() || self.input.passed_over == 0 {
+        let (mut items, string) =
+            (Unpacked::with_limits(ValueType::List, usize::MAX, usize::MAX), self.input.string()?);
+        // A skipped string is read as empty, and sets `longest_skipped_bytes`.
+        if !string.is_empty() || self.input.longest_skipped_bytes == 0 {
             unpack(&mut items, &string)?;
         }
         Ok(items)
@@ -131,13 +134,13 @@ impl<R: Read> ObjectReader<'_, R> {
     }
 
     /// Reads a hash with an expiry time for each field. A hash keeps that encoding even when none of its fields expires any more.
-    fn expiring(&mut self, form: u8) -> Result<(), DecodeError> {
+    fn expiring(&mut self, type_byte: u8) -> Result<(), DecodeError> {
         let mut expires = false;
-        if form != HASH_EXPIRING_OF_VALKEY {
+        if type_byte != HASH_EXPIRING_OF_VALKEY {
             // The earliest of the times.
             self.input.millis()?;
         }
-        match form {
+        match type_byte {
             // A field that does not expire has the time 0 in Redis' two forms, and -1 in Valkey's, which is the last arm.
             HASH_LISTPACK_EXPIRING => self.tuples(Unpacked::listpack, |[name, value, time]| {
                 expires |= time != b"0";
@@ -164,7 +167,7 @@ impl<R: Read> ObjectReader<'_, R> {
     fn module(&mut self) -> Result<(), DecodeError> {
         const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let id = self.input.number()?;
-        let name = (0..9).filter_map(|place| LETTERS.get((id >> (58 - 6 * place) & 0x3f) as usize));
+        let name = (0..9).filter_map(|index| LETTERS.get((id >> (58 - 6 * index) & 0x3f) as usize));
         self.omit(Omission::Type(name.copied().map(char::from).collect()));
         self.input.skip_module_values()
     }

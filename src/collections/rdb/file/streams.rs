@@ -1,5 +1,5 @@
 //! Decodes a stream in RDB, Redis' snapshot format, into its parts: entries, counters, and consumer groups. The entries come in *nodes*,
-//! each packed into one string (a listpack). `form` is the object's type byte, which is higher for newer versions of Redis.
+//! each packed into one string (a listpack). `type_byte` is the object's type byte, which is higher for newer versions of Redis.
 //!
 //! The reader also keeps the bytes that it reads, as the object's *dump*. `reader.emit` passes on a decoded part, and `reader.omit`
 //! records something that Outrigger cannot store.
@@ -23,13 +23,13 @@ const SAME_FIELDS: i64 = 2;
 /// A group's pending entries come before their owners, so they are held in memory, at 40 bytes each, until the owners are read.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 
-pub(super) fn is_stream(form: u8) -> bool {
-    [STREAM, STREAM_COUNTED, STREAM_ACTIVE, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&form)
+pub(super) fn is_stream(type_byte: u8) -> bool {
+    [STREAM, STREAM_COUNTED, STREAM_ACTIVE, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&type_byte)
 }
 
 /// The type of the dump that is kept of an object. A stream's dump leaves out what was added after Redis 7.2.
-pub(super) fn kept_form(form: u8) -> u8 {
-    if is_stream(form) { form.min(STREAM_ACTIVE) } else { form }
+pub(super) fn dump_type_byte(type_byte: u8) -> u8 {
+    if is_stream(type_byte) { type_byte.min(STREAM_ACTIVE) } else { type_byte }
 }
 
 /// A pending entry: one that was delivered `count` times, last at `at`, and is not acknowledged.
@@ -42,8 +42,8 @@ struct Delivered {
 }
 
 /// Reads a stream in its stored order: the nodes of entries, the length and last id, the counters, the groups, and the producers. What is
-/// read within `unkept` is left out of the dump that is kept of the object.
-pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
+/// read within `without_recording` is left out of the dump that is kept of the object.
+pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(), DecodeError> {
     for _ in 0..reader.input.number()? {
         let base = raw_id(reader.input.string()?.try_into().map_err(|_| DecodeError::Malformed)?);
         let items = reader.unpack(Unpacked::listpack)?;
@@ -52,13 +52,13 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Resul
     // Skip the stream's length.
     reader.input.number()?;
     let (last_id, mut counters) = (id(reader.input)?, None);
-    if form >= STREAM_COUNTED {
+    if type_byte >= STREAM_COUNTED {
         let (_first, max_deleted) = (id(reader.input)?, id(reader.input)?);
         counters = Some((reader.input.number()?, max_deleted));
     }
     reader.emit(ValuePart::StreamEnd { last_id, counters })?;
-    (0..reader.input.number()?).try_for_each(|_| group(reader, form))?;
-    if form >= STREAM_PRODUCERS && reader.input.unkept(skip_producers)? > 0 {
+    (0..reader.input.number()?).try_for_each(|_| group(reader, type_byte))?;
+    if type_byte >= STREAM_PRODUCERS && reader.input.without_recording(skip_producers)? > 0 {
         reader.omit(Omission::ProducerIds);
     }
     Ok(())
@@ -114,9 +114,9 @@ fn entries<'a, R: Read>(
 
 /// Reads a consumer group: its name and position, its pending entries sorted by id, and its consumers, each with the ids that it owns.
 /// The pending entries are emitted last, once their owners are known.
-fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
+fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(), DecodeError> {
     let (name, last_id) = (reader.input.string()?, id(reader.input)?);
-    let entries_read = if form >= STREAM_COUNTED { reader.input.number()? } else { u64::MAX };
+    let entries_read = if type_byte >= STREAM_COUNTED { reader.input.number()? } else { u64::MAX };
     reader.emit(ValuePart::Group {
         name,
         last_id,
@@ -135,12 +135,12 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
     for _ in 0..reader.input.number()? {
         let name = reader.input.string()?;
         // Skip when the consumer was last seen and, since Redis 7.2, last active: 8 bytes each.
-        reader.input.bytes(if form >= STREAM_ACTIVE { 16 } else { 8 })?;
+        reader.input.bytes(if type_byte >= STREAM_ACTIVE { 16 } else { 8 })?;
         let count = reader.input.number()?;
         for _ in 0..count {
             let id = raw_id(reader.input.array()?);
-            let place = pending.binary_search_by_key(&id, |entry| entry.id).ok();
-            if let Some(entry) = place.and_then(|place| pending.get_mut(place)) {
+            let index = pending.binary_search_by_key(&id, |entry| entry.id).ok();
+            if let Some(entry) = index.and_then(|index| pending.get_mut(index)) {
                 entry.owner = u32::try_from(owners.len()).ok();
             }
         }
@@ -148,8 +148,8 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
         reader.emit(ValuePart::Consumer(name))?;
     }
     // Skip the ids of the pending entries that have no consumer.
-    if form >= STREAM_UNOWNED {
-        reader.input.unkept(|input| (0..input.number()?).try_for_each(|_| input.array::<16>().map(drop)))?;
+    if type_byte >= STREAM_UNOWNED {
+        reader.input.without_recording(|input| (0..input.number()?).try_for_each(|_| input.array::<16>().map(drop)))?;
     }
     for Delivered { id, at, count, owner } in pending {
         match owner.and_then(|owner| owners.get(owner as usize)).cloned() {
