@@ -25,7 +25,7 @@ pub(super) struct Backlog {
     /// The keys that are being copied. Those that came from the queue have the time of their change.
     claimed: HashMap<DatabaseKey, Option<Duration>>,
     /// The notifications of all changes before this time have been received.
-    pub(super) heard_until: Duration,
+    pub(super) notified_until: Duration,
     /// Since when changes may be missing from the queue, and why.
     pub(super) gap: Option<(Duration, &'static str)>,
 }

@@ -37,7 +37,7 @@ pub(super) struct Checkpoints<'a> {
     /// By database, the checkpoints of an interrupted run that this one resumes.
     earlier: BTreeMap<u64, Checkpoint>,
     /// The databases with keys that may not be from the source.
-    pub(super) occupied: BTreeSet<u64>,
+    pub(super) databases_with_foreign_keys: BTreeSet<u64>,
     /// No database that is copied had keys when this run began.
     pub(super) is_target_empty: bool,
     /// The databases that have a checkpoint.
@@ -60,10 +60,11 @@ impl<'a> Checkpoints<'a> {
     ) -> Result<Self, Failure> {
         // Include the target's identity: a target that restarts can lose keys, and then be given a checkpoint that counts them as done.
         let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
-        let mut occupied: BTreeSet<_> = to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
-        let (is_target_empty, mut link) = (occupied.is_empty(), to.server.listing_link());
+        let mut databases_with_foreign_keys: BTreeSet<_> =
+            to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
+        let (is_target_empty, mut link) = (databases_with_foreign_keys.is_empty(), to.server.listing_link());
         let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
-        for database in occupied.clone().into_iter().filter(|_| !to.is_check) {
+        for database in databases_with_foreign_keys.clone().into_iter().filter(|_| !to.is_check) {
             link.database = database;
             let found = link.ask(&[b"GET", &name()]).await?;
             let Some(found) = found.text().and_then(|text| serde_json::from_slice::<Checkpoint>(text).ok()) else {
@@ -72,7 +73,7 @@ impl<'a> Checkpoints<'a> {
             written.insert(database);
             if Some(&found.source) == source.as_ref() {
                 // A database that was empty before the first run holds only keys from the source.
-                occupied.retain(|other| *other != database || !found.was_empty);
+                databases_with_foreign_keys.retain(|other| *other != database || !found.was_empty);
                 earlier.extend(resumes.then_some((database, found)));
             }
         }
@@ -80,7 +81,7 @@ impl<'a> Checkpoints<'a> {
             to.tally.remark("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
         let (written, under_way) = (RefCell::new(written), RefCell::default());
-        Ok(Self { to, source, earlier, occupied, is_target_empty, written, under_way })
+        Ok(Self { to, source, earlier, databases_with_foreign_keys, is_target_empty, written, under_way })
     }
 
     /// Where to begin in a database.
@@ -103,7 +104,12 @@ impl<'a> Checkpoints<'a> {
         let reached = reached.filter(|(database, _)| !self.to.is_check && self.to.server.has_database(*database));
         let Some(((database, position), source)) = reached.zip(self.source.clone()) else { return Ok(()) };
         let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
-        let checkpoint = Checkpoint { source, position, was_empty: !self.occupied.contains(&database), has_problems };
+        let checkpoint = Checkpoint {
+            source,
+            position,
+            was_empty: !self.databases_with_foreign_keys.contains(&database),
+            has_problems,
+        };
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
         link.database = database;
         if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", LIFE_SECONDS]).await?.error() {

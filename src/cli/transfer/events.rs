@@ -11,7 +11,7 @@ use super::backlog::Backlog;
 use super::link::{Backoff, Link, StepFailure, within};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
 use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
-use super::worker::Ends;
+use super::worker::Endpoints;
 use crate::cli::failure::{Failure, complain};
 
 const SETTING: &[u8] = b"notify-keyspace-events";
@@ -43,9 +43,9 @@ enum SourceEvent {
     Other,
 }
 
-/// A connection that is subscribed to the source's notifications. `ends` describes the transfer and its two servers.
+/// A connection that is subscribed to the source's notifications. `endpoints` describes the transfer and its two servers.
 pub(super) struct Subscription<'a> {
-    ends: &'a Ends,
+    endpoints: &'a Endpoints,
     wire: Wire,
 }
 
@@ -105,10 +105,10 @@ fn not_on(source: &Server) -> Failure {
 
 impl<'a> Subscription<'a> {
     /// Subscribes, and makes sure that the source sends notifications.
-    pub(super) async fn open(ends: &'a Ends, setting: &NotifySetting) -> Result<Self, Failure> {
-        let mut this = Self { ends, wire: subscribe(ends).await.map_err(StepFailure::into_failure)? };
-        let mut link = ends.source.link();
-        setting.turn_on(&ends.source, &mut link).await?;
+    pub(super) async fn open(endpoints: &'a Endpoints, setting: &NotifySetting) -> Result<Self, Failure> {
+        let mut this = Self { endpoints, wire: subscribe(endpoints).await.map_err(StepFailure::into_failure)? };
+        let mut link = endpoints.source.link();
+        setting.turn_on(&endpoints.source, &mut link).await?;
         if setting.is_hidden.get() {
             Box::pin(this.probe()).await?;
         }
@@ -117,7 +117,7 @@ impl<'a> Subscription<'a> {
 
     /// Tests a setting that cannot be read: creates and deletes a key of each type in one transaction, and expects the events.
     async fn probe(&mut self) -> Result<(), Failure> {
-        let (source, key) = (&self.ends.source, format!("{OWN_PREFIX}probe").into_bytes());
+        let (source, key) = (&self.endpoints.source, format!("{OWN_PREFIX}probe").into_bytes());
         let mut commands = Pipeline::of(&[b"MULTI"]);
         for (command, arguments) in PROBES {
             commands.push(&[&[command.as_bytes(), &key], arguments].concat());
@@ -125,7 +125,7 @@ impl<'a> Subscription<'a> {
         }
         commands.push(&[b"EXEC"]);
         let mut link = source.link();
-        link.database = self.ends.database.unwrap_or(0);
+        link.database = self.endpoints.database.unwrap_or(0);
         if link.transact(&commands).await.is_err() {
             complain(&format!(
                 "{} allows neither CONFIG nor a write, so it is unknown whether notify-keyspace-events has EA. \
@@ -151,14 +151,15 @@ impl<'a> Subscription<'a> {
 
     /// Notes changes in the backlog, and subscribes again when the connection breaks. Returns only if that fails.
     pub(super) async fn listen(mut self, backlog: &RefCell<Backlog>) -> Result<Infallible, Failure> {
-        let ends = self.ends;
+        let endpoints = self.endpoints;
         loop {
             let Wire { replies, commands } = &mut self.wire;
-            let Err(why) = tokio::try_join!(keep_pinging(ends, commands), note_changes(ends, replies, backlog));
-            complain(&format!("the subscription to {} was lost: {why}", ends.source.name()));
+            let Err(why) =
+                tokio::try_join!(keep_pinging(endpoints, commands), note_changes(endpoints, replies, backlog));
+            complain(&format!("the subscription to {} was lost: {why}", endpoints.source.name()));
             let mut backoff = Backoff::default();
             self.wire = loop {
-                match subscribe(ends).await {
+                match subscribe(endpoints).await {
                     Ok(wire) => break wire,
                     Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
                     Err(other) => return Err(other.into_failure()),
@@ -166,22 +167,22 @@ impl<'a> Subscription<'a> {
             };
             // Changes may have been missed meanwhile. Noting that gap starts a comparison of the two servers, which must not begin before
             // the new subscription is in place.
-            let since = backlog.borrow().heard_until;
+            let since = backlog.borrow().notified_until;
             backlog.borrow_mut().note_gap(since, "notifications were missed");
         }
     }
 }
 
 /// Opens a connection, and subscribes it to the key events of the databases that are transferred.
-async fn subscribe(ends: &Ends) -> Result<Wire, StepFailure> {
-    let databases = match ends.database {
+async fn subscribe(endpoints: &Endpoints) -> Result<Wire, StepFailure> {
+    let databases = match endpoints.database {
         Some(only) => vec![only.to_string()],
         // On an Outrigger node, a pattern covers only one database.
-        None if ends.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
+        None if endpoints.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
-    let link = ends.source.link();
-    let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", ends.source.name()));
+    let link = endpoints.source.link();
+    let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", endpoints.source.name()));
     let mut wire = link.dial().await?;
     for (place, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
@@ -208,20 +209,24 @@ fn ping(now: Duration) -> Pipeline {
     Pipeline::of(&[b"PING", &word(&now.as_nanos())])
 }
 
-async fn keep_pinging(ends: &Ends, commands: &mut PipelineWriter) -> io::Result<Infallible> {
+async fn keep_pinging(endpoints: &Endpoints, commands: &mut PipelineWriter) -> io::Result<Infallible> {
     loop {
-        commands.send(&ping(ends.clock.monotonic())).await?;
+        commands.send(&ping(endpoints.clock.monotonic())).await?;
         tokio::time::sleep(PING_EVERY).await;
     }
 }
 
-async fn note_changes(ends: &Ends, replies: &mut FrameReader, backlog: &RefCell<Backlog>) -> io::Result<Infallible> {
+async fn note_changes(
+    endpoints: &Endpoints,
+    replies: &mut FrameReader,
+    backlog: &RefCell<Backlog>,
+) -> io::Result<Infallible> {
     loop {
-        let (heard, now) = (next_event(replies).await?, ends.clock.monotonic());
+        let (heard, now) = (next_event(replies).await?, endpoints.clock.monotonic());
         match heard {
             SourceEvent::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
             SourceEvent::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
-            SourceEvent::Pong(asked) => backlog.borrow_mut().heard_until = asked,
+            SourceEvent::Pong(asked) => backlog.borrow_mut().notified_until = asked,
             SourceEvent::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
         }
     }

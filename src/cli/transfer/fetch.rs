@@ -31,10 +31,10 @@ impl<'a> Fetcher<'a> {
     /// Asks for each key's size. If the server refuses `MEMORY USAGE`, all sizes count as zero. A large value is then recognized only
     /// when its dump exceeds the budget for replies, and is discarded.
     pub(super) async fn new(link: &mut Link<'_>, keys: &'a [Vec<u8>]) -> Result<Self, Failure> {
-        let mut questions = Pipeline::default();
-        keys.iter().for_each(|key| questions.push(&[b"MEMORY", b"USAGE", key]));
+        let mut queries = Pipeline::default();
+        keys.iter().for_each(|key| queries.push(&[b"MEMORY", b"USAGE", key]));
         // The replies are numbers, so the budget for their strings is 0.
-        let sizes: Vec<_> = link.ask_all(&questions, 0).await?.iter().map(|size| size.number().unwrap_or(0)).collect();
+        let sizes: Vec<_> = link.ask_all(&queries, 0).await?.iter().map(|size| size.number().unwrap_or(0)).collect();
         Ok(Self { keys, sizes: sizes.into_iter() })
     }
 
@@ -44,19 +44,19 @@ impl<'a> Fetcher<'a> {
         server: &Server,
         link: &mut Link<'_>,
     ) -> Result<Option<Vec<(&'a [u8], Fetched)>>, Failure> {
-        let (mut questions, mut asked, mut bytes) = (Pipeline::default(), Vec::new(), 0);
+        let (mut queries, mut asked, mut bytes) = (Pipeline::default(), Vec::new(), 0);
         while bytes < DUMPS_BYTES_MAX
             && let Some((key, size)) = self.keys.split_off_first().zip(self.sizes.next())
         {
             let is_large = size > DUMPS_BYTES_MAX;
             if !is_large {
-                questions.push(&[b"DUMP", key]);
-                ask_expiry(server, key, &mut questions);
+                queries.push(&[b"DUMP", key]);
+                ask_expiry(server, key, &mut queries);
                 bytes += size;
             }
             asked.push((key.as_slice(), is_large));
         }
-        let mut replies = link.ask_all(&questions, BATCH_REPLY_BYTES_MAX).await?.into_iter();
+        let mut replies = link.ask_all(&queries, BATCH_REPLY_BYTES_MAX).await?.into_iter();
         let mut fetched = Vec::with_capacity(asked.len());
         for (key, is_large) in asked {
             if is_large {
@@ -66,14 +66,14 @@ impl<'a> Fetcher<'a> {
             let found = match (replies.next().unwrap_or_default(), expiry(server, link, &mut replies)) {
                 (Frame::Error(line), _) => Err(link.step_failure(&line)),
                 (_, Err(step_failure)) => Err(step_failure),
-                (Frame::Nil, _) | (_, Ok(None)) => Ok(Fetched::Absent),
-                (Frame::Text(dump), Ok(Some(expires_at))) => Ok(Fetched::Dump { dump, expires_at }),
+                (Frame::Nil, _) | (_, Ok(KeyExpiry::Absent)) => Ok(Fetched::Absent),
+                (Frame::Text(dump), Ok(KeyExpiry::Present { expires_at })) => Ok(Fetched::Dump { dump, expires_at }),
                 // The dump did not fit in the memory budget, and was dropped.
                 _ => Ok(Fetched::Large),
             };
             match found {
                 Ok(found) => fetched.push((key, found)),
-                Err(StepFailure::OfKey(why)) => fetched.push((key, Fetched::Refused(why))),
+                Err(StepFailure::KeyError(why)) => fetched.push((key, Fetched::Refused(why))),
                 Err(other) => return Err(other.into_failure()),
             }
         }
@@ -83,28 +83,35 @@ impl<'a> Fetcher<'a> {
 
 /// Asks for the absolute expiry time, because a time to live would be extended by however long the copy takes. Servers before version 7
 /// lack `PEXPIRETIME`, so `expiry` adds their `PTTL` to their `TIME`.
-pub(super) fn ask_expiry(server: &Server, key: &[u8], questions: &mut Pipeline) {
+pub(super) fn ask_expiry(server: &Server, key: &[u8], queries: &mut Pipeline) {
     if server.is_version_7 {
-        questions.push(&[b"PEXPIRETIME", key]);
+        queries.push(&[b"PEXPIRETIME", key]);
     } else {
-        questions.push(&[b"TIME"]);
-        questions.push(&[b"PTTL", key]);
+        queries.push(&[b"TIME"]);
+        queries.push(&[b"PTTL", key]);
     }
 }
 
-/// Takes the replies to [`ask_expiry`]. `None` if the key has no value, `Some(None)` if it never expires, else Unix milliseconds.
+pub(super) enum KeyExpiry {
+    /// The key has no value.
+    Absent,
+    /// `expires_at` is in Unix milliseconds, and `None` for a key that never expires.
+    Present { expires_at: Option<i64> },
+}
+
+/// Takes the replies to [`ask_expiry`].
 pub(super) fn expiry(
     server: &Server,
     link: &Link<'_>,
     replies: &mut impl Iterator<Item = Frame>,
-) -> Result<Option<Option<i64>>, StepFailure> {
+) -> Result<KeyExpiry, StepFailure> {
     let now = (!server.is_version_7).then(|| replies.next().unwrap_or_default());
-    let told = replies.next().unwrap_or_default();
-    let since = now.map_or(Ok(0), |now| now.millis().ok_or_else(|| link.unexpected("TIME", &now)))?;
-    match told {
-        Frame::Integer(-2) => Ok(None),
-        Frame::Integer(-1) => Ok(Some(None)),
-        Frame::Integer(millis) => Ok(Some(Some(since.saturating_add(millis)))),
+    let reply = replies.next().unwrap_or_default();
+    let base_millis = now.map_or(Ok(0), |now| now.millis().ok_or_else(|| link.unexpected("TIME", &now)))?;
+    match reply {
+        Frame::Integer(-2) => Ok(KeyExpiry::Absent),
+        Frame::Integer(-1) => Ok(KeyExpiry::Present { expires_at: None }),
+        Frame::Integer(millis) => Ok(KeyExpiry::Present { expires_at: Some(base_millis.saturating_add(millis)) }),
         other => Err(link.unexpected("PTTL", &other)),
     }
 }

@@ -16,13 +16,14 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::checkpoint::Checkpoints;
 use super::fetch::DUMPS_BYTES_MAX;
-use super::record::{Encoded, FileFrom, PartSink, Record};
+use super::record::{Encoded, OffsetReader, PartSink, Record};
 use super::server::local_millis;
 use super::writer::{BATCH_KEYS_MAX, Destination, WORKERS, Writer};
 use crate::cli::failure::{Failure, cannot};
 
-pub(super) const FUNCTIONS_STAY: &str =
+pub(super) const FUNCTIONS_WARNING: &str =
     "the source's functions stay behind: Outrigger has scripts (EVAL), but no functions";
+const MODULE_DATA_WARNING: &str = "what modules keep beside keys, such as indexes, stays behind";
 
 pub(super) struct RdbFile {
     path: PathBuf,
@@ -43,9 +44,21 @@ struct RecordBatch {
     end: u64,
     records: Vec<Record>,
     /// The estimated memory of `records`, in bytes.
-    weight: usize,
+    bytes: usize,
     /// A warning about data in the file that is not a key.
-    remark: Option<&'static str>,
+    warning: Option<&'static str>,
+}
+
+impl RecordBatch {
+    fn is_full(&self) -> bool {
+        self.records.len() >= BATCH_KEYS_MAX || self.bytes >= DUMPS_BYTES_MAX
+    }
+
+    /// Hands the batch to the workers, and leaves an empty one that starts where it ended. Blocking.
+    fn send_and_reset(&mut self, batches: &Sender<Self>) -> Result<(), DecodeError> {
+        let next = Self { start: self.end, end: self.end, ..Self::default() };
+        batches.blocking_send(std::mem::replace(self, next)).map_err(|_| DecodeError::Abandoned)
+    }
 }
 
 impl RdbFile {
@@ -60,7 +73,7 @@ impl RdbFile {
         let Some(version) = RdbReader::of_file(&*file).map(|reader| reader.version()) else {
             return Err(cannot("read", path, "it is no RDB file, as SAVE and `redis-cli --rdb` write them"));
         };
-        if version >= CHECKSUM_VERSION_MIN && !is_whole(&file, bytes).map_err(unreadable)? {
+        if version >= CHECKSUM_VERSION_MIN && !has_valid_checksum(&file, bytes).map_err(unreadable)? {
             let why = "its checksum is wrong: it is damaged, cut short, or an append-only file. Nothing was written";
             return Err(cannot("import", path, why));
         }
@@ -68,41 +81,43 @@ impl RdbFile {
         Ok(Self { path: path.into(), file, bytes, identity, offset: Cell::new(0) })
     }
 
-    /// Writes all of the file's keys to `to`. `checkpoints` records the progress, so that an interrupted import can resume.
-    pub(super) async fn import(&self, to: &Destination, checkpoints: &Checkpoints<'_>) -> Result<(), Failure> {
+    /// Writes all of the file's keys to `target`. `checkpoints` records the progress, so that an interrupted import can resume.
+    pub(super) async fn import(&self, target: &Destination, checkpoints: &Checkpoints<'_>) -> Result<(), Failure> {
         let (sender, receiver) = mpsc::channel(1);
         let file = Arc::clone(&self.file);
-        let reading = tokio::task::spawn_blocking(move || read(&file, &sender));
+        let reading = tokio::task::spawn_blocking(move || read_file(&file, &sender));
         let batches = &Mutex::new(receiver);
-        try_join_all((0..WORKERS).map(|_| Box::pin(self.work(to, checkpoints, batches)))).await?;
+        try_join_all((0..WORKERS).map(|_| Box::pin(self.run_worker(target, checkpoints, batches)))).await?;
         reading.await.map_err(Failure::other)?.map_err(|(offset, why)| {
-            let way_out = "load it into a server of its version, and import from that";
-            cannot("read all of", &self.path, format!("at byte {offset}, {why}; {way_out}"))
+            let advice = "load it into a server of its version, and import from that";
+            cannot("read all of", &self.path, format!("at byte {offset}, {why}; {advice}"))
         })
     }
 
     /// One worker: takes batches and writes their unexpired records, until the reading thread ends.
-    async fn work(
+    async fn run_worker(
         &self,
-        to: &Destination,
+        target: &Destination,
         checkpoints: &Checkpoints<'_>,
         batches: &Mutex<Receiver<RecordBatch>>,
     ) -> Result<(), Failure> {
-        let mut writer = Writer::new(to);
+        let mut writer = Writer::new(target);
         loop {
             let next = batches.lock().await.recv().await;
-            let Some(RecordBatch { database, start, end, mut records, remark, .. }) = next else { return Ok(()) };
+            let Some(RecordBatch { database, start, end, mut records, warning, .. }) = next else { return Ok(()) };
             self.offset.set(end);
-            remark.into_iter().for_each(|remark| to.tally.remark(remark));
+            if let Some(warning) = warning {
+                target.tally.remark(warning);
+            }
             // Skip a batch that an earlier run has imported, according to its checkpoint.
             if records.is_empty() || end <= checkpoints.position(database) {
                 continue;
             }
             let (batch, count) = (checkpoints.begin(database, start), records.len());
             // The time on the target's clock.
-            let now = local_millis() + to.server.lead_millis;
+            let now = local_millis() + target.server.clock_offset_millis;
             records.retain(|record| record.expires_at.is_none_or(|millis| millis > now));
-            to.tally.expired.add(count - records.len());
+            target.tally.expired.add(count - records.len());
             writer.link.database = database;
             writer.write(records).await?;
             checkpoints.end(batch, &mut writer.link).await?;
@@ -111,7 +126,7 @@ impl RdbFile {
 }
 
 /// Whether the file ends with its end marker and the right checksum. Zeros pass too: a server with `rdbchecksum no` writes those.
-fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
+fn has_valid_checksum(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
     // The end-of-file marker, and a checksum of 8 bytes.
     let mut tail = [0; 9];
     file.read_exact_at(&mut tail, bytes.saturating_sub(9))?;
@@ -119,7 +134,7 @@ fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
     if last != END_OF_FILE || sum == [0; 8] {
         return Ok(last == END_OF_FILE);
     }
-    let (mut reader, mut digest) = (FileFrom::buffered(file, 0).take(bytes.saturating_sub(8)), CHECKSUM.digest());
+    let (mut reader, mut digest) = (OffsetReader::buffered(file, 0).take(bytes.saturating_sub(8)), CHECKSUM.digest());
     while let chunk @ [_, ..] = reader.fill_buf()? {
         let length = chunk.len();
         digest.update(chunk);
@@ -129,36 +144,46 @@ fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
 }
 
 /// Sends the file's records in batches. An error comes with its offset in the file.
-fn read(file: &Arc<File>, batches: &Sender<RecordBatch>) -> Result<(), (u64, DecodeError)> {
-    let mut reader = RdbReader::of_file(FileFrom::buffered(file, 0)).ok_or((0, DecodeError::Malformed))?;
+fn read_file(file: &Arc<File>, batches: &Sender<RecordBatch>) -> Result<(), (u64, DecodeError)> {
+    let mut reader = RdbReader::of_file(OffsetReader::buffered(file, 0)).ok_or((0, DecodeError::Malformed))?;
     let mut batch = RecordBatch::default();
-    let send = |batch: &mut RecordBatch| {
-        let next = RecordBatch { start: batch.end, end: batch.end, ..RecordBatch::default() };
-        batches.blocking_send(std::mem::replace(batch, next)).map_err(|_| DecodeError::Abandoned)
-    };
-    let mut read_all = || loop {
-        let (database, key, expires_at, form) = match reader.next_entry()? {
-            FileEntry::Key { database, key, expires_at, form } => (database, key, expires_at, form),
-            FileEntry::End => return Ok(()),
-            other => {
-                batch.remark = Some(match other {
-                    FileEntry::Functions => FUNCTIONS_STAY,
-                    _ => "what modules keep beside keys, such as indexes, stays behind",
-                });
-                send(&mut batch)?;
-                continue;
+    let result = read_entries(file, &mut reader, &mut batch, batches);
+    // Even after an error, the records before it are imported.
+    let last_sent = batch.send_and_reset(batches);
+    result.and(last_sent).map_err(|why| (reader.offset(), why))
+}
+
+/// Reads up to the end of the file, and sends each full batch. The last records stay in `batch`.
+fn read_entries(
+    file: &Arc<File>,
+    reader: &mut RdbReader<impl io::Read>,
+    batch: &mut RecordBatch,
+    batches: &Sender<RecordBatch>,
+) -> Result<(), DecodeError> {
+    loop {
+        match reader.next_entry()? {
+            FileEntry::Key { database, key, expires_at, form } => {
+                if database != batch.database || batch.is_full() {
+                    batch.send_and_reset(batches)?;
+                }
+                // Where to read the value a second time, if it turns out to be so large that it has to be written in chunks.
+                let value_location = Encoded::InFile { file: Arc::clone(file), offset: reader.offset(), form };
+                let decode_value = |bytes_max, sink: PartSink<'_>| reader.read_object(form, bytes_max, sink);
+                let record = Record::new(key, expires_at, decode_value, value_location)?;
+                batch.database = database;
+                batch.end = reader.offset();
+                batch.bytes += record.weight();
+                batch.records.push(record);
             }
-        };
-        if database != batch.database || batch.records.len() >= BATCH_KEYS_MAX || batch.weight >= DUMPS_BYTES_MAX {
-            send(&mut batch)?;
+            FileEntry::Functions => {
+                batch.warning = Some(FUNCTIONS_WARNING);
+                batch.send_and_reset(batches)?;
+            }
+            FileEntry::ModuleData => {
+                batch.warning = Some(MODULE_DATA_WARNING);
+                batch.send_and_reset(batches)?;
+            }
+            FileEntry::End => return Ok(()),
         }
-        // Where to read the value a second time, if it turns out to be so large that it has to be written in chunks.
-        let again = Encoded::InFile { file: Arc::clone(file), offset: reader.offset(), form };
-        let read = |bytes_max, sink: PartSink<'_>| reader.read_object(form, bytes_max, sink);
-        let record = Record::new(key, expires_at, read, again)?;
-        (batch.database, batch.end, batch.weight) = (database, reader.offset(), batch.weight + record.weight());
-        batch.records.push(record);
-    };
-    let read: Result<(), DecodeError> = read_all();
-    read.and(send(&mut batch)).map_err(|why| (reader.offset(), why))
+    }
 }

@@ -130,16 +130,16 @@ async fn of_large(
     let mut backoff = Backoff::default();
     loop {
         let (mut sum, (sender, mut receiver)) = (PartSum { has_counters, ..PartSum::default() }, mpsc::channel(1));
-        let (ending, ()) = tokio::join!(pages::read(server, link, key, sender), async {
+        let (metadata, ()) = tokio::join!(pages::read(server, link, key, sender), async {
             while let Some(parts) = receiver.recv().await {
                 parts.iter().for_each(|part| sum.add(part));
             }
         });
-        return match ending {
-            Ok(ending) if ending.has_changed => Ok(Fingerprint::Unreadable),
-            Ok(ending) if ending.is_absent => Ok(Fingerprint::Absent),
-            Ok(ending) => Ok(Fingerprint::of(&sum, ending.expires_at, ending.omission.as_ref())),
-            Err(StepFailure::OfKey(_)) => Ok(Fingerprint::Unreadable),
+        return match metadata {
+            Ok(metadata) if metadata.has_changed => Ok(Fingerprint::Unreadable),
+            Ok(metadata) if metadata.is_absent => Ok(Fingerprint::Absent),
+            Ok(metadata) => Ok(Fingerprint::of(&sum, metadata.expires_at, metadata.omission.as_ref())),
+            Err(StepFailure::KeyError(_)) => Ok(Fingerprint::Unreadable),
             Err(StepFailure::Fatal(failure)) => Err(failure),
             Err(StepFailure::Transient(why)) => {
                 backoff.wait(&why).await?;

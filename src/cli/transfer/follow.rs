@@ -21,7 +21,7 @@ use super::events::{NotifySetting, Subscription};
 use super::link::Link;
 use super::pass::{self, Task};
 use super::server::Info;
-use super::worker::{Ends, Worker};
+use super::worker::{Endpoints, Worker};
 use super::writer::BATCH_KEYS_MAX;
 use crate::cli::failure::{Failure, complain};
 use crate::cli::output::count;
@@ -30,7 +30,7 @@ use crate::cli::signals::Signals;
 /// The number of workers that drain the backlog.
 const FOLLOWERS: usize = 4;
 /// A worker that finds no full batch sleeps this long, so that a key that is written all the time is not copied all the time.
-const REST: Duration = Duration::from_millis(20);
+const PAUSE: Duration = Duration::from_millis(20);
 /// How often the source is asked whether it has done something that sends no notification.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How many times the last comparison is tried, if notifications are missed while it runs.
@@ -46,9 +46,9 @@ enum Phase {
     LastComparison,
 }
 
-/// Values from `INFO` that change when keys change without notifications.
+/// Values from the source's `INFO`. If one of them changes, keys may have changed without notifications.
 #[derive(PartialEq, Eq)]
-struct Marks {
+struct SourceFingerprint {
     run_id: Option<String>,
     /// It changes when a replica loads another history.
     replication_id: Option<String>,
@@ -56,7 +56,7 @@ struct Marks {
     calls: [Option<u64>; 3],
 }
 
-impl Marks {
+impl SourceFingerprint {
     async fn read(link: &mut Link<'_>) -> Result<Self, Failure> {
         let run_id = Info::ask(link, "server").await?.get("run_id").map(str::to_owned);
         let replication_id = Info::ask(link, "replication").await?.get("master_replid").map(str::to_owned);
@@ -66,70 +66,91 @@ impl Marks {
     }
 }
 
+/// What a sweep does with the surplus keys that it may not delete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UndeletedKeys {
+    Ignore,
+    ReportAsProblems,
+}
+
 /// The state of a transfer with `--follow`. Its times are those of the monotonic clock.
 pub(super) struct Follow<'a> {
-    ends: &'a Ends,
+    endpoints: &'a Endpoints,
     backlog: &'a RefCell<Backlog>,
     checkpoints: &'a Checkpoints<'a>,
-    /// Keys that only the target has are deleted, whoever wrote them.
-    deletes: bool,
+    /// `--delete`: keys that only the target has are deleted, even if they never came from the source.
+    deletes_foreign_keys: bool,
     /// Turns on the source's keyspace notifications, and restores the former setting at the end.
-    setting: NotifySetting,
+    notify_setting: NotifySetting,
     phase: Cell<Phase>,
     /// The first signal has arrived.
-    is_ending: Cell<bool>,
+    is_stop_requested: Cell<bool>,
     /// The workers copy the changes up to this time, and leave later ones to the last comparison.
-    ends_at: Cell<Option<Duration>>,
+    copy_until: Cell<Option<Duration>>,
 }
 
 impl<'a> Follow<'a> {
     pub(super) fn new(
-        ends: &'a Ends,
+        endpoints: &'a Endpoints,
         backlog: &'a RefCell<Backlog>,
         checkpoints: &'a Checkpoints<'a>,
-        deletes: bool,
+        deletes_foreign_keys: bool,
     ) -> Self {
-        let (setting, phase, is_ending, ends_at) = Default::default();
-        Self { ends, backlog, checkpoints, deletes, setting, phase, is_ending, ends_at }
+        let (notify_setting, phase, is_stop_requested, copy_until) = Default::default();
+        Self {
+            endpoints,
+            backlog,
+            checkpoints,
+            deletes_foreign_keys,
+            notify_setting,
+            phase,
+            is_stop_requested,
+            copy_until,
+        }
     }
 
     /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
-        let (backlog, compared) = (self.backlog.borrow(), count(self.ends.to.tally.compared.get(), "key"));
-        // The target is current up to the earliest of: the oldest uncopied change, a gap, and the last confirmed notification.
-        let known = [backlog.oldest(), backlog.gap.map(|(since, _)| since)].into_iter().flatten();
-        let since = known.fold(backlog.heard_until, Duration::min);
+        let (backlog, compared) = (self.backlog.borrow(), count(self.endpoints.to.tally.compared.get(), "key"));
+        // The target is current up to the last confirmed notification, unless an uncopied change or a gap is older.
+        let mut current_until = backlog.notified_until;
+        if let Some(oldest_change) = backlog.oldest() {
+            current_until = current_until.min(oldest_change);
+        }
+        if let Some((gap_start, _)) = backlog.gap {
+            current_until = current_until.min(gap_start);
+        }
         let behind = |since| format!("{:.1} s behind", self.now().saturating_sub(since).as_secs_f64());
         let waiting = count(backlog.len() as u64, "changed key");
         match self.phase.get() {
             Phase::FirstPass => format!("{}; {waiting} to copy", first_pass()),
-            Phase::Following => format!("following: {}, {waiting} to copy", behind(since)),
-            Phase::Reconciling(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
+            Phase::Following => format!("following: {}, {waiting} to copy", behind(current_until)),
+            Phase::Reconciling(gap) => format!("following: {}, {compared} compared", behind(current_until.min(gap))),
             Phase::LastComparison => format!("comparing both sides: {compared}"),
         }
     }
 
     fn now(&self) -> Duration {
-        self.ends.clock.monotonic()
+        self.endpoints.clock.monotonic()
     }
 
     /// Runs the transfer, while it listens for notifications and signals.
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
-        let subscription = Box::pin(Subscription::open(self.ends, &self.setting)).await?;
-        let ended = tokio::select! {
-            ended = Box::pin(self.transfer()) => ended,
+        let subscription = Box::pin(Subscription::open(self.endpoints, &self.notify_setting)).await?;
+        let result = tokio::select! {
+            result = Box::pin(self.transfer()) => result,
             Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
             Err(failure) = self.handle_signals(signals) => Err(failure),
         };
-        self.setting.restore(&self.ends.source).await;
-        ended
+        self.notify_setting.restore(&self.endpoints.source).await;
+        result
     }
 
     /// Handles signals: the first starts the last comparison, and the second aborts.
     async fn handle_signals(&self, mut signals: Signals) -> Result<Infallible, Failure> {
         signals.next().await;
-        self.is_ending.set(true);
+        self.is_stop_requested.set(true);
         complain("ending: what is left is copied, then both sides are compared. Another signal stops at once");
         signals.next().await;
         Err(Failure::Other("stopped before both sides were compared".to_owned()))
@@ -137,120 +158,130 @@ impl<'a> Follow<'a> {
 
     /// Copies and follows until the first signal, and then compares both sides a last time.
     async fn transfer(&self) -> Result<(), Failure> {
-        let mut link = self.ends.source.link();
-        let mut marks = Marks::read(&mut link).await?;
-        let followers = try_join_all((0..FOLLOWERS).map(|_| Box::pin(self.keep_up())));
-        tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut marks)))?;
+        let mut link = self.endpoints.source.link();
+        let mut fingerprint = SourceFingerprint::read(&mut link).await?;
+        let followers = try_join_all((0..FOLLOWERS).map(|_| Box::pin(self.drain_backlog())));
+        tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut fingerprint)))?;
         self.phase.set(Phase::LastComparison);
         // A comparison counts only if it leaves no gap: a time in which notifications may have been missed.
         for _ in 0..LAST_COMPARISONS_MAX {
             self.backlog.borrow_mut().gap = None;
-            self.ends.to.tally.begin_comparison();
+            self.endpoints.to.tally.begin_comparison();
             // Copy the keys that differ, and report those that still differ. Then look for keys that only the target has.
-            pass::run(self.ends, Task::Verify, None).await?;
-            self.sweep(true).await?;
+            pass::run(self.endpoints, Task::Verify, None).await?;
+            self.sweep(UndeletedKeys::ReportAsProblems).await?;
             self.await_notifications().await;
-            self.detect_gap(&mut link, &mut marks).await?;
+            self.detect_gap(&mut link, &mut fingerprint).await?;
             if self.backlog.borrow().gap.is_none() {
-                return Box::pin(self.list_late_changes()).await;
+                return Box::pin(self.report_late_changes()).await;
             }
         }
         Err(Failure::Other("changes were missed during each comparison; stop the source's writers first".to_owned()))
     }
 
-    /// One worker's loop: copies keys from the backlog, until none that changed before `ends_at` is left.
-    async fn keep_up(&self) -> Result<(), Failure> {
-        let mut worker = Worker::new(self.ends);
+    /// One worker's loop: copies keys from the backlog, until none that changed before `copy_until` is left.
+    async fn drain_backlog(&self) -> Result<(), Failure> {
+        let mut worker = Worker::new(self.endpoints);
         loop {
-            let ends_at = self.ends_at.get();
-            let taken = self.backlog.borrow_mut().take(BATCH_KEYS_MAX, ends_at.unwrap_or(Duration::MAX));
-            let keys: usize = taken.values().map(Vec::len).sum();
+            let copy_until = self.copy_until.get();
+            // Taking keys *claims* them: no other worker copies them until this one has.
+            let taken = self.backlog.borrow_mut().take(BATCH_KEYS_MAX, copy_until.unwrap_or(Duration::MAX));
+            let key_count: usize = taken.values().map(Vec::len).sum();
             for (database, keys) in taken {
                 worker.select(database);
                 worker.copy_claimed(keys).await?;
             }
             // Stop if the end is set and nothing is left. Before that, pause after a batch that was not full.
-            match (keys, ends_at) {
+            match (key_count, copy_until) {
                 (0, Some(_)) => return Ok(()),
-                (..BATCH_KEYS_MAX, None) => sleep(REST).await,
+                (..BATCH_KEYS_MAX, None) => sleep(PAUSE).await,
                 _ => {}
             }
         }
     }
 
     /// Runs the first pass. Then, until a signal comes, compares all keys whenever notifications may have been missed.
-    async fn supervise(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
+    async fn supervise(&self, link: &mut Link<'_>, fingerprint: &mut SourceFingerprint) -> Result<(), Failure> {
         // An empty target gets every key. Otherwise copy only the keys that differ, and look for keys that only the target has.
         if self.checkpoints.is_target_empty {
-            pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
+            pass::run(self.endpoints, Task::Copy, Some(self.checkpoints)).await?;
         } else {
-            pass::run(self.ends, Task::Reconcile, Some(self.checkpoints)).await?;
-            self.sweep(false).await?;
+            pass::run(self.endpoints, Task::Reconcile, Some(self.checkpoints)).await?;
+            self.sweep(UndeletedKeys::Ignore).await?;
         }
         self.checkpoints.remove().await?;
         self.phase.set(Phase::Following);
         complain(&format!("all keys are copied; {}", self.status(String::new)));
         complain("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
-        while !self.is_ending.get() {
-            self.detect_gap(link, marks).await?;
+        while !self.is_stop_requested.get() {
+            self.detect_gap(link, fingerprint).await?;
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
                 complain(&format!("{why}; comparing all keys"));
                 self.phase.set(Phase::Reconciling(since));
-                self.ends.to.tally.begin_comparison();
-                pass::run(self.ends, Task::Reconcile, None).await?;
-                self.sweep(false).await?;
+                self.endpoints.to.tally.begin_comparison();
+                pass::run(self.endpoints, Task::Reconcile, None).await?;
+                self.sweep(UndeletedKeys::Ignore).await?;
             }
             self.phase.set(Phase::Following);
             sleep(CHECK_EVERY).await;
         }
         self.await_notifications().await;
-        self.ends_at.set(Some(self.now()));
+        self.copy_until.set(Some(self.now()));
         Ok(())
     }
 
-    /// Notes a gap if the source has done something that sends no notification: see `Marks`. An Outrigger node as the source needs no such
-    /// check, because it sends notifications for those things too.
-    async fn detect_gap(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
-        if self.ends.source.is_node {
+    /// Notes a gap if the source has done something that sends no notification: see `SourceFingerprint`. An Outrigger node as the source
+    /// needs no such check, because it sends notifications for those things too.
+    async fn detect_gap(&self, link: &mut Link<'_>, fingerprint: &mut SourceFingerprint) -> Result<(), Failure> {
+        if self.endpoints.source.is_node {
             return Ok(());
         }
-        let before = std::mem::replace(marks, Marks::read(link).await?);
-        let why = if before.run_id != marks.run_id {
+        let before = std::mem::replace(fingerprint, SourceFingerprint::read(link).await?);
+        let why = if before.run_id != fingerprint.run_id {
             "the source has restarted, or another server has taken its place"
-        } else if before.calls != marks.calls {
+        } else if before.calls != fingerprint.calls {
             "a database of the source was flushed or swapped"
         } else {
             "the source has another history of replication"
         };
-        if before != *marks {
+        if before != *fingerprint {
             self.backlog.borrow_mut().note_gap(self.now(), why);
         }
-        // `turn_on` returns true if it found notifications turned off.
-        if Box::pin(self.setting.turn_on(&self.ends.source, link)).await? {
+        let were_notifications_off = Box::pin(self.notify_setting.turn_on(&self.endpoints.source, link)).await?;
+        if were_notifications_off {
             self.backlog.borrow_mut().note_gap(self.now(), "notifications were turned off");
         }
         Ok(())
     }
 
-    /// Deletes the keys that only the target has. Without `--delete`, only in databases whose keys all came from the source. With `lists`,
-    /// the keys that stay are reported as problems.
-    async fn sweep(&self, lists: bool) -> Result<(), Failure> {
-        let kept = if self.deletes { BTreeSet::new() } else { self.checkpoints.occupied.clone() };
-        pass::run(self.ends, Task::Sweep { kept: &kept, lists, is_forced: self.deletes }, None).await
+    /// Deletes the keys that only the target has.
+    async fn sweep(&self, undeleted: UndeletedKeys) -> Result<(), Failure> {
+        // Without `--delete`, spare the databases that may have keys from somewhere else than the source.
+        let spared_databases = if self.deletes_foreign_keys {
+            BTreeSet::new()
+        } else {
+            self.checkpoints.databases_with_foreign_keys.clone()
+        };
+        let task = Task::Sweep {
+            spared_databases: &spared_databases,
+            reports_undeleted: undeleted == UndeletedKeys::ReportAsProblems,
+            deletes_after_restart: self.deletes_foreign_keys,
+        };
+        pass::run(self.endpoints, task, None).await
     }
 
     /// Waits until every change up to now is in the backlog.
     async fn await_notifications(&self) {
         let now = self.now();
-        while self.backlog.borrow().heard_until < now {
-            sleep(REST).await;
+        while self.backlog.borrow().notified_until < now {
+            sleep(PAUSE).await;
         }
     }
 
     /// Reports as problems the keys that changed during the last comparison and now differ. They show that the source is still in use.
-    async fn list_late_changes(&self) -> Result<(), Failure> {
-        let (mut worker, until) = (Worker::new(self.ends), self.now());
+    async fn report_late_changes(&self) -> Result<(), Failure> {
+        let (mut worker, until) = (Worker::new(self.endpoints), self.now());
         loop {
             let taken = self.backlog.borrow_mut().take(BATCH_KEYS_MAX, until);
             if taken.is_empty() {
@@ -259,7 +290,7 @@ impl<'a> Follow<'a> {
             for (database, keys) in taken {
                 worker.select(database);
                 for key in worker.differing(keys).await? {
-                    if !self.ends.to.tally.has_problem(database, &key) {
+                    if !self.endpoints.to.tally.has_problem(database, &key) {
                         worker
                             .writer
                             .problem(&key, "it was written during the comparison; stop the source's writers first");

@@ -28,7 +28,7 @@ pub(super) enum StepFailure {
     /// A transient failure: another try may succeed. It is unknown whether this one had an effect.
     Transient(String),
     /// This key cannot be moved, and others can.
-    OfKey(String),
+    KeyError(String),
     Fatal(Failure),
 }
 
@@ -42,7 +42,7 @@ impl StepFailure {
     pub(super) fn into_failure(self) -> Failure {
         match self {
             Self::Transient(why) => Failure::Unavailable(why),
-            Self::OfKey(why) => Failure::Other(why),
+            Self::KeyError(why) => Failure::Other(why),
             Self::Fatal(failure) => failure,
         }
     }
@@ -104,7 +104,7 @@ impl<'a> Link<'a> {
         let said = format!("{name} answers: {line}");
         match first_word(line) {
             _ if is_transient(line) => StepFailure::Transient(said),
-            "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::OfKey(said),
+            "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::KeyError(said),
             "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
             _ => Failure::Other(said).into(),
         }
@@ -115,7 +115,7 @@ impl<'a> Link<'a> {
         match reply.error() {
             Some(line) => self.step_failure(line),
             None => {
-                StepFailure::OfKey(format!("{} answers {command} in a form that Redis does not", self.address.name))
+                StepFailure::KeyError(format!("{} answers {command} in a form that Redis does not", self.address.name))
             }
         }
     }

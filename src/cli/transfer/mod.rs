@@ -45,12 +45,12 @@ use serde_json::json;
 
 use self::address::{Address, TlsFiles};
 use self::checkpoint::Checkpoints;
-use self::file::{FUNCTIONS_STAY, RdbFile};
+use self::file::{FUNCTIONS_WARNING, RdbFile};
 use self::follow::Follow;
 use self::pass::Task;
 use self::server::Server;
 use self::tally::Tally;
-use self::worker::Ends;
+use self::worker::Endpoints;
 use self::writer::Destination;
 use super::failure::Failure;
 use super::global::Global;
@@ -186,34 +186,39 @@ impl TransferOptions {
     async fn between(&self, source: Address, target: Address, global: &Global) -> Result<(), Failure> {
         let database = source.database.or(target.database);
         let (source, to) = (Server::open(source).await?, self.destination(target, global).await?);
-        let ends =
-            &Ends { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
-        let keys = self.survey(ends).await?;
+        let endpoints =
+            &Endpoints { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
+        let keys = self.survey(endpoints).await?;
         // `--follow` does not resume: it has missed the changes since the earlier run, so it compares all keys.
-        let (source, resumes) = (ends.source.identity.clone(), !self.restart && !self.follow);
-        let checkpoints = &Checkpoints::load(&ends.to, source, |database| ends.moves(database), resumes).await?;
-        let line = || format!("{}; the source has {keys}", done(&ends.to, ends.clock.monotonic()));
-        if let Some(backlog) = &ends.backlog {
-            let follow = Follow::new(ends, backlog, checkpoints, self.delete);
+        let (source, resumes) = (endpoints.source.identity.clone(), !self.restart && !self.follow);
+        let checkpoints =
+            &Checkpoints::load(&endpoints.to, source, |database| endpoints.moves(database), resumes).await?;
+        let line = || format!("{}; the source has {keys}", done(&endpoints.to, endpoints.clock.monotonic()));
+        if let Some(backlog) = &endpoints.backlog {
+            let follow = Follow::new(endpoints, backlog, checkpoints, self.delete);
             progress::show(|| follow.status(line), Box::pin(follow.run())).await?;
         } else {
-            progress::show(line, Box::pin(pass::run(ends, Task::Copy, Some(checkpoints)))).await?;
+            progress::show(line, Box::pin(pass::run(endpoints, Task::Copy, Some(checkpoints)))).await?;
             if self.delete {
-                // A second pass deletes the target's keys that the source lacks. It spares no database (`kept`), lists no problems
-                // (`lists`), and deletes nothing if the source has restarted (`is_forced`).
-                let sweep = Task::Sweep { kept: &BTreeSet::new(), lists: false, is_forced: false };
-                let line = || format!("{} deleted", count(ends.to.tally.deleted.get(), "key"));
-                progress::show(line, Box::pin(pass::run(ends, sweep, None))).await?;
+                // A second pass deletes the target's keys that the source lacks. It spares no database (`spared_databases`), lists no
+                // problems (`reports_undeleted`), and deletes nothing if the source has restarted (`deletes_after_restart`).
+                let sweep = Task::Sweep {
+                    spared_databases: &BTreeSet::new(),
+                    reports_undeleted: false,
+                    deletes_after_restart: false,
+                };
+                let line = || format!("{} deleted", count(endpoints.to.tally.deleted.get(), "key"));
+                progress::show(line, Box::pin(pass::run(endpoints, sweep, None))).await?;
             }
             checkpoints.remove().await?;
-            Box::pin(fail_if_restarted(ends)).await?;
+            Box::pin(fail_if_restarted(endpoints)).await?;
         }
-        self.conclude(&ends.to, checkpoints, ends.clock.monotonic(), global)
+        self.conclude(&endpoints.to, checkpoints, endpoints.clock.monotonic(), global)
     }
 
     /// Warns of what will not be copied as it is. Returns how many keys there are to move.
-    async fn survey(&self, ends: &Ends) -> Result<u64, Failure> {
-        let Ends { source, to: Destination { server: target, tally, .. }, .. } = ends;
+    async fn survey(&self, endpoints: &Endpoints) -> Result<u64, Failure> {
+        let Endpoints { source, to: Destination { server: target, tally, .. }, .. } = endpoints;
         if source.is_in_cluster {
             let part = format!("{} has only its part of a Redis Cluster's keys", source.name());
             if self.follow || self.delete {
@@ -221,8 +226,8 @@ impl TransferOptions {
             }
             tally.remark(&format!("{part}: import from each primary"));
         }
-        // `lead_millis` is how far a server's clock is ahead of this machine's.
-        let apart = source.lead_millis.abs_diff(target.lead_millis);
+        // `clock_offset_millis` is how far a server's clock is ahead of this machine's.
+        let apart = source.clock_offset_millis.abs_diff(target.clock_offset_millis);
         if apart > CLOCKS_APART_MILLIS_MAX {
             let seconds = apart / 1000;
             tally.remark(&format!(
@@ -230,11 +235,11 @@ impl TransferOptions {
             ));
         }
         if !source.link().ask(&[b"FUNCTION", b"LIST"]).await?.items().is_empty() {
-            tally.remark(FUNCTIONS_STAY);
+            tally.remark(FUNCTIONS_WARNING);
         }
         let mut moved = 0;
         for (database, keys) in source.key_counts().await? {
-            if ends.moves(database) {
+            if endpoints.moves(database) {
                 moved += keys;
             } else {
                 let keys = count(keys, "key");
@@ -298,8 +303,8 @@ impl TransferOptions {
 
 /// Fails if either server has restarted during the run. A `SCAN` cursor is valid only in the Redis process that issued it, so keys of
 /// the source may have been skipped. A target may have lost what was written.
-async fn fail_if_restarted(ends: &Ends) -> Result<(), Failure> {
-    for server in [&ends.source, &ends.to.server] {
+async fn fail_if_restarted(endpoints: &Endpoints) -> Result<(), Failure> {
+    for server in [&endpoints.source, &endpoints.to.server] {
         let mut link = server.link();
         if server.has_restarted(&mut link).await? {
             return Err(Failure::Other(format!(

@@ -6,7 +6,7 @@
 use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
 use tokio::sync::mpsc::Sender;
 
-use super::fetch::{ask_expiry, expiry};
+use super::fetch::{KeyExpiry, ask_expiry, expiry};
 use super::link::{Link, StepFailure};
 use super::server::Server;
 use super::wire::{Frame, Pipeline, word};
@@ -15,9 +15,14 @@ use super::wire::{Frame, Pipeline, word};
 pub(super) const CHUNK_PARTS_MAX: usize = 1024;
 pub(super) const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
+/// The first page is small, because the size of the elements is still unknown.
+const FIRST_PAGE_ELEMENTS: usize = 8;
+/// The byte limit for replies that consist of numbers and status words. The link keeps such short strings regardless.
+const NO_LONG_STRINGS: usize = 0;
+
 /// What is known of a value once all its chunks are read.
 #[derive(Default)]
-pub(super) struct Ending {
+pub(super) struct ValueMetadata {
     /// In Unix milliseconds.
     pub(super) expires_at: Option<i64>,
     pub(super) is_absent: bool,
@@ -33,38 +38,46 @@ pub(super) async fn read(
     link: &mut Link<'_>,
     key: &[u8],
     chunks: Sender<Vec<ValuePart>>,
-) -> Result<Ending, StepFailure> {
+) -> Result<ValueMetadata, StepFailure> {
     link.ask(&[b"UNWATCH"]).await?;
-    // Start with pages of 8 elements, as their size is still unknown.
-    let mut pager = Pager { server, link, key, chunks, count: 8, omission: None };
+    let mut pager = Pager { server, link, key, chunks, count: FIRST_PAGE_ELEMENTS, omission: None };
     pager.ask(&[b"WATCH", key]).await?;
-    let connection = pager.link.connections;
-    let read = pager.value().await;
+    let connections_at_watch = pager.link.connections;
+    let read_result = pager.value().await;
     let Pager { link, omission, .. } = pager;
-    // Ask for the expiry, and then run a transaction that writes nothing. Its `EXEC` returns nil if the watched key has changed.
-    let (mut questions, mut unchanged) = (Pipeline::default(), Pipeline::of(&[b"MULTI"]));
-    ask_expiry(server, key, &mut questions);
-    // Only an Outrigger node gets a command in the transaction. A Redis that is at its `maxmemory` could refuse any command there.
-    if server.is_node {
-        unchanged.push(&[b"EXISTS", key]);
+
+    let mut expiry_query = Pipeline::default();
+    ask_expiry(server, key, &mut expiry_query);
+    let expiry_replies = link.ask_all(&expiry_query, NO_LONG_STRINGS).await?;
+    let was_written = end_watch(server, link, key).await?;
+    // A reconnect loses the `WATCH`, so it counts as a change.
+    let has_changed = was_written || link.connections != connections_at_watch;
+    match read_result {
+        // The change may have caused the error, for example by giving the key another type.
+        Err(StepFailure::KeyError(why)) if has_changed => return Err(StepFailure::Transient(why)),
+        other => other?,
     }
-    unchanged.push(&[b"EXEC"]);
-    // The 0 is the byte limit for strings in the replies. Very short ones are kept regardless, and no others are expected.
-    let replies = link.ask_all(&questions, 0).await?;
+    let (is_absent, expires_at) = match expiry(server, link, &mut expiry_replies.into_iter())? {
+        KeyExpiry::Absent => (true, None),
+        KeyExpiry::Present { expires_at } => (false, expires_at),
+    };
+    Ok(ValueMetadata { expires_at, is_absent, has_changed, omission })
+}
+
+/// Ends the `WATCH` on `key` with a transaction that writes nothing. Returns whether the key was written while it was watched.
+async fn end_watch(server: &Server, link: &mut Link<'_>, key: &[u8]) -> Result<bool, StepFailure> {
+    let mut transaction = Pipeline::of(&[b"MULTI"]);
+    // For an Outrigger node the transaction reads the key. For Redis it stays empty: at its `maxmemory`, Redis could refuse any command.
+    if server.is_node {
+        transaction.push(&[b"EXISTS", key]);
+    }
+    transaction.push(&[b"EXEC"]);
     // `EXEC` is not retried: whatever its reply, it ends the `WATCH`.
-    let executed = Box::pin(link.exchange(&unchanged, 0)).await?.pop().unwrap_or_default();
-    if let Some(line) = executed.error() {
+    let exec_reply = Box::pin(link.exchange(&transaction, NO_LONG_STRINGS)).await?.pop().unwrap_or_default();
+    if let Some(line) = exec_reply.error() {
         return Err(link.step_failure(line));
     }
-    // A reconnect loses the `WATCH`, so it counts as a change.
-    let has_changed = executed == Frame::Nil || link.connections != connection;
-    match read {
-        // The change may have caused the error, for example by giving the key another type.
-        Err(StepFailure::OfKey(why)) if has_changed => return Err(StepFailure::Transient(why)),
-        read => read?,
-    }
-    let found = expiry(server, link, &mut replies.into_iter())?;
-    Ok(Ending { expires_at: found.flatten(), is_absent: found.is_none(), has_changed, omission })
+    Ok(exec_reply == Frame::Nil)
 }
 
 struct Pager<'a, 'b> {
@@ -94,14 +107,19 @@ impl Pager<'_, '_> {
             }
             b"stream" => Box::pin(self.stream()).await,
             other => {
-                self.omission = Some(Omission::Type(String::from_utf8_lossy(other).into_owned()));
+                self.note_omission(Omission::Type(String::from_utf8_lossy(other).into_owned()));
                 Ok(())
             }
         }
     }
 
-    async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, StepFailure> {
-        match self.link.ask(words).await? {
+    /// Records something that cannot be copied, unless something more serious is already recorded.
+    fn note_omission(&mut self, omission: Omission) {
+        self.omission = self.omission.take().max(Some(omission));
+    }
+
+    async fn ask(&mut self, arguments: &[&[u8]]) -> Result<Frame, StepFailure> {
+        match self.link.ask(arguments).await? {
             Frame::Error(line) => Err(self.link.step_failure(&line)),
             reply => Ok(reply),
         }
@@ -111,13 +129,15 @@ impl Pager<'_, '_> {
     /// strings that the link has `dropped`, it is requested again with a single element.
     async fn page(&mut self, command: impl Fn(usize) -> Vec<Vec<u8>>) -> Result<Frame, StepFailure> {
         loop {
-            let words = command(self.count);
-            match self.ask(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await {
+            let arguments = command(self.count);
+            match self.ask(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>()).await {
                 Ok(reply) if reply.dropped().is_none() => return Ok(reply),
                 // A node refuses a reply that is too long.
-                Ok(_) | Err(StepFailure::OfKey(_)) if self.count > 1 => self.count = 1,
+                Ok(_) | Err(StepFailure::KeyError(_)) if self.count > 1 => self.count = 1,
                 Ok(_) => {
-                    return Err(StepFailure::OfKey("it has an element that is larger than any setting allows".into()));
+                    return Err(StepFailure::KeyError(
+                        "it has an element that is larger than any setting allows".into(),
+                    ));
                 }
                 Err(step_failure) => return Err(step_failure),
             }
@@ -126,25 +146,27 @@ impl Pager<'_, '_> {
 
     /// Passes a chunk on, and sizes the next page by this one's elements. The count at most quadruples.
     async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), StepFailure> {
-        let weight: usize = parts.iter().map(ValuePart::weight).sum();
-        let fitting = CHUNK_BYTES_SOFT_MAX * parts.len() / weight.max(1);
         if parts.is_empty() {
             return Ok(());
         }
-        self.omission = self.omission.take().max(parts.iter().filter_map(ValuePart::exceeded_limit).max());
-        self.count = fitting.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
-        self.chunks.send(parts).await.map_err(|_| StepFailure::OfKey("its chunks were not taken".to_owned()))
+        if let Some(omission) = parts.iter().filter_map(ValuePart::exceeded_limit).max() {
+            self.note_omission(omission);
+        }
+        let bytes: usize = parts.iter().map(ValuePart::weight).sum();
+        let elements_that_fit = CHUNK_BYTES_SOFT_MAX * parts.len() / bytes.max(1);
+        self.count = elements_that_fit.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
+        self.chunks.send(parts).await.map_err(|_| StepFailure::KeyError("its chunks were not taken".to_owned()))
     }
 
     /// Turns a reply to `command` that could not be parsed into an error.
-    fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, StepFailure> {
+    fn require_parsed<T>(&self, command: &str, parsed: Option<T>) -> Result<T, StepFailure> {
         parsed.ok_or_else(|| self.link.unexpected(command, &Frame::Nil))
     }
 
     async fn string(&mut self) -> Result<(), StepFailure> {
         let length = self.ask(&[b"STRLEN", self.key]).await?.number().unwrap_or(0_u64);
         if length > outrigger::types::VALUE_BYTES_LIMIT as u64 {
-            self.omission = Some(Omission::HugeElement(length));
+            self.note_omission(Omission::HugeElement(length));
             return Ok(());
         }
         let text = self.ask(&[b"GET", self.key]).await?.into_text();
@@ -158,7 +180,7 @@ impl Pager<'_, '_> {
         while start < length {
             let page = self.page(|count| vec![b"LRANGE".into(), key.into(), word(&start), word(&(start + count - 1))]);
             let page = page.await?;
-            let items = self.understood("LRANGE", texts(page))?;
+            let items = self.require_parsed("LRANGE", texts(page))?;
             start = if items.is_empty() { length } else { start + items.len() };
             self.send(items.into_iter().map(ValuePart::Item).collect()).await?;
         }
@@ -176,9 +198,9 @@ impl Pager<'_, '_> {
             let page =
                 self.page(|count| vec![command.into(), key.into(), cursor.clone(), b"COUNT".into(), word(&count)]);
             let page = page.await?;
-            let (next, mut items) = self.understood(command, cursor_and_texts(page))?;
+            let (next, mut items) = self.require_parsed(command, cursor_and_texts(page))?;
             let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
-            let parts: Vec<_> = self.understood(command, tuples.collect())?;
+            let parts: Vec<_> = self.require_parsed(command, tuples.collect())?;
             if self.has_expiring_field(&parts).await? {
                 self.omission = Some(Omission::ExpiringFields);
                 return Ok(());
@@ -197,9 +219,9 @@ impl Pager<'_, '_> {
             return Ok(false);
         }
         let count = word(&parts.len());
-        let mut words: Vec<&[u8]> = vec![b"HPTTL", self.key, b"FIELDS", &count];
-        words.extend(parts.iter().filter_map(|part| part.strings().next()));
-        Ok(self.ask(&words).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
+        let mut arguments: Vec<&[u8]> = vec![b"HPTTL", self.key, b"FIELDS", &count];
+        arguments.extend(parts.iter().filter_map(|part| part.strings().next()));
+        Ok(self.ask(&arguments).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
     }
 
     /// Sends a stream's consumer groups first, then its entries, then its last id and counters.
@@ -209,19 +231,19 @@ impl Pager<'_, '_> {
             self.group(group).await?;
         }
         let info = self.ask(&[b"XINFO", b"STREAM", key]).await?;
-        let last_id = self.understood("XINFO", id_in(&info, "last-generated-id"))?;
+        let last_id = self.require_parsed("XINFO", id_in(&info, "last-generated-id"))?;
         let counters = info.field("entries-added").and_then(Frame::number).zip(id_in(&info, "max-deleted-entry-id"));
         // The ids by which the stream recognizes repeated messages (`XADD IDMP`) cannot be copied.
         if info.field("pids-tracked").and_then(Frame::number::<u64>) > Some(0) {
-            self.omission = self.omission.take().max(Some(Omission::ProducerIds));
+            self.note_omission(Omission::ProducerIds);
         }
         let mut from = Some(PartId::default());
         while let Some(start) = from.filter(|start| *start <= last_id) {
             let range = [b"XRANGE".into(), key.into(), word(&start), word(&last_id), b"COUNT".into()];
             let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
             let entries = page.into_items().and_then(|entries| entries.into_iter().map(entry).collect());
-            let entries: Vec<_> = self.understood("XRANGE", entries)?;
-            from = entries.last().and_then(after);
+            let entries: Vec<_> = self.require_parsed("XRANGE", entries)?;
+            from = entries.last().and_then(next_id);
             self.send(entries).await?;
         }
         self.send(vec![ValuePart::StreamEnd { last_id, counters }]).await
@@ -230,17 +252,17 @@ impl Pager<'_, '_> {
     /// Sends one consumer group, its consumers and its pending entries. `info` is its entry in `XINFO GROUPS`.
     async fn group(&mut self, info: &Frame) -> Result<(), StepFailure> {
         let name_in = |info: &Frame| info.field("name").and_then(Frame::text).map(<[u8]>::to_vec);
-        let (name, last_id) = self.understood("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
+        let (name, last_id) = self.require_parsed("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
         let (key, entries_read) = (self.key, info.field("entries-read").and_then(Frame::number));
         self.send(vec![ValuePart::Group { name: name.clone(), last_id, entries_read }]).await?;
         for consumers in self.ask(&[b"XINFO", b"CONSUMERS", key, &name]).await?.items().chunks(CHUNK_PARTS_MAX) {
             let consumers = consumers.iter().map(|info| name_in(info).map(ValuePart::Consumer)).collect();
-            self.send(self.understood("XINFO", consumers)?).await?;
+            self.send(self.require_parsed("XINFO", consumers)?).await?;
         }
         let mut from = Some(PartId::default());
         while let Some(start) = from {
             let now = self.ask(&[b"TIME"]).await?.millis();
-            let now = self.understood("TIME", now)?;
+            let now = self.require_parsed("TIME", now)?;
             let range = [b"XPENDING".into(), key.into(), name.clone(), word(&start), b"+".into()];
             let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
             // An idle time of -1 marks an entry that has no consumer.
@@ -248,8 +270,8 @@ impl Pager<'_, '_> {
                 self.omission = Some(Omission::UnownedPending);
             }
             let entries = page.items().iter().map(|entry| pending(entry, now)).collect();
-            let entries: Vec<_> = self.understood("XPENDING", entries)?;
-            from = entries.last().and_then(after);
+            let entries: Vec<_> = self.require_parsed("XPENDING", entries)?;
+            from = entries.last().and_then(next_id);
             self.send(entries).await?;
         }
         Ok(())
@@ -287,7 +309,11 @@ fn pending(reply: &Frame, now: i64) -> Option<ValuePart> {
 }
 
 /// The id that follows that of an entry.
-fn after(part: &ValuePart) -> Option<PartId> {
+fn next_id(part: &ValuePart) -> Option<PartId> {
     let (ValuePart::Entry(id, _) | ValuePart::Pending { id, .. }) = part else { return None };
-    id.1.checked_add(1).map(|sequence| PartId(id.0, sequence)).or_else(|| Some(PartId(id.0.checked_add(1)?, 0)))
+    let PartId(millis, sequence) = *id;
+    match sequence.checked_add(1) {
+        Some(next_sequence) => Some(PartId(millis, next_sequence)),
+        None => Some(PartId(millis.checked_add(1)?, 0)),
+    }
 }

@@ -10,7 +10,7 @@ use super::link::Link;
 use super::pages::cursor_and_texts;
 use super::server::OWN_PREFIX;
 use super::wire::{Frame, word};
-use super::worker::{Ends, Worker};
+use super::worker::{Endpoints, Worker};
 use super::writer::{BATCH_KEYS_MAX, WORKERS};
 use crate::cli::failure::Failure;
 
@@ -29,11 +29,11 @@ pub(super) enum Task<'a> {
     /// Deletes a key of the target if the source does not have it.
     Sweep {
         /// The databases in which nothing is deleted.
-        kept: &'a BTreeSet<u64>,
+        spared_databases: &'a BTreeSet<u64>,
         /// Whether a key that is not deleted is listed as a problem.
-        lists: bool,
+        reports_undeleted: bool,
         /// Whether it deletes after the source has restarted. The target may have the only copy then.
-        is_forced: bool,
+        deletes_after_restart: bool,
     },
 }
 
@@ -77,38 +77,42 @@ impl Scanner<'_> {
     }
 }
 
-/// Does `task` for every key. `ends` holds the two servers: `source`, and `to`, the target. A sweep scans the target, and other tasks the
-/// source. With `checkpoints`, the pass resumes from the saved cursors and records its progress.
-pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkpoints<'_>>) -> Result<(), Failure> {
-    let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
+/// Does `task` for every key. `endpoints` holds the two servers: `source`, and `to`, the target. A sweep scans the target, and other tasks
+/// the source. With `checkpoints`, the pass resumes from the saved cursors and records its progress.
+pub(super) async fn run(
+    endpoints: &Endpoints,
+    task: Task<'_>,
+    checkpoints: Option<&Checkpoints<'_>>,
+) -> Result<(), Failure> {
+    let server = if matches!(task, Task::Sweep { .. }) { &endpoints.to.server } else { &endpoints.source };
     let mut databases = VecDeque::new();
     for database in server.key_counts().await?.into_keys() {
         // There is no need to scan a database in which keys would be neither deleted nor listed.
-        let is_idle = matches!(task, Task::Sweep { kept, lists: false, .. } if kept.contains(&database));
+        let is_idle = matches!(task, Task::Sweep { spared_databases, reports_undeleted: false, .. } if spared_databases.contains(&database));
         // `moves` is false for the other databases if only one was selected.
-        if ends.moves(database) && !is_idle && ends.source.has_database(database) {
+        if endpoints.moves(database) && !is_idle && endpoints.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
         }
     }
     let page = KeyBatch { database: 0, position: 0, keys: Vec::new() };
     let scanner = &Mutex::new(Scanner { link: server.listing_link(), databases, page });
-    try_join_all((0..WORKERS).map(|_| Box::pin(work(ends, scanner, task, checkpoints)))).await.map(drop)
+    try_join_all((0..WORKERS).map(|_| Box::pin(work(endpoints, scanner, task, checkpoints)))).await.map(drop)
 }
 
 /// One worker's loop: takes batches from the shared scanner until none is left.
 async fn work(
-    ends: &Ends,
+    endpoints: &Endpoints,
     scanner: &Mutex<Scanner<'_>>,
     task: Task<'_>,
     checkpoints: Option<&Checkpoints<'_>>,
 ) -> Result<(), Failure> {
-    let mut worker = Worker::new(ends);
+    let mut worker = Worker::new(endpoints);
     loop {
         let next = scanner.lock().await.next().await?;
         let Some(KeyBatch { database, position, keys }) = next else { return Ok(()) };
         let noted = checkpoints.map(|checkpoints| (checkpoints, checkpoints.begin(database, position)));
         worker.select(database);
-        Box::pin(carry_out(ends, &mut worker, task, database, keys)).await?;
+        Box::pin(carry_out(endpoints, &mut worker, task, database, keys)).await?;
         if let Some((checkpoints, batch)) = noted {
             checkpoints.end(batch, &mut worker.writer.link).await?;
         }
@@ -117,13 +121,13 @@ async fn work(
 
 /// Does `task` for one batch of keys.
 async fn carry_out(
-    ends: &Ends,
+    endpoints: &Endpoints,
     worker: &mut Worker<'_>,
     task: Task<'_>,
     database: u64,
     keys: Vec<Vec<u8>>,
 ) -> Result<(), Failure> {
-    let (tally, count) = (&ends.to.tally, keys.len());
+    let (tally, count) = (&endpoints.to.tally, keys.len());
     match task {
         Task::Copy => worker.copy(keys).await?,
         Task::Reconcile => {
@@ -141,17 +145,18 @@ async fn carry_out(
             }
             tally.compared.add(count);
         }
-        Task::Sweep { kept, lists, is_forced } => {
+        Task::Sweep { spared_databases, reports_undeleted, deletes_after_restart } => {
             let extra = worker.only_on_target(keys).await?;
             if extra.is_empty() {
                 return Ok(());
             }
             // Asked for each batch, and after the keys were found missing: the source can restart at any moment.
-            let is_kept = kept.contains(&database) || !is_forced && Box::pin(worker.has_source_restarted()).await?;
+            let is_kept = spared_databases.contains(&database)
+                || !deletes_after_restart && Box::pin(worker.has_source_restarted()).await?;
             if !is_kept {
                 // Copying a key that the source lacks deletes it on the target. If the source has it again by now, it is copied instead.
                 worker.copy(extra).await?;
-            } else if lists {
+            } else if reports_undeleted {
                 for key in &extra {
                     tally.problem(database, key, "only the target has it; --delete removes it");
                 }

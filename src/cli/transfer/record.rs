@@ -93,7 +93,7 @@ impl Encoded {
     pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), StepFailure> {
         let read = tokio::task::spawn_blocking(move || self.send(&chunks)).await;
         let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
-        read.map_err(|why| StepFailure::OfKey(format!("its value cannot be read: {why}")))
+        read.map_err(|why| StepFailure::KeyError(format!("its value cannot be read: {why}")))
     }
 
     fn send(&self, chunks: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
@@ -126,22 +126,22 @@ impl Encoded {
         match self {
             Self::Dump(dump) => read_dump(dump, 0, sink).map(drop),
             Self::InFile { file, offset, form } => {
-                RdbReader::new(FileFrom::buffered(file, *offset)).read_object(*form, 0, sink).map(drop)
+                RdbReader::new(OffsetReader::buffered(file, *offset)).read_object(*form, 0, sink).map(drop)
             }
         }
     }
 }
 
 /// Reads a file from an offset of its own, so that several readers can share the file.
-pub(super) struct FileFrom<'a>(&'a File, u64);
+pub(super) struct OffsetReader<'a>(&'a File, u64);
 
-impl<'a> FileFrom<'a> {
+impl<'a> OffsetReader<'a> {
     pub(super) fn buffered(file: &'a File, offset: u64) -> BufReader<Self> {
         BufReader::with_capacity(256 * 1024, Self(file, offset))
     }
 }
 
-impl Read for FileFrom<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read_at(buffer, self.1).inspect(|count| self.1 += *count as u64)
     }

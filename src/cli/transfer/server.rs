@@ -58,22 +58,22 @@ pub(super) struct Server {
     /// The size limit of a string or element, if the server reveals it.
     pub(super) element_bytes_max: Option<usize>,
     /// By how much its clock is ahead of this machine's.
-    pub(super) lead_millis: i64,
+    pub(super) clock_offset_millis: i64,
 }
 
 impl Server {
     /// Fails at once if the server is out of reach.
     pub(super) async fn open(address: Address) -> Result<Self, Failure> {
-        let mut questions = Pipeline::of(&[b"INFO", b"server"]);
-        questions.push(&[b"INFO", b"cluster"]);
-        questions.push(&[b"INFO", b"replication"]);
-        questions.push(&[b"CONFIG", b"GET", b"databases"]);
-        questions.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
+        let mut queries = Pipeline::of(&[b"INFO", b"server"]);
+        queries.push(&[b"INFO", b"cluster"]);
+        queries.push(&[b"INFO", b"replication"]);
+        queries.push(&[b"CONFIG", b"GET", b"databases"]);
+        queries.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
         // This only probes whether the server knows the commands for expiring hash fields.
-        questions.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
-        questions.push(&[b"TIME"]);
+        queries.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
+        queries.push(&[b"TIME"]);
         let mut link = Link::new(&address);
-        let replies = Box::pin(link.exchange(&questions, 1024 * 1024)).await.map_err(StepFailure::into_failure)?;
+        let replies = Box::pin(link.exchange(&queries, 1024 * 1024)).await.map_err(StepFailure::into_failure)?;
         let [server, cluster, replication, databases, bulk, field_times, time] = &*replies else {
             return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
         };
@@ -95,7 +95,7 @@ impl Server {
             identity: generation(&server, &replication).or(of_node),
             databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
             element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),
-            lead_millis: millis - local_millis(),
+            clock_offset_millis: millis - local_millis(),
             address,
         })
     }

@@ -22,7 +22,7 @@ const SHORT_BYTES_MAX: usize = 32;
 pub(super) struct Pipeline {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which each command ends.
-    ends: Vec<usize>,
+    endpoints: Vec<usize>,
 }
 
 impl Pipeline {
@@ -40,21 +40,21 @@ impl Pipeline {
             self.bytes.extend_from_slice(word);
             self.bytes.extend_from_slice(b"\r\n");
         }
-        self.ends.push(self.bytes.len());
+        self.endpoints.push(self.bytes.len());
     }
 
     pub(super) fn len(&self) -> usize {
-        self.ends.len()
+        self.endpoints.len()
     }
 
     /// The commands at these indexes.
     pub(super) fn only(&self, places: &[usize]) -> Self {
         let mut only = Self::default();
         for &place in places {
-            let start = place.checked_sub(1).and_then(|before| self.ends.get(before)).copied().unwrap_or(0);
-            let command = self.ends.get(place).and_then(|end| self.bytes.get(start..*end));
+            let start = place.checked_sub(1).and_then(|before| self.endpoints.get(before)).copied().unwrap_or(0);
+            let command = self.endpoints.get(place).and_then(|end| self.bytes.get(start..*end));
             only.bytes.extend_from_slice(command.unwrap_or_default());
-            only.ends.push(only.bytes.len());
+            only.endpoints.push(only.bytes.len());
         }
         only
     }

@@ -23,7 +23,7 @@ use crate::cli::failure::Failure;
 const LARGE_READS_MAX: usize = 3;
 
 /// A transfer between two servers.
-pub(super) struct Ends {
+pub(super) struct Endpoints {
     pub(super) source: Server,
     pub(super) to: Destination,
     /// The one database that is moved, if not all are.
@@ -33,21 +33,21 @@ pub(super) struct Ends {
     pub(super) clock: Arc<dyn Clock>,
 }
 
-impl Ends {
+impl Endpoints {
     pub(super) fn moves(&self, database: u64) -> bool {
         self.database.is_none_or(|only| only == database)
     }
 }
 
 pub(super) struct Worker<'a> {
-    ends: &'a Ends,
+    endpoints: &'a Endpoints,
     source: Link<'a>,
     pub(super) writer: Writer<'a>,
 }
 
 impl<'a> Worker<'a> {
-    pub(super) fn new(ends: &'a Ends) -> Self {
-        Self { ends, source: ends.source.link(), writer: Writer::new(&ends.to) }
+    pub(super) fn new(endpoints: &'a Endpoints) -> Self {
+        Self { endpoints, source: endpoints.source.link(), writer: Writer::new(&endpoints.to) }
     }
 
     pub(super) fn select(&mut self, database: u64) {
@@ -56,8 +56,8 @@ impl<'a> Worker<'a> {
 
     /// Makes the keys on the target what they are on the source. Those that another worker has claimed are left to the backlog.
     pub(super) async fn copy(&mut self, mut keys: Vec<Vec<u8>>) -> Result<(), Failure> {
-        if let Some(backlog) = &self.ends.backlog {
-            backlog.borrow_mut().claim(self.source.database, &mut keys, self.ends.clock.monotonic());
+        if let Some(backlog) = &self.endpoints.backlog {
+            backlog.borrow_mut().claim(self.source.database, &mut keys, self.endpoints.clock.monotonic());
         }
         self.copy_claimed(keys).await
     }
@@ -74,7 +74,7 @@ impl<'a> Worker<'a> {
     }
 
     fn release(&self, key: Vec<u8>) {
-        if let Some(backlog) = &self.ends.backlog {
+        if let Some(backlog) = &self.endpoints.backlog {
             backlog.borrow_mut().release(self.source.database, key);
         }
     }
@@ -83,7 +83,7 @@ impl<'a> Worker<'a> {
     /// Returns the other keys, which have to be read in chunks.
     async fn copy_small(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Failure> {
         let (mut fetcher, mut large) = (Fetcher::new(&mut self.source, keys).await?, Vec::new());
-        while let Some(fetched) = fetcher.next(&self.ends.source, &mut self.source).await? {
+        while let Some(fetched) = fetcher.next(&self.endpoints.source, &mut self.source).await? {
             let (mut records, mut weight, mut absent) = (Vec::with_capacity(fetched.len()), 0, Vec::new());
             for (key, found) in fetched {
                 // Write early if the decoded values have grown large: a string may be many times as long as its dump.
@@ -117,11 +117,11 @@ impl<'a> Worker<'a> {
 
     /// Copies one value in chunks, and starts over if it changed while it was read.
     async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
-        let Self { ends, source, writer } = self;
+        let Self { endpoints, source, writer } = self;
         for _ in 0..LARGE_READS_MAX {
-            let read = async |chunks| pages::read(&ends.source, source, key, chunks).await;
+            let read = async |chunks| pages::read(&endpoints.source, source, key, chunks).await;
             let has_changed = writer.write_chunks(key, read).await?;
-            if !has_changed || ends.backlog.is_some() || ends.to.is_check {
+            if !has_changed || endpoints.backlog.is_some() || endpoints.to.is_check {
                 return Ok(());
             }
         }
@@ -131,7 +131,7 @@ impl<'a> Worker<'a> {
 
     /// Those of the keys that are not the same on both ends.
     pub(super) async fn differing(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Failure> {
-        let (source, target) = (&self.ends.source, &self.ends.to.server);
+        let (source, target) = (&self.endpoints.source, &self.endpoints.to.server);
         if !target.has_database(self.source.database) {
             return Ok(keys);
         }
@@ -147,7 +147,7 @@ impl<'a> Worker<'a> {
     }
 
     pub(super) async fn has_source_restarted(&mut self) -> Result<bool, Failure> {
-        self.ends.source.has_restarted(&mut self.source).await
+        self.endpoints.source.has_restarted(&mut self.source).await
     }
 
     /// Those of the keys that the source does not have, and the target still has.
@@ -159,12 +159,12 @@ impl<'a> Worker<'a> {
 
 /// Those of `keys` that exist on the server, or those that do not if `exists` is false.
 async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Result<Vec<Vec<u8>>, Failure> {
-    let mut questions = Pipeline::default();
+    let mut queries = Pipeline::default();
     // `PTTL` stands in for `EXISTS`: an Outrigger node runs many `PTTL`s of a pipeline at once, but `EXISTS` only one at a time.
-    keys.iter().for_each(|key| questions.push(&[b"PTTL", key]));
+    keys.iter().for_each(|key| queries.push(&[b"PTTL", key]));
     let mut kept = Vec::new();
     // The 0 is the budget for long strings in the replies: `PTTL` returns none.
-    for (key, reply) in keys.into_iter().zip(link.ask_all(&questions, 0).await?) {
+    for (key, reply) in keys.into_iter().zip(link.ask_all(&queries, 0).await?) {
         let is_there = match reply {
             // -2 means that there is no such key.
             Frame::Integer(left) => left != -2,

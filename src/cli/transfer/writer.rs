@@ -11,7 +11,7 @@ use outrigger::collections::rdb::file::ValuePart;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::link::{Backoff, Link, StepFailure};
-use super::pages::Ending;
+use super::pages::ValueMetadata;
 use super::record::{Encoded, Payload, Record};
 use super::server::Server;
 use super::staging::Staging;
@@ -55,8 +55,8 @@ impl<'a> Writer<'a> {
     fn check_limits(&self, longest: usize) -> Result<(), String> {
         let server = &self.to.server;
         if !server.has_database(self.link.database) {
-            let way_out = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
-            return Err(format!("the target has {} databases; {way_out}", server.databases.unwrap_or(0)));
+            let advice = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
+            return Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)));
         }
         match server.element_bytes_max.filter(|max| longest > *max) {
             None => Ok(()),
@@ -86,7 +86,7 @@ impl<'a> Writer<'a> {
             // An error that concerns only this key is a refusal. Any other ends the transfer.
             let refusal = match reply.error().map(|line| self.link.step_failure(line)) {
                 None => None,
-                Some(StepFailure::OfKey(why)) => Some(why),
+                Some(StepFailure::KeyError(why)) => Some(why),
                 Some(other) => return Err(other.into_failure()),
             };
             match (record.payload, refusal) {
@@ -142,7 +142,7 @@ impl<'a> Writer<'a> {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
             match reply.error().map(|line| self.link.step_failure(line)) {
                 None => self.to.tally.deleted.add(reply.number().unwrap_or(0)),
-                Some(StepFailure::OfKey(why)) => self.problem(key, &why),
+                Some(StepFailure::KeyError(why)) => self.problem(key, &why),
                 Some(other) => return Err(other.into_failure()),
             }
         }
@@ -151,17 +151,19 @@ impl<'a> Writer<'a> {
 
     /// Decodes a value that is in Redis' dump encoding, and writes it in chunks.
     async fn write_encoded(&mut self, key: &[u8], expires_at: Option<i64>, value: Encoded) -> Result<(), Failure> {
-        let read = async |chunks| value.clone().read(chunks).await.map(|()| Ending { expires_at, ..Ending::default() });
+        let read = async |chunks| {
+            value.clone().read(chunks).await.map(|()| ValueMetadata { expires_at, ..ValueMetadata::default() })
+        };
         self.write_chunks(key, read).await.map(drop)
     }
 
-    /// Writes one large value. `read` sends its chunks into the channel, and then returns an `Ending`: the expiry, and whether the value
-    /// was absent or changed meanwhile. After a transient failure, `read` is called again from the start.
+    /// Writes one large value. `read` sends its chunks into the channel, and then returns an `ValueMetadata`: the expiry, and whether the
+    /// value was absent or changed meanwhile. After a transient failure, `read` is called again from the start.
     /// Returns true if the value changed on the source while it was read, so that the copy may be inconsistent.
     pub(super) async fn write_chunks(
         &mut self,
         key: &[u8],
-        mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<Ending, StepFailure>,
+        mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<bool, Failure> {
         if let Err(why) = self.check_limits(0) {
             self.problem(key, &why);
@@ -171,11 +173,11 @@ impl<'a> Writer<'a> {
         loop {
             // Read and stage concurrently. Each attempt has a new temporary key.
             let (mut staging, (sender, receiver)) = (Staging::new(&self.to.server), mpsc::channel(1));
-            let (ending, staged) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(&mut staging, receiver)));
+            let (metadata, staged) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(&mut staging, receiver)));
             // If both succeeded, move the value to its real key.
-            let ended = match staged.and_then(|bytes| Ok((bytes, ending?))) {
-                Ok((bytes, ending)) => {
-                    self.finish(key, &mut staging, bytes, &ending).await.map(|()| ending.has_changed)
+            let ended = match staged.and_then(|bytes| Ok((bytes, metadata?))) {
+                Ok((bytes, metadata)) => {
+                    self.finish(key, &mut staging, bytes, &metadata).await.map(|()| metadata.has_changed)
                 }
                 Err(step_failure) => Err(step_failure),
             };
@@ -186,7 +188,7 @@ impl<'a> Writer<'a> {
             staging.discard(&mut self.link).await?;
             match ended {
                 Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
-                Err(StepFailure::OfKey(why)) => {
+                Err(StepFailure::KeyError(why)) => {
                     self.problem(key, &why);
                     return Ok(false);
                 }
@@ -211,7 +213,7 @@ impl<'a> Writer<'a> {
                 self.to.tally.chunks.add(1);
             }
         }
-        self.check_limits(longest).map(|()| bytes).map_err(StepFailure::OfKey)
+        self.check_limits(longest).map(|()| bytes).map_err(StepFailure::KeyError)
     }
 
     /// Renames the staged value to `key`, or deletes `key` if the source had no value.
@@ -220,12 +222,15 @@ impl<'a> Writer<'a> {
         key: &[u8],
         staging: &mut Staging,
         bytes: usize,
-        ending: &Ending,
+        metadata: &ValueMetadata,
     ) -> Result<(), StepFailure> {
         // Fails if the value has something without which it must not be copied.
-        self.to.tally.check_omission(self.link.database, key, ending.omission.as_ref()).map_err(StepFailure::OfKey)?;
+        self.to
+            .tally
+            .check_omission(self.link.database, key, metadata.omission.as_ref())
+            .map_err(StepFailure::KeyError)?;
         // If no chunk was staged, the value was empty, which in Redis means absent. `--check` never stages any.
-        if ending.is_absent || !(staging.is_begun || self.to.is_check) {
+        if metadata.is_absent || !(staging.is_begun || self.to.is_check) {
             return Ok(self.delete(&[key]).await?);
         }
         // `TYPE` shows whether the target accepts the key, and whether it already has it.
@@ -234,7 +239,7 @@ impl<'a> Writer<'a> {
             return Err(self.link.step_failure(line));
         }
         if !self.to.is_check {
-            staging.commit(&mut self.link, key, ending.expires_at).await?;
+            staging.commit(&mut self.link, key, metadata.expires_at).await?;
             // The temporary key is gone, so there is nothing to discard.
             staging.is_begun = false;
         }
