@@ -45,7 +45,7 @@ pub struct MemoryBounds {
     pub peer_queue: usize,
     /// Published messages that wait for one peer.
     pub peer_messages: usize,
-    /// The versions of a shard's rows while they are compared with a peer's.
+    /// The versions of a shard's rows while they are compared with a peer's. This is temporary, and has no parts set aside for it.
     pub compared_versions: usize,
 
     /// The pool that the following share.

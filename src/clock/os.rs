@@ -16,7 +16,7 @@ pub struct OsClock {
 }
 
 impl OsClock {
-    /// The clock of this process.
+    /// A new clock behind an `Arc`. Its monotonic time starts at zero, so readings of different clocks cannot be compared.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "the one place that reads OS time")]
     pub fn shared() -> Arc<dyn Clock> {
