@@ -330,7 +330,7 @@ pub(super) fn preview(value: &[u8]) -> String {
     let text = match std::str::from_utf8(start) {
         Ok(text) => text,
         // The cut fell inside a character.
-        Err(error) if error.error_len().is_none() => {
+        Err(error) if error.error_len().is_none() && start.len() < value.len() => {
             start.get(..error.valid_up_to()).and_then(|valid| std::str::from_utf8(valid).ok()).unwrap_or_default()
         }
         Err(_) => return "(binary)".to_owned(),
@@ -349,6 +349,7 @@ mod tests {
         assert_eq!(preview(b"hello"), "hello");
         assert_eq!(preview(b"a\x1b[31mb\n"), "a\\u{1b}[31mb\\n");
         assert_eq!(preview(b"\xff\xfe"), "(binary)");
+        assert_eq!(preview(b"\xc3"), "(binary)");
         assert_eq!(preview("é".repeat(1000).as_bytes()), format!("{}...", "é".repeat(60)));
         assert_eq!(preview("a€".repeat(100).as_bytes()), format!("{}...", "a€".repeat(30)));
     }
