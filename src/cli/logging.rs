@@ -72,16 +72,22 @@ fn unknown_level(directives: &str) -> Option<&str> {
 
 /// A bare level applies to this program. Its dependencies log only warnings and errors.
 fn directives(level: &str) -> String {
-    match level {
+    match level.to_ascii_lowercase().as_str() {
         "off" | "error" | "warn" => level.to_owned(),
         "info" | "debug" | "trace" => format!("warn,outrigger={level}"),
-        directives => directives.to_owned(),
+        _ => level.to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bare_level_in_either_case_applies_only_to_this_program() {
+        assert_eq!(directives("debug"), "warn,outrigger=debug");
+        assert_eq!(directives("DEBUG"), "warn,outrigger=DEBUG");
+    }
 
     #[test]
     fn a_misspelt_level_is_not_taken_for_a_target() {
