@@ -75,9 +75,10 @@ impl LogQueue {
     fn push(&self, lines: &[u8]) {
         let mut state = self.state.lock();
         if state.waiting.len() + lines.len() > QUEUE_BYTES_MAX {
-            state.dropped += 1;
+            let line_count = lines.split_inclusive(|byte| *byte == b'\n').count() as u64;
+            state.dropped += line_count;
             drop(state);
-            metrics::counter!(telemetry::LOG_DROPPED).increment(1);
+            metrics::counter!(telemetry::LOG_DROPPED).increment(line_count);
             return;
         }
         state.waiting.extend_from_slice(lines);
@@ -115,6 +116,14 @@ impl LogQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_line_of_a_dropped_write_is_counted() {
+        let queue = LogQueue::default();
+        queue.push(&vec![b'x'; QUEUE_BYTES_MAX]);
+        queue.push(b"one\ntwo\n");
+        assert_eq!(queue.state.lock().dropped, 2);
+    }
 
     #[test]
     fn a_full_queue_drops_whole_lines_and_counts_them() {
