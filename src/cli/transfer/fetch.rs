@@ -112,6 +112,6 @@ pub(super) fn expiry(
         Frame::Integer(-2) => Ok(KeyExpiry::Absent),
         Frame::Integer(-1) => Ok(KeyExpiry::Present { expires_at: None }),
         Frame::Integer(millis) => Ok(KeyExpiry::Present { expires_at: Some(base_millis.saturating_add(millis)) }),
-        other => Err(link.unexpected("PTTL", &other)),
+        other => Err(link.unexpected(if server.is_version_7 { "PEXPIRETIME" } else { "PTTL" }, &other)),
     }
 }
