@@ -65,11 +65,14 @@ impl RdbFile {
     /// Verifies the file's checksum first, so that nothing is imported from a damaged file. Blocking.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let unreadable = |why: io::Error| cannot("read", path, why);
-        let metadata = std::fs::metadata(path).map_err(unreadable)?;
-        if !metadata.is_file() {
+        // Check before opening, because opening a pipe would block.
+        if !std::fs::metadata(path).map_err(unreadable)?.is_file() {
             return Err(cannot("read", path, "want a plain file, as it is read more than once"));
         }
-        let (file, bytes) = (Arc::new(File::open(path).map_err(unreadable)?), metadata.len());
+        let file = Arc::new(File::open(path).map_err(unreadable)?);
+        // Ask the open file, since the path may name a newer one by now.
+        let metadata = file.metadata().map_err(unreadable)?;
+        let bytes = metadata.len();
         let Some(version) = RdbReader::of_file(&*file).map(|reader| reader.version()) else {
             return Err(cannot("read", path, "it is no RDB file, as SAVE and `redis-cli --rdb` write them"));
         };
