@@ -12,9 +12,12 @@
 //!
 //! A write that times out is not retried, because it may have been applied. The caller must check rights and limits.
 //!
-//! The caller's loop is: take a `buffer`, `load` the keys, run the commands, and `settle` (try to commit). A running command cannot wait,
-//! so it returns a `Stop` if it lacks time, memory, a current list of keys, or pages (the rows that hold the parts of a large collection,
-//! whose key's row is the *head*). `provide` obtains what was lacking, and the loop starts again.
+//! The caller's loop is: take a `buffer`, `load` the keys, run the commands, and `try_commit`. A running command cannot wait. So if it
+//! lacks time, memory, a current list of keys, or pages, it returns a `Stop`. `provide` obtains what was lacking, and the loop starts
+//! again. *Pages* are the rows that hold the parts of a large collection, and its key's own row is the *head*.
+//!
+//! Resources are acquired in a fixed order, so that batches cannot deadlock: the latches of the keys (by the caller), the `wide_permit`,
+//! and then the `load_permit` and memory. A batch releases the `load_permit` before it waits for memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -27,8 +30,8 @@ use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::PageSupply;
 use super::service::Service;
 use super::transact;
-use super::transaction_buffer::{RowVersion, TransactionBuffer};
-use crate::api::admission::budget::{Deadline, READ_STEPS, Slice, Stop};
+use super::transaction_buffer::{RowVersion, TransactionBuffer, unchanged_since};
+use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Slice, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
@@ -42,23 +45,31 @@ use crate::types::{Ballot, Key, ShardId};
 const ATTEMPTS_MAX: usize = 1_000;
 /// How often a write that keeps losing rounds is returned to the caller, which may forward it to the shard's home (the one node that runs
 /// contended commands). After that, the write backs off and retries here.
-const RETURNS_MAX: usize = 4;
+const LOST_ROUNDS_MAX: usize = 4;
 
 /// The keys whose versions differed from those in the transaction buffer, with their actual versions.
-type OvertakenKeys = Vec<(Key, RowVersion)>;
+type ChangedKeys = Vec<(Key, RowVersion)>;
 
-/// The result of one attempt.
+/// The result of an attempt to commit.
 #[derive(Debug)]
 pub(in crate::api) enum Settled {
-    /// The transaction took effect. The values that it wrote have this `version`.
-    Done { version: Ballot, overtaken: OvertakenKeys },
+    /// The transaction took effect. The values that it wrote have this `version`. `overtaken` has the keys that others had changed.
+    Done { version: Ballot, overtaken: ChangedKeys },
     /// Nothing took effect, because a row that the commands depend on has changed. The caller should run them again.
-    Refused { overtaken: OvertakenKeys },
+    Refused { overtaken: ChangedKeys },
     /// Nothing took effect, because the round lost to those of other nodes before it could check the conditions.
     Outbid,
 }
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
+
+/// What the replicas made of a proposed transaction.
+enum ProposalResult {
+    /// It took effect with this `version`. `overwritten` has the previous rows of the keys that it wrote without reading them.
+    Applied { version: Ballot, overwritten: RowsByKey },
+    /// It was refused, or only read. `snapshot` has the current rows of all its keys.
+    NotApplied { snapshot: RowsByKey },
+}
 
 /// The state that is kept between the attempts of one batch of commands. See the [module](self).
 pub(in crate::api) struct Attempts<'a> {
@@ -69,12 +80,12 @@ pub(in crate::api) struct Attempts<'a> {
     pages: Arc<PageSupply>,
     /// The rows that a quorum has returned. All other rows come from this node's copy.
     rows: RowsByKey,
-    /// The keys whose `rows` a quorum returned as one consistent snapshot, sorted. Commands that only read these need no further round.
-    proved: Vec<Key>,
+    /// The keys whose `rows` a quorum returned as one consistent snapshot, sorted. Reading only these needs no further round.
+    snapshot_keys: Vec<Key>,
     /// How many transactions were proposed so far.
-    made: usize,
-    /// How many attempts ended as `Settled::Outbid`.
-    returns: usize,
+    proposals: usize,
+    /// How many attempts lost their round to other nodes.
+    lost_rounds: usize,
     pub(in crate::api) deadline: Deadline,
     /// Counts the work's bytes against the limit on bytes in replication.
     load_permit: LoadPermit,
@@ -90,33 +101,34 @@ pub(in crate::api) struct Attempts<'a> {
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
 pub(in crate::api) struct TimeoutExtension {
     pub(in crate::api) deadline: Deadline,
-    /// A write holds a strong reference while it waits beyond the usual timeout.
+    /// A write holds a strong reference while it waits beyond the usual timeout. The executor counts these references to learn whether
+    /// this node has lost its majority.
     pub(in crate::api) users: Weak<()>,
     /// A write has waited beyond the usual timeout.
     pub(in crate::api) is_used: bool,
 }
 
 impl Service {
-    /// Starts work whose first command names `keys`, without duplicates, and adds about `growth` bytes. `found` is how many bytes the keys
-    /// hold, if the caller knows.
+    /// Starts work whose first command names `keys`, without duplicates, and adds about `growth` bytes. `current_bytes` is how much the
+    /// keys hold, if the caller knows.
     pub(in crate::api) async fn attempts<'a>(
         self: &'a Arc<Self>,
         shard: &ShardId,
         keys: &'a [Key],
         growth: usize,
-        found: Option<usize>,
+        current_bytes: Option<usize>,
     ) -> Result<Attempts<'a>, ApiError> {
         let (load_permit, deadline) =
-            self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), found).await?;
+            self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), current_bytes).await?;
         Ok(Attempts {
             service: self,
             keys,
             copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_time_for_many: false },
             pages: Arc::new(PageSupply::new(Arc::clone(self), shard.clone())),
             rows: RowsByKey::new(),
-            proved: Vec::new(),
-            made: 0,
-            returns: 0,
+            snapshot_keys: Vec::new(),
+            proposals: 0,
+            lost_rounds: 0,
             deadline,
             load_permit,
             wide_permit: None,
@@ -132,11 +144,12 @@ impl Service {
         shard: &ShardId,
         keys: &[Key],
         bytes: usize,
-        found: Option<usize>,
+        current_bytes: Option<usize>,
     ) -> Result<(LoadPermit, Deadline), ApiError> {
         let demand =
             Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
-        let load_permit = self.load.enter_weighed(demand, found).await?.untimed();
+        // The commands compute before they propose. That time says nothing about the speed of replication, so it is not measured.
+        let load_permit = self.load.enter_weighed(demand, current_bytes).await?.untimed();
         Ok((load_permit, self.deadline(self.time_to_transact(keys.len(), 0))))
     }
 }
@@ -171,7 +184,7 @@ impl Attempts<'_> {
 
     /// How many transactions were proposed so far. As long as the caller has to retry, none of them has taken effect.
     pub(in crate::api) fn refusals(&self) -> usize {
-        self.made
+        self.proposals
     }
 
     pub(in crate::api) fn pages(&self) -> &Arc<PageSupply> {
@@ -188,28 +201,34 @@ impl Attempts<'_> {
         match stop {
             Stop::NeedsTime => {
                 self.take_wide_permit().await?;
-                (Arc::make_mut(&mut self.pages).has_time_for_many, self.copy.has_time_for_many) = (true, true);
-                self.allow_time(TRANSACTION_KEYS_MAX, 0);
+                Arc::make_mut(&mut self.pages).has_time_for_many = true;
+                self.copy.has_time_for_many = true;
+                self.extend_timeout_for(TRANSACTION_KEYS_MAX, 0);
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsList => self.catch_up().await?,
             // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
             Stop::NeedsLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
-            // Prepare for the missing pages, then read the keys and heads from a quorum (by an empty transaction), so that both match.
-            Stop::NeedsPages(missing) => {
-                let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
-                keys.sort_unstable();
-                keys.dedup();
-                Arc::make_mut(&mut self.pages).refill(*missing, &self.deadline).await?;
-                if !keys.is_empty() {
-                    let (_, rows) = self
-                        .propose(Transaction::default(), &keys, self.deadline.for_replicas(), OnLoss::Retry)
-                        .await?;
-                    self.learn(rows);
-                }
-            }
-            Stop::Waited => return Err(given_up(self.made, &self.deadline)),
+            Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
+            Stop::Waited => return Err(give_up_error(self.proposals, &self.deadline)),
             stop => return Err(stop.error(what, self.deadline.within)),
+        }
+        Ok(())
+    }
+
+    /// Prepares for another attempt after pages were missing. Then reads the keys and heads from a quorum, so that they match the pages.
+    async fn fetch_pages(&mut self, missing: MissingPages) -> Result<(), ApiError> {
+        let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
+        keys.sort_unstable();
+        keys.dedup();
+        Arc::make_mut(&mut self.pages).refill(missing, &self.deadline).await?;
+        if keys.is_empty() {
+            return Ok(());
+        }
+        // An empty transaction only reads its keys, so it never counts as applied.
+        let result = self.propose(Transaction::default(), &keys, self.deadline.for_replicas(), OnLoss::Retry).await?;
+        if let ProposalResult::NotApplied { snapshot } = result {
+            self.adopt_snapshot(snapshot);
         }
         Ok(())
     }
@@ -220,7 +239,7 @@ impl Attempts<'_> {
             return Ok(());
         }
         let (service, org) = (self.service, self.copy.shard.org.clone());
-        let mut permit = std::pin::pin!(service.wide_commands.take(Some(&org)));
+        let mut permit = std::pin::pin!(service.permits.wide_commands.take(Some(&org)));
         // Try without waiting. `unconstrained` keeps tokio's cooperative scheduling from making a free permit look taken.
         self.wide_permit = tokio::task::unconstrained(&mut permit).now_or_never();
         if self.wide_permit.is_some() {
@@ -251,17 +270,20 @@ impl Attempts<'_> {
 
     /// Discards the rows that a quorum has returned, so that the next attempt uses this node's copy again.
     fn forget_rows(&mut self) {
-        (self.rows, self.proved, self.copy.listable) = (RowsByKey::new(), Vec::new(), Listable::NotYet);
+        self.rows = RowsByKey::new();
+        self.snapshot_keys = Vec::new();
+        self.copy.listable = Listable::NotYet;
+        // This node's copy may be stale, so its heads may name pages that a quorum no longer has.
         Arc::make_mut(&mut self.pages).expect_older_heads();
     }
 
     /// The next attempt asks the replicas, even if it writes nothing.
     pub(in crate::api) fn forget_proof(&mut self) {
-        self.proved.clear();
+        self.snapshot_keys.clear();
     }
 
     /// Extends the timeout, if necessary, to that of a transaction of this size.
-    fn allow_time(&mut self, keys: usize, bytes: usize) {
+    fn extend_timeout_for(&mut self, keys: usize, bytes: usize) {
         self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
     }
 
@@ -274,20 +296,21 @@ impl Attempts<'_> {
             self.deadline.postpone(self.service.monotonic().saturating_sub(began));
             self.has_waited = true;
         }
-        let found = async {
+        let caught_up = async {
             self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
             self.service.find_consistent(&self.copy.shard).await
         };
-        let found = tokio::time::timeout(self.deadline.left(), found).await;
-        self.copy.listable = Listable::CaughtUp(found.map_err(|_| given_up(self.made, &self.deadline))??);
+        let in_time = tokio::time::timeout(self.deadline.left(), caught_up).await;
+        let shard = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
+        self.copy.listable = Listable::CaughtUp(shard);
         // The list may be newer than the rows.
-        self.proved.clear();
+        self.snapshot_keys.clear();
         Ok(())
     }
 
     /// Adopts a consistent snapshot of rows. Earlier rows of the first command's keys are kept, as this node's copy may be older still.
-    fn learn(&mut self, mut rows: RowsByKey) {
-        self.proved = rows.keys().cloned().collect();
+    fn adopt_snapshot(&mut self, mut rows: RowsByKey) {
+        self.snapshot_keys = rows.keys().cloned().collect();
         for (key, row) in self.keys.iter().filter_map(|key| self.rows.remove_entry(key)) {
             rows.entry(key).or_insert(row);
         }
@@ -297,9 +320,9 @@ impl Attempts<'_> {
     /// Tries to commit the changes in the transaction buffer.
     pub(in crate::api) async fn settle(&mut self, buffer: &TransactionBuffer) -> Result<Settled, ApiError> {
         let mut transaction = buffer.transaction();
-        let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
+        let is_in_snapshot = |(key, _): &(Key, Condition)| self.snapshot_keys.binary_search(key).is_ok();
         // Nothing is written, and all that was read is a quorum's snapshot, so there is nothing to check.
-        if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
+        if transaction.then.is_empty() && transaction.when.iter().all(is_in_snapshot) {
             return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
         }
         let keys: Vec<_> = buffer.keys().cloned().collect();
@@ -310,31 +333,32 @@ impl Attempts<'_> {
         let pages = buffer.page_changes();
         let rows = keys.len() + pages.len();
         transaction.then.extend(pages);
-        self.allow_time(rows, self.load_permit.bytes().max(transaction.weight()));
-        if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
-            return Err(given_up(self.made, &self.deadline));
+        self.extend_timeout_for(rows, self.load_permit.bytes().max(transaction.weight()));
+        if self.proposals >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
+            return Err(give_up_error(self.proposals, &self.deadline));
         }
-        self.made += 1;
-        // The first few lost rounds are returned to the caller, as the error `crowded_out`. Later ones are retried by the driver.
-        let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
-        let (written, found) = match self.propose_in_time(transaction, &keys, on_loss).await {
+        self.proposals += 1;
+        // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
+        let on_loss = if self.lost_rounds < LOST_ROUNDS_MAX { OnLoss::Return } else { OnLoss::Retry };
+        let result = match self.propose_in_time(transaction, &keys, on_loss).await {
             Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
-                self.returns += 1;
+                self.lost_rounds += 1;
                 self.forget_rows();
                 return Ok(Settled::Outbid);
             }
-            proposed => proposed?,
+            result => result?,
         };
-        // Report the keys that were not at the version in the buffer: another writer got there first.
-        let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
-        let overtaken = versions.filter(|(key, version)| buffer.version_before(key) != *version);
-        let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
-        if let Some(version) = written {
-            return Ok(Settled::Done { version, overtaken });
+        match result {
+            ProposalResult::Applied { version, overwritten } => {
+                Ok(Settled::Done { version, overtaken: keys_changed_by_others(buffer, &overwritten) })
+            }
+            ProposalResult::NotApplied { snapshot } => {
+                let changed_keys = keys_changed_by_others(buffer, &snapshot);
+                self.adopt_snapshot(snapshot);
+                Arc::make_mut(&mut self.pages).is_contended = true;
+                Ok(Settled::Refused { overtaken: changed_keys })
+            }
         }
-        self.learn(found);
-        Arc::make_mut(&mut self.pages).is_contended = true;
-        Ok(Settled::Refused { overtaken })
     }
 
     /// [`Self::propose`] within the usual timeout, or within its extension if there is one. If the extension is used, the usual timeout
@@ -344,75 +368,125 @@ impl Attempts<'_> {
         transaction: Transaction,
         keys: &[Key],
         on_loss: OnLoss,
-    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
-        let usual = self.deadline.for_replicas();
-        let timeout_extension =
-            self.timeout_extension.as_ref().map(|over| (over.deadline.left(), Weak::clone(&over.users)));
-        let Some((longest, users)) = timeout_extension.filter(|(longest, _)| *longest > usual) else {
-            return self.propose(transaction, keys, usual, on_loss).await;
+    ) -> Result<ProposalResult, ApiError> {
+        let usual_timeout = self.deadline.for_replicas();
+        let Some(extension) = &self.timeout_extension else {
+            return self.propose(transaction, keys, usual_timeout, on_loss).await;
         };
-        let mut proposed = Box::pin(self.propose(transaction, keys, longest, on_loss));
-        if let Ok(ended) = tokio::time::timeout(usual, &mut proposed).await {
-            return ended;
+        let (extended_timeout, overdue_writes) = (extension.deadline.left(), Weak::clone(&extension.users));
+        if extended_timeout <= usual_timeout {
+            return self.propose(transaction, keys, usual_timeout, on_loss).await;
         }
-        // The usual timeout has passed. Count as a user of the extension for the rest of the wait.
-        let _user = users.upgrade();
-        let ended = proposed.await;
-        self.timeout_extension.iter_mut().for_each(|timeout_extension| timeout_extension.is_used = true);
+        let mut proposing = Box::pin(self.propose(transaction, keys, extended_timeout, on_loss));
+        if let Ok(result) = tokio::time::timeout(usual_timeout, &mut proposing).await {
+            return result;
+        }
+        // The usual timeout has passed. This write counts as overdue for the rest of the wait.
+        let _overdue = overdue_writes.upgrade();
+        let result = proposing.await;
+        if let Some(extension) = &mut self.timeout_extension {
+            extension.is_used = true;
+        }
         self.deadline = self.service.deadline(self.deadline.within);
-        ended
+        result
     }
 
-    /// Proposes a transaction on `keys`. If it took effect, returns its version and the previous rows of the keys that it wrote without
-    /// reading them. Otherwise returns no version, and the current rows of all `keys`.
+    /// Proposes a transaction on `keys`.
     async fn propose(
         &mut self,
         mut transaction: Transaction,
         keys: &[Key],
-        left: Duration,
+        timeout: Duration,
         on_loss: OnLoss,
-    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
-        let (service, shard) = (self.service, &self.copy.shard);
-        // A single key needs no transaction. If it is only read, the condition is checked here, against the row that the quorum returned.
-        if let Some((key, update)) = single(&mut transaction, keys) {
-            let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
-            let (version, row) = if update.is_read() {
-                let row = Box::pin(service.read_with(&self.load_permit, at, left)).await?;
-                let holds = condition == super::transaction_buffer::unchanged_since(row.as_ref().map(|row| row.upd));
-                (holds.then_some(Ballot::ZERO), row)
-            } else {
-                let outcome = service.write_with(&mut self.load_permit, at, update, left, on_loss).await?;
-                ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
-            };
-            // The caller needs the row if it was refused, or wrote without reading.
-            let needs_row = version.is_none() || condition == Condition::Always;
-            return Ok((version, needs_row.then_some((key, row)).into_iter().collect()));
+    ) -> Result<ProposalResult, ApiError> {
+        match take_single_update(&mut transaction, keys) {
+            Some((key, update)) => self.propose_single(key, update, timeout, on_loss).await,
+            None => self.propose_multi(transaction, keys, timeout, on_loss).await,
         }
-        let reads = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
-        // A blind write is one to a key that the transaction has no condition on.
+    }
+
+    /// Proposes an update of one key, which needs no transaction.
+    async fn propose_single(
+        &mut self,
+        key: Key,
+        update: Update,
+        timeout: Duration,
+        on_loss: OnLoss,
+    ) -> Result<ProposalResult, ApiError> {
+        let at = Address { shard: self.copy.shard.clone(), key: key.clone() };
+        let condition = update.condition.clone();
+        // `version` is `None` if the condition has failed. `row` is the key's row before the update.
+        let (version, row) = if update.is_read() {
+            // The condition of a read is checked here, against the row that the quorum returned.
+            let row = Box::pin(self.service.read_with(&self.load_permit, at, timeout)).await?;
+            let is_unchanged = condition == unchanged_since(row.as_ref().map(|row| row.upd));
+            (is_unchanged.then_some(Ballot::ZERO), row)
+        } else {
+            let outcome = self.service.write_with(&mut self.load_permit, at, update, timeout, on_loss).await?;
+            let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
+            (version, outcome.before)
+        };
+        Ok(match version {
+            None => ProposalResult::NotApplied { snapshot: RowsByKey::from([(key, row)]) },
+            Some(version) if condition == Condition::Always => {
+                ProposalResult::Applied { version, overwritten: RowsByKey::from([(key, row)]) }
+            }
+            Some(version) => ProposalResult::Applied { version, overwritten: RowsByKey::new() },
+        })
+    }
+
+    /// Proposes a transaction on several keys.
+    async fn propose_multi(
+        &mut self,
+        mut transaction: Transaction,
+        keys: &[Key],
+        timeout: Duration,
+        on_loss: OnLoss,
+    ) -> Result<ProposalResult, ApiError> {
+        let read_all_keys = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
+        // A write is *blind* if the transaction has no condition on its key. `blind_keys` has one entry for each write.
         let is_blind =
             |key: &Key| !key.is_internal() && transaction.when.binary_search_by_key(&key, |(read, _)| read).is_err();
-        let blind: Vec<_> = transaction.then.iter().map(|(key, _)| is_blind(key).then(|| key.clone())).collect();
-        let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
-        // Read all keys in the `otherwise` branch, so that a refusal returns the current rows. An empty transaction does only that.
-        *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
+        let blind_keys: Vec<_> = transaction.then.iter().map(|(key, _)| is_blind(key).then(|| key.clone())).collect();
+        let is_empty = transaction.when.is_empty() && transaction.then.is_empty();
+        if is_empty {
+            transaction.then = read_all_keys;
+        } else {
+            // A refusal then returns the current rows.
+            transaction.otherwise = read_all_keys;
+        }
         transact::check(&transaction)?;
-        let transacted = service.transact_with(&mut self.load_permit, shard, transaction, left, on_loss);
-        let transacted = Box::pin(transacted).await?;
+        let proposing =
+            self.service.transact_with(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_loss);
+        let transacted = Box::pin(proposing).await?;
         let version = version_of(&transacted.outcomes);
         // There is one outcome for each operation of the branch that ran, in order.
-        let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
-        Ok(if transacted.succeeded && !is_only_read {
-            (Some(version), blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())
+        let rows_before = transacted.outcomes.into_iter().map(|outcome| outcome.before);
+        if transacted.succeeded && !is_empty {
+            let overwritten =
+                blind_keys.into_iter().zip(rows_before).filter_map(|(key, row)| Some((key?, row))).collect();
+            Ok(ProposalResult::Applied { version, overwritten })
         } else {
-            (None, keys.iter().cloned().zip(rows).collect())
-        })
+            Ok(ProposalResult::NotApplied { snapshot: keys.iter().cloned().zip(rows_before).collect() })
+        }
     }
 }
 
-/// Whether a single-key write found another row than it expected. Deleting an absent key writes nothing, but still succeeds.
-pub(in crate::api) fn is_refused(Outcome { verdict, before, .. }: &Outcome) -> bool {
-    *verdict != Verdict::Written && (*verdict != Verdict::Unchanged || before.is_some())
+/// The keys whose actual `rows` are not at the version that the buffer has loaded, because another writer got there first.
+fn keys_changed_by_others(buffer: &TransactionBuffer, rows: &RowsByKey) -> ChangedKeys {
+    let versions = rows.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
+    let changed = versions.filter(|(key, version)| buffer.version_before(key) != *version);
+    changed.map(|(key, version)| (key.clone(), version)).collect()
+}
+
+/// Whether a single-key write found another row than it expected.
+pub(in crate::api) fn is_refused(outcome: &Outcome) -> bool {
+    match outcome.verdict {
+        Verdict::Written => false,
+        // Deleting an absent key writes nothing, but still succeeds.
+        Verdict::Unchanged => outcome.before.is_some(),
+        Verdict::ConditionFailed | Verdict::Invalid(_) => true,
+    }
 }
 
 /// The version of the values that were written, or zero if there are none.
@@ -421,16 +495,19 @@ fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
     written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
 }
 
-/// Converts a transaction on a single key into an update, which costs no more than any other write.
-fn single(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> {
-    let ([key], [] | [_], [] | [_]) = (keys, &*transaction.when, &*transaction.then) else { return None };
+/// If the transaction is on a single key, moves its condition and its change into an update. That costs no more than any other write.
+fn take_single_update(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> {
+    let [key] = keys else { return None };
+    if transaction.when.len() > 1 || transaction.then.len() > 1 {
+        return None;
+    }
     let condition = transaction.when.pop().map_or(Condition::Always, |(_, condition)| condition);
     let change = transaction.then.pop().map_or(Change::Read, |(_, change)| change);
     Some((key.clone(), Update { condition, change }))
 }
 
 /// The error for a change that is given up after `attempts`. One refusal does not imply contention: this node may just have lacked the row.
-fn given_up(attempts: usize, deadline: &Deadline) -> ApiError {
+fn give_up_error(attempts: usize, deadline: &Deadline) -> ApiError {
     if attempts < 2 {
         return Stop::Waited.error("the command", deadline.within);
     }

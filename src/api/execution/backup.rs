@@ -56,7 +56,7 @@ impl Service {
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.store().wait_for_repair(shard, REPAIR_TIMEOUT).await?;
-        // `wanted.still()` turns false if the caller stops waiting, which ends the copying.
+        // `is_still_wanted` turns false if the caller stops waiting, which ends the copying.
         let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
         Ok(Some(Copied { copy, flaw: None, _permit: permit }))
     }
@@ -85,13 +85,13 @@ impl Service {
         let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
         // A voter's slot is its number in the configuration. A node that has come back with another disk has none.
         let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());
-        let there: Vec<_> =
+        let live_slots: Vec<_> =
             nodes.iter().filter(|node| node.live && node.role == Role::Voter).filter_map(slot_of).collect();
-        membership.quorums_on(shard).is_met(|slot| there.contains(&slot))
+        membership.quorums_on(shard).is_met(|slot| live_slots.contains(&slot))
     }
 
     async fn copy_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        match tokio::time::timeout(COPY_PERMIT_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await {
+        match tokio::time::timeout(COPY_PERMIT_TIMEOUT, Arc::clone(&self.permits.copies).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
         }

@@ -42,12 +42,12 @@ impl Service {
         }
     }
 
-    /// Carries out a batch. Operations on one key run in order, and different keys run concurrently. `share` is the request's memory
+    /// Carries out a batch. Operations on one key run in order, and different keys run concurrently. `reservation` is the request's memory
     /// reservation, which grows by the values that are read.
     pub(in crate::api) async fn batch_within(
         self: &Arc<Self>,
         mut batch: Batch,
-        share: &mut Share,
+        reservation: &mut Share,
         replaced: Replaced,
     ) -> Vec<Result<Outcome, ApiError>> {
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
@@ -59,7 +59,7 @@ impl Service {
             service: self,
             batch,
             replaced,
-            reads: Mutex::new(BatchReads { bytes: 0, share, refusal: None }),
+            reads: Mutex::new(BatchReads { bytes: 0, reservation, refusal: None }),
             assembling: tokio::sync::Mutex::new(()),
         };
         // Each key has one operation running at a time. Its future returns the operation's position, its result, and the key's remaining
@@ -130,7 +130,7 @@ impl BatchRun<'_> {
 /// Accounts for the values that a batch has read. After one is refused, no more are read.
 struct BatchReads<'a> {
     bytes: usize,
-    share: &'a mut Share,
+    reservation: &'a mut Share,
     refusal: Option<ApiError>,
 }
 
@@ -142,7 +142,7 @@ impl BatchReads<'_> {
     fn add(&mut self, bytes: usize) -> Result<(), ApiError> {
         self.check()?;
         self.bytes += bytes;
-        self.refusal = check_read(self.bytes).and_then(|()| self.share.resize(self.bytes)).err();
+        self.refusal = check_read(self.bytes).and_then(|()| self.reservation.resize(self.bytes)).err();
         self.check()
     }
 }

@@ -93,8 +93,9 @@ impl Service {
     /// Waits until this node's copy has every write that any node has acknowledged.
     pub(in crate::api) async fn catch_up_to_list(&self, shard: &ShardId) -> Result<(), ApiError> {
         let within = self.config().timeout_max;
-        let late = |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
-        tokio::time::timeout(within, self.catch_up(shard, Consistency::Quorum)).await.map_err(late)?
+        let timed_out =
+            |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
+        tokio::time::timeout(within, self.catch_up(shard, Consistency::Quorum)).await.map_err(timed_out)?
     }
 
     /// Calls `ask`, a request to a majority, with the time left, and retries it until `within` has passed. Returns `None` once the node has

@@ -1,7 +1,7 @@
 //! Lists the orgs and shards that exist, and their statistics. A shard is *filled* if it has a live key on this node.
 //!
 //! The store is read through `Service::blocking`, on a blocking thread, with a permit of the given org or, for `None`, of the node itself.
-//! `wanted.still()` turns false once the caller has gone, and the remaining shards are then skipped.
+//! `is_still_wanted` turns false once the caller has gone, and the remaining shards are then skipped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +20,16 @@ impl Service {
         self.orgs_where(|_| true).await
     }
 
-    /// The orgs that have a live key in a shard that `shows` accepts.
+    /// The orgs that have a live key in a shard that `is_visible` accepts.
     pub(in crate::api) async fn orgs_where(
         &self,
-        shows: impl Fn(&ShardId) -> bool + Send + 'static,
+        is_visible: impl Fn(&ShardId) -> bool + Send + 'static,
     ) -> Result<Vec<Org>, ApiError> {
         let store = Arc::clone(self.store());
         let filled = move |wanted: &Wanted| {
             let mut orgs = Vec::new();
             for shard in shards_of_clients(&store)? {
-                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && store.is_filled(&shard) {
+                if wanted.still() && orgs.last() != Some(&shard.org) && is_visible(&shard) && store.is_filled(&shard) {
                     orgs.push(shard.org);
                 }
             }
@@ -69,16 +69,16 @@ impl Service {
         Ok(shards)
     }
 
-    /// Statistics of each shard that `shows` accepts, of `org` or of all orgs.
+    /// Statistics of each shard that `is_visible` accepts, of `org` or of all orgs.
     pub async fn shard_statuses(
         &self,
         org: Option<Org>,
-        shows: &(impl Fn(&ShardId) -> bool + Sync),
+        is_visible: &(impl Fn(&ShardId) -> bool + Sync),
     ) -> Result<Vec<ShardStatus>, ApiError> {
         // `in_step` names the connected nodes that held the same rows as this one when they were last compared.
         let (membership, in_step) = (self.observe().membership(), self.observe().in_step());
         let mut statuses = Vec::new();
-        for id in self.filled_shards(org).await?.into_iter().filter(shows) {
+        for id in self.filled_shards(org).await?.into_iter().filter(is_visible) {
             let (store, shard) = (Arc::clone(self.store()), id.clone());
             let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
             let Some(ShardFigures { stats, scrubbed }) = figures else { continue };

@@ -20,7 +20,7 @@ use crate::types::{Key, ShardId};
 /// How many keys are listed and deleted in one chunk.
 const CHUNK_KEYS: usize = 1_024;
 /// The most bytes of keys in one chunk.
-const PORTION_BYTES_MAX: usize = 4 * 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long deletion may stall, because the node is busy or the org is at its limit, before the caller gets the error.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// The pause before deletions that were refused for those reasons are retried.
@@ -33,7 +33,7 @@ impl Caller {
         let mut deleted = 0;
         match self.clear_counting(shard, writes, &mut deleted).await {
             Err(why) if deleted > 0 => Err(ApiError::Unfinished { deleted, why: Box::new(why) }),
-            ended => ended.map(|()| deleted),
+            result => result.map(|()| deleted),
         }
     }
 
@@ -50,7 +50,7 @@ impl Caller {
                 after,
                 limit: CHUNK_KEYS,
                 keys_only: true,
-                bytes_max: PORTION_BYTES_MAX,
+                bytes_max: CHUNK_BYTES_MAX,
             };
             let retries = Retries::of(self);
             let chunk = loop {
@@ -81,8 +81,8 @@ impl Caller {
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
             // `left` collects the keys to try again. The share passed to `batch` is an empty reservation of memory for its replies.
             let (mut left, mut failed, before) = (Vec::new(), None, *deleted);
-            for (key, ended) in keys.into_iter().zip(self.batch(batch, &mut self.answer_share(&shard.org)).await) {
-                match ended {
+            for (key, result) in keys.into_iter().zip(self.batch(batch, &mut self.answer_share(&shard.org)).await) {
+                match result {
                     Ok(outcome) => *deleted += u64::from(outcome.verdict == Verdict::Written),
                     Err(why) => {
                         left.push(key);

@@ -17,6 +17,9 @@ use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
 use crate::types::{Key, ShardId, ValueType};
 
+/// A script that loads more undeclared keys than this needs the longer timeout of a large transaction.
+const SHORT_TIMEOUT_KEYS_MAX: usize = KEYS_PER_SECOND;
+
 /// This node's copy of a shard, for a caller that may read the shard.
 #[derive(Clone)]
 pub(in crate::api) struct LocalCopy {
@@ -30,7 +33,7 @@ pub(in crate::api) struct LocalCopy {
 #[derive(Clone)]
 pub(in crate::api) enum Listable {
     NotYet,
-    /// Holds `None` if the shard is stored nowhere.
+    /// The copy to list. `None` if the shard is stored nowhere.
     CaughtUp(Option<Arc<Shard>>),
 }
 
@@ -43,16 +46,16 @@ impl LocalCopy {
         buffer: &mut TransactionBuffer,
         budget: &Budget,
     ) -> Result<(), Stop> {
-        // `adopted` counts the undeclared keys that are loaded. From `KEYS_PER_SECOND` on, a transaction needs the longer timeout.
         if buffer.adopted() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
         }
-        if buffer.adopted() >= KEYS_PER_SECOND && !self.has_time_for_many {
+        if buffer.adopted() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_time_for_many {
             return Err(Stop::NeedsTime);
         }
         budget.pay(READ_STEPS)?;
-        // A read that blocks must not run on an async worker thread. A budget there never `has_time`, so the attempt stops.
-        if caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
+        // A script on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
+        let would_block = caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]);
+        if would_block && !budget.has_time() {
             return Err(Stop::Spent);
         }
         buffer.check_size()?;
@@ -60,58 +63,61 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Calls `each` for the keys that begin with `prefix`, taking the writes in the transaction buffer into account.
+    /// Calls `visit` for the keys that begin with `prefix`, taking the writes in the transaction buffer into account.
     pub(in crate::api) fn each_key(
         &self,
         prefix: String,
         buffer: &TransactionBuffer,
-        mut each: impl FnMut(Key) -> Result<(), Stop>,
+        mut visit: impl FnMut(Key) -> Result<(), Stop>,
     ) -> Result<(), Stop> {
         let query = ListQuery { prefix, after: None, keys_only: true };
         if let Some(shard) = self.caught_up()? {
-            let mut ended = Ok(());
+            let mut result = Ok(());
             let walked = shard.walk(&query, |item| {
                 if !buffer.is_written(&item.key) {
-                    ended = each(item.key);
+                    result = visit(item.key);
                 }
-                if ended.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
             walked.map_err(|error| ApiError::from_store(error, Written::No))?;
-            ended?;
+            result?;
         }
-        buffer.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
+        buffer.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(visit)
     }
 
-    /// Some keys from a cursor on. Keys added in the transaction buffer come on the last page.
-    /// A cursor of 0 marks the last page. `only` restricts the keys to one type.
+    /// One step of `SCAN`: the next keys from `cursor` on, and the cursor after them, which is 0 at the end. Keys that only the transaction
+    /// buffer has come in the last step.
     pub(in crate::api) fn page(
         &self,
-        only: Option<ValueType>,
+        only_type: Option<ValueType>,
         cursor: u64,
         limit: usize,
         buffer: &TransactionBuffer,
     ) -> Result<Walked, Stop> {
-        let walked = self.caught_up()?.map(|shard| shard.scan_keys(only, cursor, limit)).transpose();
-        let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
-        let is_wanted = |kind| only.is_none_or(|only| only == kind);
+        let shard = self.caught_up()?;
+        let mut page = match shard {
+            Some(shard) => {
+                shard.scan_keys(only_type, cursor, limit).map_err(|error| ApiError::from_store(error, Written::No))?
+            }
+            None => Walked::default(),
+        };
+        let is_wanted_type = |value_type| only_type.is_none_or(|only_type| only_type == value_type);
         // A key that the buffer has written is listed only if it still has a value of the wanted type.
-        let is_listed = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted);
-        walked.keys.retain(is_listed);
-        // On the last page, add the written keys that the scan cannot have returned, because the copy lacks them.
-        if walked.cursor == 0 {
-            let shard = self.caught_up()?;
-            let is_new = |key: &&Key| {
-                is_listed(key)
-                    && shard.is_none_or(
-                        |shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.value_type())),
-                    )
+        let is_listed = |key: &Key| !buffer.is_written(key) || buffer.peek_kind(key).is_some_and(is_wanted_type);
+        page.keys.retain(is_listed);
+        let is_last_page = page.cursor == 0;
+        if is_last_page {
+            // The scan has returned the keys that the copy has with the wanted type. Add the other written keys.
+            let was_scanned = |key: &Key| {
+                let row = shard.and_then(|shard| shard.read(key).ok().flatten());
+                row.is_some_and(|row| is_wanted_type(row.value.value_type()))
             };
-            walked.keys.extend(buffer.written_keys().filter(is_new).cloned());
+            page.keys.extend(buffer.written_keys().filter(|key| is_listed(key) && !was_scanned(key)).cloned());
         }
-        Ok(walked)
+        Ok(page)
     }
 
-    /// The shard to list, or `Stop::NeedsList` if the copy has to catch up first.
+    /// The shard to list, or a `Stop` if the copy has to catch up first.
     fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
         match &self.listable {
             Listable::NotYet => Err(Stop::NeedsList),

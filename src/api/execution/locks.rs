@@ -33,7 +33,7 @@ pub(in crate::api) const HOLDER_BYTES_MAX: usize = 1024;
 /// The longest time that one request waits for a lock.
 pub(in crate::api) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause before a lock that should have expired is tried again.
-const PAUSE: Duration = Duration::from_millis(10);
+const EXPIRY_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A lock that was taken or renewed.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +55,14 @@ struct Lease {
     expires: Expiry,
 }
 
+/// The result of a conditional write of a lock's key.
+enum LockWrite {
+    /// The key's new version.
+    Written(Ballot),
+    /// The condition has failed. This is the key's current row, or `None` if the lock is free.
+    Conflict(Option<Row>),
+}
+
 impl Caller {
     /// Acquires a lock for `ttl` as soon as it is free. After `wait`, fails with an error that names its holder.
     pub(in crate::api) async fn take_lock(
@@ -65,58 +73,66 @@ impl Caller {
         wait: Duration,
     ) -> Result<TakenLock, ApiError> {
         let began = self.monotonic();
-        let left = || (began + wait).saturating_sub(self.monotonic());
+        let time_left = || (began + wait).saturating_sub(self.monotonic());
         // Join this node's queue for the lock, so that only one local waiter at a time sends writes.
         let waiter = self.lock_queues().join(at);
         // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
-        let _queue_guard = self.presence().unless_left(tokio::time::timeout(left(), waiter.queue.lock())).await?;
-        // A lock whose token reaches no client could be neither renewed nor released.
-        let has_given_up = || self.presence().has_left();
+        let _queue_guard = self.presence().unless_left(tokio::time::timeout(time_left(), waiter.queue.lock())).await?;
+        // A client that has disconnected must not get the lock: without the token, nobody could renew or release it.
+        let is_disconnected = || self.presence().has_left();
         loop {
-            if has_given_up() {
+            if is_disconnected() {
                 return Err(client_left());
             }
             let notifier = Arc::new(Notify::new());
             // Start watching before the attempt, so that a release right after it is not missed.
-            let watch = if left().is_zero() {
+            let watch = if time_left().is_zero() {
                 None
             } else {
                 Some(self.subscribe(&at.shard, vec![at.key.to_string()], &notifier)?)
             };
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
-            // Try to create the key. If the lock is taken, `held` is the holder's row.
-            let mut held = match self.write_lock(at, Condition::Absent, change).await? {
-                Ok(token) if has_given_up() => return self.release_lock(at, token).await.and(Err(client_left())),
-                Ok(token) => return Ok(self.taken(token, lease, began)),
-                Err(held) => held,
+            // Try to create the key.
+            let mut holder_row = match self.write_lock(at, Condition::Absent, change).await? {
+                LockWrite::Written(token) if is_disconnected() => {
+                    self.release_lock(at, token).await?;
+                    return Err(client_left());
+                }
+                LockWrite::Written(token) => return Ok(self.taken_lock(token, lease, began)),
+                LockWrite::Conflict(row) => row,
             };
             // Without time left there is no watch, so fail now. Otherwise wait for a release or the expiry, and try again.
-            let Some(watch) = watch else { return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))) };
-            let freed = tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held));
-            match self.presence().unless_left(freed).await? {
-                Ok(freed) => freed?,
-                Err(_) => return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))),
+            let Some(watch) = watch else {
+                return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref())));
+            };
+            let waiting = tokio::time::timeout(time_left(), self.wait_until_free(&watch, &at.key, &mut holder_row));
+            match self.presence().unless_left(waiting).await? {
+                Ok(result) => result?,
+                Err(_) => return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref()))),
             }
         }
     }
 
-    /// Waits until the lock may be free: it was released, or should have expired. Keeps `held`, the holder's row, up to date meanwhile.
-    async fn freed(&self, watch: &Watch, key: &Key, held: &mut Option<Row>) -> Result<(), ApiError> {
-        while let Some(row) = held {
+    /// Waits until the lock may be free: it was released, or should have expired. Keeps `holder_row`, the holder's row, up to date
+    /// meanwhile.
+    async fn wait_until_free(&self, watch: &Watch, key: &Key, holder_row: &mut Option<Row>) -> Result<(), ApiError> {
+        while let Some(row) = holder_row {
             // A lock key without an expiry was written by hand.
-            let expires = row.value.expires().map_or(WAIT_MAX, |expires| expires.after(self.time()).max(PAUSE));
-            if tokio::time::timeout(expires, watch.changed()).await.is_err() {
+            let until_expiry =
+                row.value.expires().map_or(WAIT_MAX, |expires| expires.after(self.time()).max(EXPIRY_RETRY_PAUSE));
+            if tokio::time::timeout(until_expiry, watch.changed()).await.is_err() {
                 return Ok(());
             }
-            let taken = match watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
-                Ok(taken) => taken,
+            let changes = match watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
+                Ok(changes) => changes,
+                // The watch has ended, because the node stops.
                 Err(stopping @ Cut::Stopping) => return Err(stopping.into()),
                 // Changes were missed, so read the lock itself.
                 Err(Cut::Overrun | Cut::Lost) => return Ok(()),
             };
             // The watch is by prefix, and other keys may begin with this one.
-            for event in taken.events.into_iter().filter(|event| event.key == *key) {
+            for event in changes.events.into_iter().filter(|event| event.key == *key) {
                 match event.op {
                     // Not newer than the row that is known already.
                     _ if event.upd <= row.upd => {}
@@ -137,25 +153,22 @@ impl Caller {
         ttl: Duration,
     ) -> Result<TakenLock, ApiError> {
         let lease = self.lease(at, ttl)?;
-        let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
-        renewed
-            .map(|token| self.taken(token, lease, lease.since))
-            .map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
+        match self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await? {
+            LockWrite::Written(new_token) => Ok(self.taken_lock(new_token, lease, lease.since)),
+            LockWrite::Conflict(current_row) => Err(ApiError::LockLost(self.describe_holder(at, current_row.as_ref()))),
+        }
     }
 
     /// Releases a lock, for a caller that presents its latest token.
     pub(in crate::api) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
-        let released = self.write_lock(at, Condition::UpdIs(token), Change::Del).await?;
-        released.map(drop).map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
+        match self.write_lock(at, Condition::UpdIs(token), Change::Del).await? {
+            LockWrite::Written(_) => Ok(()),
+            LockWrite::Conflict(current_row) => Err(ApiError::LockLost(self.describe_holder(at, current_row.as_ref()))),
+        }
     }
 
-    /// Returns the version that was written, or the current row if the condition failed.
-    async fn write_lock(
-        &self,
-        at: &Address,
-        condition: Condition,
-        change: Change,
-    ) -> Result<Result<Ballot, Option<Row>>, ApiError> {
+    /// Writes the lock's key on a condition. After a timeout, reads the key to find out whether the write has taken effect.
+    async fn write_lock(&self, at: &Address, condition: Condition, change: Change) -> Result<LockWrite, ApiError> {
         let expires = match &change {
             Change::Put(value) => value.expires(),
             Change::Expire(expires) => *expires,
@@ -164,14 +177,14 @@ impl Caller {
         let update = Update { condition, change };
         let write = Write { at: at.clone(), update, consistency: Consistency::Quorum, timeout: None };
         match self.write(write).await {
-            Ok(Outcome { verdict: Verdict::ConditionFailed, before, .. }) => Ok(Err(before)),
-            Ok(Outcome { after, .. }) => Ok(Ok(after.map(|row| row.upd).unwrap_or_default())),
+            Ok(Outcome { verdict: Verdict::ConditionFailed, before, .. }) => Ok(LockWrite::Conflict(before)),
+            Ok(Outcome { after, .. }) => Ok(LockWrite::Written(after.map(|row| row.upd).unwrap_or_default())),
             Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
                 // The expiry identifies our write: no other client's lock expires at the same nanosecond.
                 let get = Get { at: at.clone(), consistency: Consistency::Quorum, timeout: None };
-                let found = self.get(get).await.ok().flatten();
-                let ours = found.filter(|row| expires.is_some() && row.value.expires() == expires);
-                ours.map(|row| Ok(row.upd)).ok_or(unknown)
+                let current_row = self.get(get).await.ok().flatten();
+                let our_row = current_row.filter(|row| expires.is_some() && row.value.expires() == expires);
+                our_row.map(|row| LockWrite::Written(row.upd)).ok_or(unknown)
             }
             Err(error) => Err(error),
         }
@@ -180,6 +193,7 @@ impl Caller {
     /// Starts a period of `ttl`. Fails while the cluster's time is in doubt, because the expiry could be wrong.
     fn lease(&self, at: &Address, ttl: Duration) -> Result<Lease, ApiError> {
         if self.is_time_in_doubt() {
+            // No write follows that would check the caller's permission, and a refusal of access takes precedence.
             self.check(Want::Write(&at.shard))?;
             let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
             return Err(ApiError::NoQuorum(why.to_owned()));
@@ -187,33 +201,37 @@ impl Caller {
         Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl))) })
     }
 
-    /// Describes the acquired lock, for a request that arrived at `asked` by the monotonic clock.
-    fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> TakenLock {
-        // `valid` runs from `asked` to the end of the lease, less two corrections: `margin` and `skipped`.
-        // The margin is for a node whose clock is ahead. It may join, and the lock would then expire by that clock.
-        let margin = self.config().max_skew.min(ttl / 2);
-        // A machine that was paused finds out only during the round how much time has passed.
-        let left = expires.after(self.time().max(token.nanos()));
-        // The whole seconds by which the cluster's time has advanced further than the monotonic clock.
-        let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
-        TakenLock {
-            token,
-            expires: self.clock_offset().shown(expires),
-            valid: (since + ttl).saturating_sub(asked + margin + skipped),
-        }
+    /// Describes the acquired lock, for a request that arrived at `requested_at` by the monotonic clock.
+    fn taken_lock(&self, token: Ballot, lease: Lease, requested_at: Duration) -> TakenLock {
+        let lease_end = lease.since + lease.ttl;
+        // A node whose clock is ahead may join, and the lock would then expire early by that clock.
+        let skew_margin = self.config().max_skew.min(lease.ttl / 2);
+        let valid = lease_end.saturating_sub(requested_at + skew_margin + self.unnoticed_time(token, lease));
+        TakenLock { token, expires: self.clock_offset().shown(lease.expires), valid }
     }
 
-    /// Describes the lock's holder for an error. `held` is the lock's row, or `None` if it is free.
-    fn holder(&self, at: &Address, held: Option<&Row>) -> Box<Holder> {
+    /// The whole seconds of the lease that have passed by the cluster's time, but not by this node's monotonic clock. That happens if this
+    /// machine was paused.
+    fn unnoticed_time(&self, token: Ballot, lease: Lease) -> Duration {
+        // The token is a ballot, and so a timestamp of the round that has just ended. It may be later than this node's own time.
+        let cluster_time = self.time().max(token.nanos());
+        let left_by_cluster_time = lease.expires.after(cluster_time);
+        let left_by_monotonic_clock = (lease.since + lease.ttl).saturating_sub(self.monotonic());
+        Duration::from_secs(left_by_monotonic_clock.saturating_sub(left_by_cluster_time).as_secs())
+    }
+
+    /// Describes the lock's holder for an error. `holder_row` is `None` if the lock is free.
+    fn describe_holder(&self, at: &Address, holder_row: Option<&Row>) -> Box<Holder> {
         Box::new(Holder {
             lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
-            name: held.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
-            expires: held.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().shown(expires)),
+            name: holder_row.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
+            expires: holder_row.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().shown(expires)),
         })
     }
 }
 
-/// Whether a row is a lock. Locks are never restored: that would take a lock from its holder, and give it to one without a valid token.
+/// Whether a row is a lock. Locks are never restored from a backup: that would take a lock from its holder, and give it to a former
+/// holder that has no valid token.
 #[must_use]
 pub fn is_lock(key: &str, expires: Option<Expiry>) -> bool {
     expires.is_some() && key.starts_with(PREFIX)

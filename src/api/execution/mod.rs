@@ -1,14 +1,16 @@
 //! Carries out the commands that both dialects share. Start with [`command`], which says what a client may ask, and [`service`],
-//! which sends writes to the replicator and local reads to the store.
+//! which holds the state that all commands share.
 //!
 //! | for | files |
 //! | --- | --- |
-//! | transactions | `transact.rs` commits one. `attempts.rs` runs commands on a `transaction_buffer.rs`, again if their rows have changed |
-//! | many keys, not atomically | `batch.rs`, `list.rs`, `clear.rs` |
+//! | one key | `reads.rs`, `writes.rs` |
+//! | transactions | `transact.rs` commits one. `attempts.rs` runs commands on a `transaction_buffer/`, again if their rows have changed |
+//! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/` |
 //! | reads of this node's copy | `behind.rs` while the node catches up, `local_copy.rs` for scripts |
-//! | whole shards | `catalog.rs`, `backup.rs` |
+//! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
+//! | features that older nodes lack | `protocol_levels.rs` |
 //! | commands that go to another node | `peers.rs` |
 
 pub(super) mod attempts;
@@ -24,7 +26,12 @@ pub(super) mod local_copy;
 pub(super) mod locks;
 pub(super) mod pages;
 pub(super) mod peers;
+mod protocol_levels;
+mod reads;
+mod scan;
 pub mod service;
+mod shards;
 pub(super) mod transact;
 pub(super) mod transaction_buffer;
 pub mod watch;
+mod writes;

@@ -71,13 +71,13 @@ impl Peers {
         self.transport.call(node, bytes.into()).await
     }
 
-    /// The shard's best replica by rendezvous hash, among those that are reachable and `is_fit`. `None` if that is this node.
-    pub(in crate::api) fn home(&self, shard: &ShardId, is_fit: impl Fn(&NodeId) -> bool) -> Option<Home> {
+    /// The shard's best replica by rendezvous hash, among those that are reachable and `is_eligible`. `None` if that is this node.
+    pub(in crate::api) fn home(&self, shard: &ShardId, is_eligible: impl Fn(&NodeId) -> bool) -> Option<Home> {
         let (membership, links, me) = (self.handshake.membership(), self.transport.links(), self.handshake.node());
         let link = |node: &NodeId| links.iter().find(|link| link.node == *node);
         let older = self.handshake.older_than(VERSION_WITH_FORWARDING);
         let is_candidate =
-            |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_fit(node));
+            |node: &NodeId| *node == me || (link(node).is_some() && !older.contains(node) && is_eligible(node));
         // `Membership::home` ranks the replicas for one key. A fixed key gives the whole shard one home.
         let home = membership.home(shard, &Key::internal(format_args!("home")), |member| is_candidate(&member.node))?;
         link(&home.node).map(|link| Home { node: link.node.clone(), round_trip: link.round_trip })

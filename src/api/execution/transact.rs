@@ -13,7 +13,7 @@ use crate::api::access::caller::Caller;
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{BUNDLED_TIMES, Demand, LoadPermit};
-use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
+use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::OnLoss;
@@ -63,30 +63,34 @@ impl Service {
     ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
-        // `memory` is this request's reservation, and `memory_by` the deadline for getting it. `load.enter` waits for admission.
-        let (memory, memory_by) =
-            (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
-        let mut load_permit = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
-        // Reserve memory for the copies that replication makes, and for the rows. If either is lacking, wait and be admitted again.
-        let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(load_permit.bytes()));
-        // The permit's estimate counts stored rows several times, so divide to get the size of the rows themselves.
-        match memory.hold(MemoryUse::Rows, load_permit.bytes() / BUNDLED_TIMES).and(held) {
-            Ok(()) => {}
-            Err(Stop::NeedsMemory) => {
-                // Release this first: a command that holds memory may be waiting for admission.
-                load_permit.leave();
-                Box::pin(memory.wait(&shard.org, &memory_by)).await?;
-                load_permit = self
-                    .load
-                    .enter(demand(shard, &keys, &transaction, timeout.map(|_| memory_by.for_replicas())))
-                    .await?;
-            }
-            Err(stop) => return Err(stop.error("the transaction", memory_by.within)),
-        }
-        // Without a timeout from the client, the size decides. Otherwise the permit has the timeout that applies after admission.
-        let timeout =
-            timeout.map_or_else(|| self.time_to_transact(keys.len(), load_permit.bytes()), |_| load_permit.timeout);
+        // The reservation is held until the transaction has ended.
+        let reservation = self.pools.work.memory();
+        let mut load_permit = self.admit_and_reserve(demand(shard, &keys, &transaction, timeout), &reservation).await?;
+        let timeout = match timeout {
+            // The client's timeout, less the wait for admission.
+            Some(_) => load_permit.timeout,
+            None => self.time_to_transact(keys.len(), load_permit.bytes()),
+        };
         self.transact_with(&mut load_permit, shard, transaction, timeout, on_loss).await
+    }
+
+    /// Waits for the admission of a transaction by its size, and raises `reservation` to the memory that it needs.
+    async fn admit_and_reserve(&self, demand: Demand<'_>, reservation: &WorkMemory) -> Result<LoadPermit, ApiError> {
+        let deadline = self.deadline(demand.timeout.unwrap_or(self.config().timeout_max));
+        let mut load_permit = self.load.enter(demand).await?;
+        match reserve_memory(reservation, load_permit.bytes()) {
+            Ok(()) => Ok(load_permit),
+            // Wait for the memory, and then for admission again.
+            Err(Stop::NeedsMemory) => {
+                // Release the permit first: a command that holds memory may be waiting for admission.
+                load_permit.leave();
+                Box::pin(reservation.wait(&demand.shard.org, &deadline)).await?;
+                // A client's own timeout is shortened by the wait so far.
+                let timeout = demand.timeout.map(|_| deadline.for_replicas());
+                self.load.enter(Demand { timeout, ..demand }).await
+            }
+            Err(stop) => Err(stop.error("the transaction", deadline.within)),
+        }
     }
 
     /// A transaction on behalf of a command that is already admitted for the size of these keys.
@@ -99,6 +103,7 @@ impl Service {
         on_loss: OnLoss,
     ) -> Result<Transacted, ApiError> {
         let max = self.memory().transaction;
+        // Under a small memory limit, this node allows less than the protocol does.
         if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {
             return Err(ApiError::TooLarge(format!(
                 "a transaction has at most {max} bytes on this node ([node] memory_max); nothing was written: split it"
@@ -108,21 +113,21 @@ impl Service {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
                 .await?;
         }
-        // Wait for admission again if the transaction is far larger than the permit was given for.
+        // The real size is known now, and may be far larger than the permit was given for.
         self.load.grow(load_permit, demand(shard, &[], &transaction, None)).await?;
         // A collection may be written only if every member can read its type.
         for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.allow_type(change, Consistency::Quorum).await?;
         }
-        // A node that is shutting down refuses writes, and waits for those that hold a token. Reads go on, as those of one key do.
+        // A node that is shutting down refuses new writes, and waits for those in flight. Reads go on, as those of one key do.
         let is_read = transaction.is_read();
-        let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
+        let _in_flight = if is_read { None } else { Some(self.begin_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
-        let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
-        match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
-            Ok(ended) => {
-                ended.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
+        match tokio::time::timeout(timeout + REPLICATOR_SLACK, proposing).await {
+            Ok(result) => {
+                result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
             }
             Err(_) => Err(ApiError::Timeout(on_failure)),
         }
@@ -138,15 +143,24 @@ impl Caller {
     ) -> Result<&Service, ApiError> {
         // Validate first, so that an invalid transaction is not charged to the org.
         check(transaction)?;
-        let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
-        let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
-        let more = growth_by(transaction);
+        let permission = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
+        let key_count = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
+        let added_bytes = growth_by(transaction);
         // A transaction that adds bytes is delayed while the shard's writers are throttled.
-        if more.is_some() && self.may(want) {
+        if added_bytes.is_some() && self.may(permission) {
             self.service().wait_for_credit(shard).await;
         }
-        self.let_through(want, shard, named, more).await
+        self.let_through(permission, shard, key_count, added_bytes).await
     }
+}
+
+/// Reserves the memory for a transaction of `estimated_bytes`: for the copies that replication makes, and for the rows.
+fn reserve_memory(reservation: &WorkMemory, estimated_bytes: usize) -> Result<(), Stop> {
+    // Both are requested even if the first fails, so that one wait for memory covers both.
+    let for_replication = reservation.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(estimated_bytes));
+    // The estimate counts stored rows several times. Dividing gives the size of the rows themselves.
+    reservation.hold(MemoryUse::Rows, estimated_bytes / BUNDLED_TIMES)?;
+    for_replication
 }
 
 /// Describes a transaction to admission control.
@@ -180,8 +194,8 @@ impl From<InvalidTransaction> for ApiError {
 fn growth_by(transaction: &Transaction) -> Option<u64> {
     let branches = [&transaction.then, &transaction.otherwise];
     let by_branch = branches.map(|branch| {
-        let each = branch.iter().filter_map(|(key, change)| growth(key, change));
-        each.reduce(u64::saturating_add)
+        let growths = branch.iter().filter_map(|(key, change)| growth(key, change));
+        growths.reduce(u64::saturating_add)
     });
     by_branch.into_iter().flatten().max()
 }

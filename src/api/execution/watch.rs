@@ -99,7 +99,7 @@ impl Service {
         // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
         let began = Arc::new(Mutex::new(watch.begin_now()));
         let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
-        // `hold` opens a snapshot of the rows. It calls the closure at the snapshot's moment, which restarts the watch from there.
+        // `open_snapshot` calls the closure at the snapshot's moment, which restarts the watch from there.
         let mut rest = self.hold(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
         // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
         let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
@@ -119,7 +119,7 @@ impl Watching {
         let result = match &mut self.stage {
             WatchStage::Over => return None,
             WatchStage::Live => self.live().await,
-            WatchStage::Snapshot { .. } => self.of_snapshot().await,
+            WatchStage::Snapshot { .. } => self.next_snapshot_chunk().await,
         };
         if result.is_err() {
             self.stage = WatchStage::Over;
@@ -128,7 +128,7 @@ impl Watching {
     }
 
     /// The next chunk of the snapshot. After its end, the watch goes on to live changes.
-    async fn of_snapshot(&mut self) -> Result<Vec<WatchEvent>, ApiError> {
+    async fn next_snapshot_chunk(&mut self) -> Result<Vec<WatchEvent>, ApiError> {
         let WatchStage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
         self.watch.check_open()?;
         let (mut result, rows) = match (first.take(), rest.as_mut()) {

@@ -5,6 +5,8 @@
 //!
 //! A plain read (`Service::assemble`) starts again from a newer head if a page is gone. A transaction must return the very version that it
 //! read, so its `VersionAssembler` begins to retain pages before the transaction runs.
+//!
+//! A request keeps its retained pages, the pages that it has fetched, and its memory reservation in a `RequestResources`.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -32,7 +34,7 @@ pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The most bytes of paged collections that one transaction both reads and overwrites. It is below the store's limit on retained pages,
 /// because pages take a little more space than their contents.
-const TAKEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
+const READ_THEN_WRITTEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
 
 impl ApiError {
     pub(in crate::api) fn too_large_to_assemble(kind: ValueType) -> Self {
@@ -47,18 +49,19 @@ impl Service {
     /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
     pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
-        let (mut pages, mut found) = (self.pages_for_all(&get.at.shard), Some(row));
-        while let Some(Row { value, upd }) = found.take_if(|row| row.value.is_paged()) {
+        let (mut pages, mut latest_row) = (self.pages_for_all(&get.at.shard), Some(row));
+        while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
             match self.flatten(&get.at, &value, &mut pages, &deadline).await {
                 Ok(value) => return Ok(Some(Row { value, upd })),
+                // Obtain what was missing. That may also raise the consistency of the next read of the head.
                 Err(stop) => pages.before_retry(stop, "the read", &deadline, &mut get.consistency).await?,
             }
-            found = self.get(get.clone()).await?;
+            latest_row = self.get(get.clone()).await?;
         }
-        Ok(found)
+        Ok(latest_row)
     }
 
-    /// A page supply that may read any number of pages.
+    /// The resources of a request that may read any number of pages.
     pub(in crate::api) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
         let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
         pages.has_time_for_many = true;
@@ -73,12 +76,14 @@ impl Service {
         pages: &mut Arc<PageSupply>,
         deadline: &Deadline,
     ) -> Result<Value, Stop> {
-        keep_pages_of(head, pages);
+        retain_pages_of(head, pages);
         let (head, pages) = (head.clone(), Arc::clone(pages));
         let work = move |budget: &Budget| {
             let (kind, reader) = (head.value_type(), PageReader::new(&pages, WrittenPages::default(), budget));
-            let form = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
-            let flat = form.map_err(|why| ApiError::Invalid(why.to_string()))?.flattened(kind, ASSEMBLED_BYTES_MAX);
+            let collection = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
+            let collection = collection.map_err(|why| ApiError::Invalid(why.to_string()))?;
+            let flat = collection.flattened(kind, ASSEMBLED_BYTES_MAX);
+            // If a page was missing, the result is meaningless.
             reader.check()?;
             let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
             Ok(Value::from(flat.bytes().clone()).of_kind(kind).expiring(head.expires()))
@@ -88,10 +93,10 @@ impl Service {
 }
 
 /// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
-fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
-    // `life` is the collection's generation, the number that the keys of all its pages contain.
-    if let Some(life) = life_of(head) {
-        Arc::make_mut(pages).keep_replaced(life);
+fn retain_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
+    // The generation is the id that all pages of one collection share.
+    if let Some(generation) = life_of(head) {
+        Arc::make_mut(pages).keep_replaced(generation);
     }
 }
 
@@ -118,64 +123,80 @@ impl Caller {
     ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
         let mut assembler = VersionAssembler { service, shard, pages: service.pages_for_all(shard) };
-
+        // Below this protocol level, no collection has pages.
         if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(assembler);
         }
         let branches = [&transaction.then, &transaction.otherwise];
         // Retain nothing for the writes of a caller that may not write: its transaction is about to be refused.
-        let taken =
-            if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
-        // `taken` has, for each branch, the keys that it reads and then overwrites. Their old pages must be retained, so wait briefly for
-        // the shard's file. Without such keys, use the file only if it is open.
-        let copy = if service.replicator.has_copy(shard) && taken.iter().any(|keys| !keys.is_empty()) {
-            // If the file cannot be opened, the transaction itself reports the error.
-            tokio::time::timeout(COPY_WAIT_MAX, service.find(shard)).await.ok().and_then(Result::ok).flatten()
+        let overwritten_by_branch = if self.may(Want::Write(shard)) {
+            branches.map(|branch| read_then_written(branch))
         } else {
-            service.open_shard(shard)
+            Default::default()
         };
-        let Some(copy) = copy else { return Ok(assembler) };
-        // Start retaining for the reads among the first `SMALL_KEYS_MAX` operations. For other reads it starts only after the transaction.
-        let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
-        assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
-        // Only one branch runs, so the larger one must fit into the memory for retained pages.
-        let mut taken_bytes = 0;
-        for keys in taken {
-            taken_bytes = taken_bytes.max(assembler.keep_all(&copy, keys).await);
+        let overwrites_any = overwritten_by_branch.iter().any(|keys| !keys.is_empty());
+        let Some(copy) = assembler.open_copy(overwrites_any).await else { return Ok(assembler) };
+
+        // A key that is only read can lose its pages only to another writer. So this is a precaution, taken for as many operations as a
+        // small transaction has. For the other reads, retaining starts after the transaction.
+        let first_operations = branches.into_iter().flatten().take(SMALL_KEYS_MAX);
+        let read_keys = first_operations.filter(|(_, change)| *change == Change::Read).map(|(key, _)| key).collect();
+        assembler.retain_all(&copy, read_keys).await;
+
+        // A key that the transaction overwrites is sure to lose its pages, so all of those must be retained. Only one branch runs, so the
+        // larger one must fit.
+        let mut overwritten_bytes = 0;
+        for keys in overwritten_by_branch {
+            overwritten_bytes = overwritten_bytes.max(assembler.retain_all(&copy, keys).await);
         }
-        if taken_bytes > TAKEN_BYTES_MAX {
-            return Err(ApiError::TooLarge(format!(
-                "a transaction both gets and writes at most {TAKEN_BYTES_MAX} bytes of large collections; nothing was written: get \
-                 them first, and write them on the condition of their versions"
-            )));
-        }
-        if taken_bytes > 0 && !assembler.pages.is_keeping() {
-            let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
-            return Err(ApiError::Busy(why.to_owned()));
-        }
+        assembler.check_can_retain(overwritten_bytes)?;
         Ok(assembler)
     }
 }
 
-/// The keys that a branch *takes*: it gets them, and writes them afterwards.
-fn taken_by(branch: &[(Key, Change)]) -> Vec<&Key> {
-    let (mut got, mut taken) = (BTreeSet::new(), Vec::new());
+/// The keys that a branch of a transaction reads and then overwrites.
+fn read_then_written(branch: &[(Key, Change)]) -> Vec<&Key> {
+    let (mut read, mut overwritten) = (BTreeSet::new(), Vec::new());
     for (key, change) in branch {
         if *change == Change::Read {
-            got.insert(key);
-        } else if got.remove(key) {
-            taken.push(key);
+            read.insert(key);
+        } else if read.remove(key) {
+            overwritten.push(key);
         }
     }
-    taken
+    overwritten
 }
 
 impl VersionAssembler<'_> {
-    /// [Retains](Self::keep) the pages that these keys have in `copy`. Returns the approximate size of those pages.
-    async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
+    /// This node's copy of the shard. If it `is_needed`, waits briefly for its file. Otherwise it is returned only if it is open.
+    async fn open_copy(&self, is_needed: bool) -> Option<Arc<Shard>> {
+        if self.service.replicator.has_copy(self.shard) && is_needed {
+            // If the file cannot be opened, the transaction itself reports the error.
+            tokio::time::timeout(COPY_WAIT_MAX, self.service.find(self.shard)).await.ok()?.ok()?
+        } else {
+            self.service.open_shard(self.shard)
+        }
+    }
+
+    /// Fails unless pages of this size can be retained for the transaction.
+    fn check_can_retain(&self, bytes: usize) -> Result<(), ApiError> {
+        if bytes > READ_THEN_WRITTEN_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction both gets and writes at most {READ_THEN_WRITTEN_BYTES_MAX} bytes of large collections; nothing was written: get \
+                 them first, and write them on the condition of their versions"
+            )));
+        }
+        if bytes > 0 && !self.pages.is_keeping() {
+            let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
+            return Err(ApiError::Busy(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Retains the pages that these keys have in `copy`. Returns the approximate size of those pages.
+    async fn retain_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
         let (mut bytes, mut slice) = (0, Slice::default());
         for key in keys {
-            // `pause` counts work, and yields to other tasks once a time slice is used up.
             slice.pause(READ_STEPS).await;
             let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
             self.keep(&value);
@@ -185,9 +206,9 @@ impl VersionAssembler<'_> {
         bytes
     }
 
-    /// Keeps the pages of this value that are replaced from now on.
+    /// Retains the pages of this value that are replaced from now on.
     pub(in crate::api) fn keep(&mut self, value: &Value) {
-        keep_pages_of(value, &mut self.pages);
+        retain_pages_of(value, &mut self.pages);
     }
 
     /// The flat value of this version of a paged collection.
@@ -197,9 +218,8 @@ impl VersionAssembler<'_> {
             match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
                 Ok(value) => return Ok(value),
                 Err(Stop::NeedsPages(missing)) => {
-                    match Arc::make_mut(&mut pages).refill_for_same_heads(*missing, deadline).await {
-                        Ok(()) => {}
-                        Err(why) => break why,
+                    if let Err(why) = Arc::make_mut(&mut pages).refill_for_same_heads(*missing, deadline).await {
+                        break why;
                     }
                 }
                 Err(Stop::NeedsMemory) => pages.memory.wait(&self.shard.org, deadline).await?,
@@ -208,8 +228,8 @@ impl VersionAssembler<'_> {
         };
         // The pages of this version could not be read. That is a real failure if the key still has this version. Otherwise a later write
         // has replaced them.
-        let now = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
-        if now.is_some_and(|now| now.upd == row.upd) {
+        let current = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
+        if current.is_some_and(|current| current.upd == row.upd) {
             return Err(failure);
         }
         Err(ApiError::Busy(format!(
@@ -226,10 +246,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn taken_by_lists_only_keys_that_are_read_and_then_written() {
+    fn only_keys_that_are_read_and_then_written_are_listed() {
         let (get, del) = (Change::Read, Change::Del);
         let branch = [("a", &get), ("b", &del), ("b", &get), ("c", &get), ("a", &del), ("d", &del)];
         let branch = branch.map(|(key, change)| (Key::parse(key).unwrap(), change.clone()));
-        assert_eq!(taken_by(&branch), [&branch[0].0]);
+        assert_eq!(read_then_written(&branch), [&branch[0].0]);
     }
 }

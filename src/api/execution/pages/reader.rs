@@ -3,7 +3,8 @@
 //! Pages are the rows that hold the parts of a large collection. A page that is not available here is recorded as missing. `check` then
 //! fails, and the command runs again once the page has been fetched.
 //!
-//! Work is charged to a `Budget` in *steps*, units of processor time.
+//! A command has one of two kinds of `Budget`. On an async task it has a small number of *steps*, units of processor work, and must not
+//! block. If that is not enough, it stops and runs again on another thread, with a budget of time that allows long work.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,23 +24,23 @@ use crate::store::transaction::FOUND_BYTES_MAX;
 /// The cost of finding a page, which is usually in memory.
 const PAGE_STEPS: usize = 16 * ITEM_STEPS;
 /// A command that reads more pages gets the timeout of a large transaction.
-const PAGES_IN_USUAL_TIME: usize = 512;
+const SHORT_TIMEOUT_PAGES_MAX: usize = 512;
 /// The largest reply in either dialect.
-const ANSWERED_BYTES_MAX: usize = 64 * 1024 * 1024;
+const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(in crate::api) struct PageReader {
     /// What the request keeps across runs of its commands: fetched pages, replaced ones, and its memory reservation.
-    supply: Arc<PageSupply>,
+    resources: Arc<PageSupply>,
     /// This node's copy of the shard, if it has one.
     copy: Option<Arc<Shard>>,
     /// The pages written by the commands before this one.
-    earlier: RefCell<WrittenPages>,
+    earlier_writes: RefCell<WrittenPages>,
     /// This command's writes. They apply only once it has ended, because until then it may reply from the pages that they replace.
     writes: RefCell<Vec<PageWrites>>,
-    /// A copy of the command's budget.
+    /// An independent copy of the command's budget, which only serves to stop the command early. `finish` charges the real one.
     budget: Budget,
     /// How many pages were looked up.
-    read: Cell<usize>,
+    lookups: Cell<usize>,
     /// The bytes of the pages that the command keeps in memory.
     kept_bytes: Cell<usize>,
     /// The bytes of all pages that were read, kept or not.
@@ -50,14 +51,14 @@ pub(in crate::api) struct PageReader {
 }
 
 impl PageReader {
-    pub(in crate::api) fn new(supply: &Arc<PageSupply>, earlier: WrittenPages, budget: &Budget) -> Rc<Self> {
+    pub(in crate::api) fn new(resources: &Arc<PageSupply>, earlier_writes: WrittenPages, budget: &Budget) -> Rc<Self> {
         Rc::new(Self {
-            supply: Arc::clone(supply),
-            copy: supply.local_copy(),
-            earlier: RefCell::new(earlier),
+            resources: Arc::clone(resources),
+            copy: resources.local_copy(),
+            earlier_writes: RefCell::new(earlier_writes),
             writes: RefCell::default(),
             budget: budget.clone(),
-            read: Cell::new(0),
+            lookups: Cell::new(0),
             kept_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
             missing: RefCell::default(),
@@ -81,38 +82,48 @@ impl PageReader {
     /// Ends the command: charges its work to `budget`, and returns what it has written.
     pub(in crate::api) fn finish(&self, budget: &Budget) -> Result<Vec<PageWrites>, Stop> {
         self.check()?;
-        budget.pay(self.read.get() * PAGE_STEPS)?;
+        budget.pay(self.lookups.get() * PAGE_STEPS)?;
         // Drop this reference, or adding to the shared pages would copy them.
-        self.earlier.take();
+        self.earlier_writes.take();
         Ok(self.writes.take())
     }
 
-    /// The page and its size in bytes. Looks among the writes of earlier commands, then in the local copy, then among the supply's
+    /// Finds a page, and reserves memory for it. `None` if it is missing.
+    fn load(&self, wanted: WantedPage, is_kept: bool) -> Result<Option<TreeNode>, Stop> {
+        let Some((node, bytes)) = self.find(wanted)? else { return Ok(None) };
+        self.reserve_memory(bytes, is_kept)?;
+        Ok(Some(node))
+    }
+
+    /// The page and its size in bytes. Looks among the writes of earlier commands, then in the local copy, then among the request's
     /// fetched and replaced pages. `None` if none of these has the wanted version.
     fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
         self.budget.pay(PAGE_STEPS)?;
-        if self.read.replace(self.read.get() + 1) >= PAGES_IN_USUAL_TIME && !self.supply.has_time_for_many {
+        self.lookups.set(self.lookups.get() + 1);
+        if self.lookups.get() > SHORT_TIMEOUT_PAGES_MAX && !self.resources.has_time_for_many {
             return Err(Stop::NeedsTime);
         }
-        let (key, open) = (wanted.key(), |page: &Bytes| Some((wanted.open(page)?, page.len())));
-        if let Some(found) = self.earlier.borrow().get(wanted.life, &key).and_then(open) {
+        let (key, generation) = (wanted.key(), wanted.life);
+        // `open` decodes a page only if it has the wanted version.
+        let decode = |page: &Bytes| Some((wanted.open(page)?, page.len()));
+        if let Some(found) = self.earlier_writes.borrow().get(generation, &key).and_then(decode) {
             return Ok(Some(found));
         }
         if let Some(copy) = &self.copy {
-            // File reads are slow at the moment. Only a command with a budget of time, and not of steps, may wait for one.
+            // A command on an async task must not wait for a slow file. It stops, and runs again on another thread.
             if copy.has_to_wait(&key) && !self.budget.has_time() {
                 return Err(Stop::Spent);
             }
             // A page that cannot be read here is requested from a quorum.
-            if let Some(found) = copy.read(&key).ok().flatten().and_then(|row| open(&row.value.into_bytes())) {
+            if let Some(found) = copy.read(&key).ok().flatten().and_then(|row| decode(&row.value.into_bytes())) {
                 return Ok(Some(found));
             }
         }
-        Ok(self.supply.other_versions(&key).find_map(|page| open(&page)))
+        Ok(self.resources.other_versions(&key).find_map(|page| decode(&page)))
     }
 
     /// Reserves memory for a page that was read. `is_kept` says that the page stays in memory as long as its collection does.
-    fn count(&self, bytes: usize, is_kept: bool) -> Result<(), Stop> {
+    fn reserve_memory(&self, bytes: usize, is_kept: bool) -> Result<(), Stop> {
         self.read_bytes.set(self.read_bytes.get() + bytes);
         self.kept_bytes.set(self.kept_bytes.get() + if is_kept { bytes } else { 0 });
         if self.kept_bytes.get() > FOUND_BYTES_MAX {
@@ -121,9 +132,9 @@ impl PageReader {
                  elements at once"
             ))));
         }
-        self.supply.memory.hold(MemoryUse::Pages, self.kept_bytes.get())?;
+        self.resources.memory.hold(MemoryUse::Pages, self.kept_bytes.get())?;
         // What is read may go into the reply, in a buffer that doubles.
-        self.supply.memory.hold(MemoryUse::Reply, 2 * self.read_bytes.get().min(ANSWERED_BYTES_MAX))
+        self.resources.memory.hold(MemoryUse::Reply, 2 * self.read_bytes.get().min(REPLY_BYTES_MAX))
     }
 }
 
@@ -132,8 +143,7 @@ impl PageSource for PageReader {
         if self.stop.borrow().is_some() || self.missing.borrow().len() >= MISSING_MAX {
             return None;
         }
-        let kept = |(node, bytes)| self.count(bytes, is_kept).map(|()| node);
-        match self.find(wanted).and_then(|found| found.map(kept).transpose()) {
+        match self.load(wanted, is_kept) {
             Ok(Some(node)) => return Some(node),
             Ok(None) => self.missing.borrow_mut().push(wanted),
             Err(stop) => *self.stop.borrow_mut() = Some(stop),

@@ -1,8 +1,10 @@
-//! The source of pages for one request, across all its attempts. It also fetches missing pages between attempts.
+//! What one request keeps across its attempts: its memory reservation, and the pages that it has retained or fetched. It also fetches
+//! missing pages between attempts, and decides whether a changed collection is stored in pages.
 //!
-//! A large collection is a tree of pages under a *head*, its key's row. A head names exact versions of its pages, so a page is missing if a
-//! writer has replaced it since the head was read, or if this node's copy is stale. The first retry only reads the head again. Later ones
-//! fetch the missing pages from a quorum.
+//! A large collection is a tree of *pages* under a *head*, its key's row. All its pages share an id, its *generation*.
+//!
+//! A head names exact versions of its pages. So a page is missing if a writer has replaced it since the head was read, or if this node's
+//! copy is stale. The first retry only reads the head again. Later ones fetch the missing pages from a quorum.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -27,25 +29,28 @@ use crate::types::{Key, ShardId, Value, ValueType};
 
 /// With this many missing pages, the whole copy is considered stale, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
+/// The cost of splitting a collection into pages, in steps of a `Budget` for each of its bytes.
+const PAGING_STEPS_PER_BYTE: usize = 8;
 /// How long a request waits for a first copy of the shard, before it asks for single pages.
 pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
+/// See the [module](self).
 #[derive(Clone)]
 pub(in crate::api) struct PageSupply {
     service: Arc<Service>,
     shard: ShardId,
     /// The reservation for all memory that the request holds, not only pages.
     pub(in crate::api) memory: WorkMemory,
-    /// Keeps the file open.
-    held: Option<Arc<Shard>>,
+    /// Keeps the shard's file open.
+    open_file: Option<Arc<Shard>>,
     /// The pages that writers have replaced since the last miss, so that a long read can continue on the collection as it was.
     replaced: Option<Arc<ReplacedRows>>,
     /// The pages that were read from a quorum.
     fetched: BTreeMap<Key, Bytes>,
-    /// Pages for which a quorum had other versions. No head that is read afterwards may point to them.
-    gone: HashSet<WantedPage>,
+    /// Pages for which a quorum had other versions. If a head that is read later still names one, that page is lost.
+    missing_at_quorum: HashSet<WantedPage>,
     /// How many attempts have lacked pages.
-    refills: usize,
+    retries: usize,
     /// The request has the longer timeout of a large transaction.
     pub(in crate::api) has_time_for_many: bool,
     /// An attempt has lost to a write of another node.
@@ -54,7 +59,10 @@ pub(in crate::api) struct PageSupply {
 
 impl fmt::Debug for PageSupply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PageSupply").field("shard", &self.shard).field("refills", &self.refills).finish_non_exhaustive()
+        f.debug_struct("RequestResources")
+            .field("shard", &self.shard)
+            .field("retries", &self.retries)
+            .finish_non_exhaustive()
     }
 }
 
@@ -64,11 +72,11 @@ impl PageSupply {
             memory: service.pools.work.memory(),
             service,
             shard,
-            held: None,
+            open_file: None,
             replaced: None,
             fetched: BTreeMap::new(),
-            gone: HashSet::new(),
-            refills: 0,
+            missing_at_quorum: HashSet::new(),
+            retries: 0,
             has_time_for_many: false,
             is_contended: false,
         }
@@ -80,38 +88,40 @@ impl PageSupply {
 
     /// Whether collections may be paged, which needs the protocol level `PAGED_VALUES`. An error repeats the cluster's recent refusal of
     /// that level. `None` if the cluster has to be asked.
-    fn permission(&self) -> Option<Result<(), ApiError>> {
+    fn paging_allowed(&self) -> Option<Result<(), ApiError>> {
         let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
         if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
     }
 
-    /// The value that a key gets for a collection, and the pages to write with it.
-    /// `form` is the collection after the command's change. No pages are returned if it needs none written.
-    /// `is_first_change` says that this is the first of the changes that go into one write.
+    /// Encodes a changed collection: the value for its key, and the pages to write with it, if any.
+    ///
+    /// Several commands of one write may change the same collection. `is_first_change` is true for the first, because a head sums up the
+    /// size of its buffered changes over all its writes, and one write must add to that sum only once.
     pub(in crate::api) fn stored(
         &self,
-        form: &Form,
+        collection: &Form,
         kind: ValueType,
         is_first_change: bool,
         budget: &Budget,
     ) -> Result<(Value, Option<PageWrites>), Stop> {
         let value_bytes_max = self.service.config().value_bytes_max;
-        if form.len(kind) > ELEMENTS_MAX {
+        if collection.len(kind) > ELEMENTS_MAX {
             let why = format!("a {kind} has at most {ELEMENTS_MAX} elements; nothing was written");
             return Err(ApiError::TooLarge(why).into());
         }
         let value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
-        if form.wants_pages(kind, value_bytes_max) {
+        if collection.wants_pages(kind, value_bytes_max) {
             // If the cluster refuses pages, the collection stays a single value for as long as it fits.
-            match self.permission().ok_or(Stop::NeedsLevel)? {
-                // Charge the work of paging: eight steps of the command's budget for each byte of the collection.
-                Ok(()) => budget.pay(8 * form.weight())?,
-                Err(_) if form.weight() <= value_bytes_max => return Ok((value(form.bytes().clone()), None)),
+            match self.paging_allowed().ok_or(Stop::NeedsLevel)? {
+                Ok(()) => budget.pay(PAGING_STEPS_PER_BYTE * collection.weight())?,
+                Err(_) if collection.weight() <= value_bytes_max => {
+                    return Ok((value(collection.bytes().clone()), None));
+                }
                 Err(why) => return Err(why.into()),
             }
         }
-        let how = Storing { value_bytes_max, is_first_change, is_contended: self.is_contended };
-        let (bytes, writes) = form.stored(kind, how, rand::random);
+        let options = Storing { value_bytes_max, is_first_change, is_contended: self.is_contended };
+        let (bytes, writes) = collection.stored(kind, options, rand::random);
         Ok((value(bytes), writes))
     }
 
@@ -125,19 +135,20 @@ impl PageSupply {
         replaced.into_iter().flatten().chain(self.fetched.get(key).cloned())
     }
 
-    /// Retains the pages that writers replace from now on in one large collection, unless too many requests already retain pages. `life` is
-    /// the collection's generation, from which the keys of its pages are made.
-    pub(in crate::api) fn keep_replaced(&mut self, life: Generation) {
+    /// Retains the pages that writers replace from now on in one large collection, unless too many requests already retain pages.
+    pub(in crate::api) fn keep_replaced(&mut self, generation: Generation) {
         if self.replaced.is_none() {
             self.replaced = self.service.store().shard(&self.shard).keep_replaced();
         }
-        self.replaced.iter().for_each(|replaced| replaced.cover(life));
+        if let Some(replaced) = &self.replaced {
+            replaced.cover(generation);
+        }
     }
 
     /// Call this if the next heads are read from this node's copy. They may be stale, and name pages that a quorum has replaced. Such pages
-    /// must not be reported as lost, so `gone` is cleared.
+    /// must not be reported as lost, so `missing_at_quorum` is cleared.
     pub(in crate::api) fn expect_older_heads(&mut self) {
-        self.gone.clear();
+        self.missing_at_quorum.clear();
     }
 
     /// Whether replaced pages are being retained for this request.
@@ -145,27 +156,27 @@ impl PageSupply {
         self.replaced.is_some()
     }
 
-    /// Whether pages were fetched from a quorum. If so, only a quorum read returns heads that match them.
-    fn has_fetched(&self) -> bool {
-        self.refills > 1
+    /// Whether reading the head again has not helped. From then on, both pages and heads are read from a quorum, so that they match.
+    fn needs_quorum(&self) -> bool {
+        self.retries > 1
     }
 
     /// Prepares the next attempt of a read that was stopped for lack of pages or memory. Any other `stop` becomes an error, in which `what`
-    /// names the read. Sets `heads` to `Quorum` if the next attempt has to read the heads from a quorum.
+    /// names the read. Raises `head_consistency` if the next attempt has to read the heads from a quorum.
     pub(in crate::api) async fn before_retry(
         self: &mut Arc<Self>,
         stop: Stop,
         what: &str,
         deadline: &Deadline,
-        heads: &mut Consistency,
+        head_consistency: &mut Consistency,
     ) -> Result<(), ApiError> {
         if stop == Stop::NeedsMemory {
             return self.memory.wait(&self.shard.org, deadline).await;
         }
         let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.within)) };
         Arc::make_mut(self).refill(*missing, deadline).await?;
-        if self.has_fetched() {
-            *heads = Consistency::Quorum;
+        if self.needs_quorum() {
+            *head_consistency = Consistency::Quorum;
         }
         Ok(())
     }
@@ -175,18 +186,20 @@ impl PageSupply {
     pub(in crate::api) async fn refill(&mut self, missing: MissingPages, deadline: &Deadline) -> Result<(), ApiError> {
         self.refill_for_same_heads(missing, deadline).await?;
         // These pages belong to earlier heads, and would use up memory that the next attempt needs.
-        self.replaced.iter().for_each(|replaced| replaced.clear());
+        if let Some(replaced) = &self.replaced {
+            replaced.clear();
+        }
         Ok(())
     }
 
-    /// Like `refill`, but keeps the retained pages, for a caller that does not read the heads again.
+    /// Like `prepare_retry`, but keeps the retained pages, for a caller that does not read the heads again.
     pub(super) async fn refill_for_same_heads(
         &mut self,
         missing: MissingPages,
         deadline: &Deadline,
     ) -> Result<(), ApiError> {
         // A quorum lacked this page version, yet a head read since still names it. So it was not replaced, but lost.
-        if missing.pages.iter().any(|page| self.gone.contains(page)) {
+        if missing.pages.iter().any(|page| self.missing_at_quorum.contains(page)) {
             let detail = "a page of this collection is lost on all replicas, as can happen through `cluster recover`; nothing was \
                           written: delete the key, or restore it from a backup";
             return Err(ApiError::Internal { detail: detail.to_owned(), written: Written::No });
@@ -195,19 +208,21 @@ impl PageSupply {
             let why = "others rewrite this collection faster than it can be read here; nothing was written, try again";
             return Err(ApiError::Busy(why.to_owned()));
         }
-        self.refills += 1;
-        missing.pages.iter().for_each(|page| self.keep_replaced(page.life));
-        // Keep the shard's file open for the next attempt. Only the first retry waits for it to be opened or fetched.
-        if self.refills == 1 {
-            let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.find(&self.shard)).await;
-            self.held = found.ok().and_then(Result::ok).flatten();
-        } else if self.held.is_none() {
-            self.held = self.local_copy();
+        self.retries += 1;
+        for &WantedPage { life: generation, .. } in &missing.pages {
+            self.keep_replaced(generation);
         }
-        if self.has_fetched() { self.fetch(missing, deadline).await } else { Ok(()) }
+        // Keep the shard's file open for the next attempt. Only the first retry waits for it to be opened or fetched.
+        if self.retries == 1 {
+            let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.find(&self.shard)).await;
+            self.open_file = found.ok().and_then(Result::ok).flatten();
+        } else if self.open_file.is_none() {
+            self.open_file = self.local_copy();
+        }
+        if self.needs_quorum() { self.fetch(missing, deadline).await } else { Ok(()) }
     }
 
-    /// Reads the missing pages from a quorum, and records each as `fetched` or `gone`.
+    /// Reads the missing pages from a quorum, and records each as `fetched` or `missing_at_quorum`.
     async fn fetch(
         &mut self,
         MissingPages { pages, heads }: MissingPages,
@@ -218,18 +233,20 @@ impl PageSupply {
             // Whatever has not arrived by then is requested page by page.
             tokio::time::timeout(deadline.left() / 2, caught_up).await.unwrap_or(Ok(()))?;
         }
-        let rows = try_join_all(pages.iter().map(|page| self.read(page.key(), deadline))).await?;
+        let rows = try_join_all(pages.iter().map(|page| self.read_quorum(page.key(), deadline))).await?;
         for (page, row) in pages.into_iter().zip(rows) {
-            match row.map(|row| row.value.into_bytes()).filter(|bytes| page.open(bytes).is_some()) {
-                Some(bytes) => drop(self.fetched.insert(page.key(), bytes)),
-                None => drop(self.gone.insert(page)),
+            let is_wanted_version = |bytes: &Bytes| page.open(bytes).is_some();
+            if let Some(bytes) = row.map(|row| row.value.into_bytes()).filter(is_wanted_version) {
+                self.fetched.insert(page.key(), bytes);
+            } else {
+                self.missing_at_quorum.insert(page);
             }
         }
         // Reading the heads brings them into this node's copy, from which a script reads its undeclared keys.
-        try_join_all(heads.into_iter().map(|head| self.read(head, deadline))).await.map(drop)
+        try_join_all(heads.into_iter().map(|head| self.read_quorum(head, deadline))).await.map(drop)
     }
 
-    async fn read(&self, key: Key, deadline: &Deadline) -> Result<Option<Row>, ApiError> {
+    async fn read_quorum(&self, key: Key, deadline: &Deadline) -> Result<Option<Row>, ApiError> {
         let (at, timeout) = (Address { shard: self.shard.clone(), key }, Some(deadline.for_replicas()));
         self.service.get(Get { at, consistency: Consistency::Quorum, timeout }).await
     }

@@ -7,8 +7,8 @@
 //! No client sees any of the collection before the last step, which moves only the head. An abandoned upload expires, and its pages are
 //! swept like those of any deleted collection. Each step names the length that it expects, so no chunk is lost or applied twice.
 //!
-//! The code calls a chunk a `portion`, and the upload so far `staged`. A *flat* collection is a single value, without pages. The methods of
-//! `Service` do the work. Those of `Caller`, at the end, check rights and limits first.
+//! A *flat* collection is a single value, without pages, and a `Form` is a decoded collection, flat or paged. Error messages call a chunk
+//! a portion. The methods of `Service` do the work. Those of `Caller`, at the end, check rights and limits first.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -38,7 +38,7 @@ use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 /// How long an upload lasts after its latest chunk.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How errors about the protocol level name this feature.
-const WHAT: &str = "a collection of more than value_size_max";
+const FEATURE_NAME: &str = "a collection of more than value_size_max";
 
 /// An upload in progress.
 #[derive(Debug, Clone)]
@@ -83,21 +83,19 @@ impl Service {
         self: &Arc<Self>,
         upload: &Upload,
         offset: usize,
-        portion: &Value,
+        chunk: &Value,
     ) -> Result<usize, ApiError> {
         let (mut pages, deadline) = (self.pages_for_all(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
             // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
             // again.
-            let (key, staged) = (upload.at().key, self.staged(upload).await?);
-
-            let buffer = self.buffer_of(staged.map(|row| (key.clone(), row)));
-            let (supply, portion) = (Arc::clone(&pages), portion.clone());
-            let work = move |budget: &Budget| extend(buffer, &key, offset, &portion, &supply, budget);
+            let (key, upload_row) = (upload.at().key, self.read_upload(upload).await?);
+            let buffer = self.buffer_of(upload_row.map(|row| (key.clone(), row)));
+            let (resources, chunk) = (Arc::clone(&pages), chunk.clone());
+            let work = move |budget: &Budget| prepare_append(buffer, &key, offset, &chunk, &resources, budget);
             match self.compute(&upload.shard.org, &deadline, work).await {
-                // The client has repeated its last chunk, which is stored already.
-                Ok((None, length)) => return Ok(length),
-                Ok((Some(transaction), length)) => {
+                Ok(ChunkAppend::AlreadyStored { length }) => return Ok(length),
+                Ok(ChunkAppend::ToCommit { transaction, length }) => {
                     // The transaction reserves its own memory, and would wait for this reservation.
                     pages.memory.shrink_to(0);
                     if Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?.succeeded {
@@ -120,30 +118,31 @@ impl Service {
         length: usize,
         to: &Destination,
     ) -> Result<Outcome, ApiError> {
-        let Row { value, upd } = self.staged(upload).await?.ok_or_else(no_upload)?;
-        let staged = Form::without_pages(&value).map_err(malformed)?.len(value.value_type());
-        if staged != length {
+        let Row { value, upd } = self.read_upload(upload).await?.ok_or_else(no_upload)?;
+        let uploaded_length = Form::without_pages(&value).map_err(malformed)?.len(value.value_type());
+        if uploaded_length != length {
             return Err(ApiError::Invalid(format!(
-                "length={length}, and the upload has {staged} elements: send the portions from offset {staged} on first"
+                "length={length}, and the upload has {uploaded_length} elements: send the portions from offset {uploaded_length} on first"
             )));
         }
-        let (from, value) = (upload.at().key, value.expiring(None));
-        // The buffer serves only to produce the anchor, the row that ties the collection's pages to their new key.
-        let mut buffer = self.buffer_of(None);
-        buffer.put(&to.key, Some(value.clone()));
+        let (source_key, value) = (upload.at().key, value.expiring(None));
+        let anchor = self.anchor_changes(&to.key, value.clone());
         let put =
             if to.keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(to.expires)) };
         let transaction = Transaction {
-            when: vec![(from.clone(), Condition::UpdIs(upd)), (to.key.clone(), to.condition.clone())],
-            then: [vec![(to.key.clone(), put), (from.clone(), Change::Del)], buffer.page_changes()].concat(),
-            otherwise: vec![(to.key.clone(), Change::Read), (from, Change::Read)],
+            when: vec![(source_key.clone(), Condition::UpdIs(upd)), (to.key.clone(), to.condition.clone())],
+            then: [vec![(to.key.clone(), put), (source_key.clone(), Change::Del)], anchor].concat(),
+            otherwise: vec![(to.key.clone(), Change::Read), (source_key, Change::Read)],
         };
         let transacted = Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?;
+        // Both branches have the destination's operation first, and the upload's second.
         let mut outcomes = transacted.outcomes.into_iter();
-        // The outcomes are those of the destination and of the upload. If the upload is unchanged, the destination's condition failed.
-        match (outcomes.next(), outcomes.next().and_then(|staged| staged.before)) {
+        let destination_outcome = outcomes.next();
+        let upload_row = outcomes.next().and_then(|outcome| outcome.before);
+        match (destination_outcome, upload_row) {
             (Some(outcome), _) if transacted.succeeded => Ok(outcome),
-            (Some(outcome), Some(staged)) if staged.upd == upd => {
+            // The upload is unchanged, so it is the destination's condition that has failed.
+            (Some(outcome), Some(upload_row)) if upload_row.upd == upd => {
                 Ok(Outcome { verdict: Verdict::ConditionFailed, ..outcome })
             }
             (_, Some(_)) => Err(ApiError::Busy("a portion came meanwhile; nothing was written, try again".to_owned())),
@@ -162,9 +161,16 @@ impl Service {
     }
 
     /// The upload's row so far, by a quorum read. `None` if there is no such upload.
-    async fn staged(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
-        self.require_protocol(ProtocolLevel::PAGED_VALUES, WHAT).await?;
+    async fn read_upload(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
+        self.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await?;
         Box::pin(self.get(Get { at: upload.at(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
+    }
+
+    /// The write of the *anchor*, the row that ties the pages under `head` to their new `key`. Empty if the collection has no pages.
+    fn anchor_changes(&self, key: &Key, head: Value) -> Vec<(Key, Change)> {
+        let mut buffer = self.buffer_of(None);
+        buffer.put(key, Some(head));
+        buffer.page_changes()
     }
 
     /// A transaction buffer that holds only this row.
@@ -182,20 +188,23 @@ impl Service {
     ) -> Result<Outcome, ApiError> {
         let (kind, deadline) = (whole.value_type(), self.deadline(self.config().timeout_max));
         let split = move |_: &Budget| -> Result<Vec<Bytes>, Stop> {
-            let portions = Form::flat(&whole).map_err(malformed)?.portions(kind);
-            Ok(portions.iter().map(|portion| portion.bytes().clone()).collect())
+            let chunks = Form::flat(&whole).map_err(malformed)?.portions(kind);
+            Ok(chunks.iter().map(|chunk| chunk.bytes().clone()).collect())
         };
-        let portions = self.compute(&upload.shard.org, &deadline, split).await;
+        let chunks = self.compute(&upload.shard.org, &deadline, split).await;
         let mut length = 0;
-        for portion in portions.map_err(|stop| stop.error("the write", deadline.within))? {
-            length = self.add_portion(upload, length, &Value::from(portion).of_kind(kind)).await.map_err(unwritten)?;
+        for chunk in chunks.map_err(|stop| stop.error("the write", deadline.within))? {
+            length = self
+                .add_portion(upload, length, &Value::from(chunk).of_kind(kind))
+                .await
+                .map_err(as_nothing_written)?;
         }
         self.finish_upload(upload, length, to).await
     }
 }
 
 /// Marks the error as "nothing written": whatever happened to a chunk, the destination key is untouched.
-fn unwritten(error: ApiError) -> ApiError {
+fn as_nothing_written(error: ApiError) -> ApiError {
     match error {
         ApiError::Timeout(_) => ApiError::Timeout(Written::No),
         ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },
@@ -203,14 +212,14 @@ fn unwritten(error: ApiError) -> ApiError {
     }
 }
 
-/// Whether `portion` repeats the upload's last chunk. Fails if it is neither the last chunk nor the next one.
-fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> Result<bool, ApiError> {
-    let (length, more) = (staged.len(kind), portion.len(kind));
+/// Whether `chunk` repeats the upload's last chunk. Fails if it is neither the last chunk nor the next one.
+fn is_repeated(uploaded: Form, offset: usize, kind: ValueType, chunk: &Form) -> Result<bool, ApiError> {
+    let (length, chunk_length) = (uploaded.len(kind), chunk.len(kind));
     // Except in a list, some of the chunk's elements may have existed already.
-    let fits = |added| if kind == ValueType::List { added == more } else { added <= more };
+    let could_be_chunk = |added| if kind == ValueType::List { added == chunk_length } else { added <= chunk_length };
     match length.checked_sub(offset) {
         Some(0) => Ok(false),
-        Some(added) if fits(added) && staged.ends_with(kind, portion) => Ok(true),
+        Some(added) if could_be_chunk(added) && uploaded.ends_with(kind, chunk) => Ok(true),
         _ => Err(ApiError::Invalid(format!(
             "offset={offset}, and the upload has {length} elements; nothing was added: go on from offset {length}, or begin \
              again with another id"
@@ -218,51 +227,65 @@ fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> 
     }
 }
 
-/// The transaction that appends `portion` to the upload at `key`, unless it is a repeat, and the resulting length.
-fn extend(
+/// What is left to do for a chunk. `length` is the number of the upload's elements with that chunk.
+enum ChunkAppend {
+    /// The client has repeated its last chunk.
+    AlreadyStored {
+        length: usize,
+    },
+    ToCommit {
+        transaction: Transaction,
+        length: usize,
+    },
+}
+
+/// Prepares to append `chunk` to the upload at `key`.
+fn prepare_append(
     mut buffer: TransactionBuffer,
     key: &Key,
     offset: usize,
-    portion: &Value,
-    supply: &Arc<PageSupply>,
+    chunk: &Value,
+    resources: &Arc<PageSupply>,
     budget: &Budget,
-) -> Result<(Option<Transaction>, usize), Stop> {
-    let (kind, reader) = (portion.value_type(), PageReader::new(supply, WrittenPages::default(), budget));
-    let mut form = Form::flat(portion).map_err(malformed)?;
+) -> Result<ChunkAppend, Stop> {
+    let (kind, reader) = (chunk.value_type(), PageReader::new(resources, WrittenPages::default(), budget));
+    let mut collection = Form::flat(chunk).map_err(malformed)?;
     match buffer.get(key) {
         None if offset == 0 => {}
         None => return Err(no_upload().into()),
-        Some(staged) if staged.value_type() != kind => {
-            let why = format!("this upload is a {}: for a {kind}, take another id", staged.value_type());
+        Some(uploaded) if uploaded.value_type() != kind => {
+            let why = format!("this upload is a {}: for a {kind}, take another id", uploaded.value_type());
             return Err(ApiError::Invalid(why).into());
         }
-        Some(staged) => {
-            let before = Form::open(&staged, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
+        Some(uploaded) => {
+            let before = Form::open(&uploaded, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
             // A missing page makes any result meaningless, so `reader.check` comes before each result is used.
-            let is_repeated = is_repeated(before.clone(), offset, kind, &form);
+            let is_repeated = is_repeated(before.clone(), offset, kind, &collection);
             reader.check()?;
             if is_repeated? {
-                return Ok((None, before.len(kind)));
+                return Ok(ChunkAppend::AlreadyStored { length: before.len(kind) });
             }
-            form = before.extended(kind, &form);
+            collection = before.extended(kind, &collection);
         }
     }
     reader.check()?;
-    // The new head, and the pages to write with it. `true` says that this is the first change of the collection in this transaction.
-    let (value, writes) = supply.stored(&form, kind, true, budget)?;
+    // This transaction changes the collection only once.
+    let is_first_change = true;
+    let (value, page_writes) = resources.stored(&collection, kind, is_first_change, budget)?;
     reader.check()?;
-    buffer.put(key, Some(value.expiring(Some(Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)))))));
-    buffer.write_pages(writes.into_iter().collect())?;
+    let expires = Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)));
+    buffer.put(key, Some(value.expiring(Some(expires))));
+    buffer.write_pages(page_writes.into_iter().collect())?;
     let mut transaction = buffer.transaction();
     transaction.then.extend(buffer.page_changes());
-    Ok((Some(transaction), form.len(kind)))
+    Ok(ChunkAppend::ToCommit { transaction, length: collection.len(kind) })
 }
 
 /// Each step of an upload counts as one write against the org's rate limit.
 impl Caller {
-    /// Checks rights, rate and quota for one step, which adds the value `more`, if any.
-    async fn admit_upload(&self, shard: &ShardId, more: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
-        self.let_through(Want::Write(shard), shard, 1, more.map(|more| more.as_bytes().len() as u64)).await?;
+    /// Checks rights, rate and quota for one step, which adds a value, or nothing.
+    async fn admit_upload(&self, shard: &ShardId, added: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
+        self.let_through(Want::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64)).await?;
         Ok(self.service())
     }
 
@@ -270,9 +293,9 @@ impl Caller {
         &self,
         upload: &Upload,
         offset: usize,
-        portion: &Value,
+        chunk: &Value,
     ) -> Result<usize, ApiError> {
-        self.admit_upload(&upload.shard, Some(portion)).await?.add_portion(upload, offset, portion).await
+        self.admit_upload(&upload.shard, Some(chunk)).await?.add_portion(upload, offset, chunk).await
     }
 
     pub(in crate::api) async fn finish_upload(
@@ -296,19 +319,20 @@ impl Caller {
         to: &Destination,
     ) -> Result<Outcome, ApiError> {
         let service = self.admit_upload(&upload.shard, Some(&whole)).await?;
-        service.require_protocol(ProtocolLevel::PAGED_VALUES, WHAT).await.map_err(|why| match why {
+        // If the cluster allows no pages, the client learns that its value is too large.
+        service.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await.map_err(|why| match why {
             ApiError::Rejected(why) => ApiError::TooLarge(why),
             why => why,
         })?;
-        let ended = service.upload_whole(upload, whole, to).await;
+        let result = service.upload_whole(upload, whole, to).await;
         // Without a quorum, discarding would only time out again. A leftover upload expires.
-        let is_leftover = match &ended {
+        let is_leftover = match &result {
             Ok(outcome) => outcome.verdict != Verdict::Written,
             Err(why) => !matches!(why, ApiError::NoQuorum(_) | ApiError::Timeout(_)),
         };
         if is_leftover && let Err(error) = service.discard_upload(upload).await {
             tracing::debug!(%error, "an upload is left to expire");
         }
-        ended
+        result
     }
 }

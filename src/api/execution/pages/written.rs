@@ -1,7 +1,7 @@
 //! The pages that commands have written in a transaction buffer. Pure.
 //!
 //! Pages are the rows that hold the parts of a large collection. They are grouped by *generation*, the id that all pages of one collection
-//! share, so that only the pages of collections that still exist at the end are committed. Variables call a generation `life`.
+//! share, so that only the pages of collections that still exist at the end are committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,13 +36,13 @@ impl WrittenPages {
     }
 
     /// The page as it was written here. `None` if it was not written, or was deleted.
-    pub(super) fn get(&self, life: Generation, key: &Key) -> Option<&Bytes> {
-        self.by_generation.as_ref()?.get(&life)?.get(key)?.as_ref()
+    pub(super) fn get(&self, generation: Generation, key: &Key) -> Option<&Bytes> {
+        self.by_generation.as_ref()?.get(&generation)?.get(key)?.as_ref()
     }
 
     /// Records writes and deletions of pages. Fails if all pages together no longer fit into one transaction.
-    pub(in crate::api) fn add(&mut self, PageWrites { life, rows }: PageWrites) -> Result<(), ApiError> {
-        let of_generation = Arc::make_mut(self.by_generation.get_or_insert_default()).entry(life).or_default();
+    pub(in crate::api) fn add(&mut self, PageWrites { life: generation, rows }: PageWrites) -> Result<(), ApiError> {
+        let of_generation = Arc::make_mut(self.by_generation.get_or_insert_default()).entry(generation).or_default();
         let weight = |page: &Option<Bytes>| page.as_ref().map_or(0, Bytes::len);
         for (key, page) in rows {
             self.bytes += weight(&page);
@@ -61,9 +61,9 @@ impl WrittenPages {
     }
 
     /// The writes and deletions of one generation's pages.
-    pub(in crate::api) fn changes_of(&self, life: Generation) -> impl Iterator<Item = (Key, Change)> {
+    pub(in crate::api) fn changes_of(&self, generation: Generation) -> impl Iterator<Item = (Key, Change)> {
         let change = |page: &Option<Bytes>| page.clone().map_or(Change::Del, |page| Change::Put(page.into()));
-        let rows = self.by_generation.as_ref().and_then(|by_generation| by_generation.get(&life));
+        let rows = self.by_generation.as_ref().and_then(|by_generation| by_generation.get(&generation));
         rows.into_iter().flatten().map(move |(key, page)| (key.clone(), change(page)))
     }
 }

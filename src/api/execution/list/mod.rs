@@ -1,0 +1,264 @@
+//! Lists keys: of one shard, or of all shards of an org merged in key order (`merge.rs`).
+//!
+//! - A *page* is one response of a list, not a page of a large collection. It reads one snapshot of each shard.
+//! - A *full list* has no pages. That of one shard is streamed from a snapshot as it is read, however large it is. That of an org needs
+//!   the rows of all shards before it knows its first key. So it is collected in memory, and its size is limited.
+//!
+//! An org's list includes shards that only other nodes store. If there may be such shards, a majority is asked for their names.
+
+mod merge;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use self::merge::{ListChunk, Merge, item_bytes};
+use super::command::{List, Scope};
+use super::service::Service;
+use crate::api::admission::fair::FairPermit;
+use crate::api::admission::work_memory::WorkMemory;
+use crate::api::error::{ApiError, Written};
+use crate::clock::Clock;
+use crate::store::error::Error as StoreError;
+use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard};
+use crate::types::{Key, Namespace, ShardId};
+
+/// The most keys on one page.
+pub const PAGE_KEYS_MAX: usize = 10_000;
+/// The default number of keys on a page.
+pub const PAGE_KEYS_DEFAULT: usize = 1_000;
+/// A page ends once its keys and values reach this many bytes. Fewer under a small limit of memory.
+pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The most bytes of keys and values that a whole list of an org may have.
+pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// How long a snapshot waits for a permit.
+const SNAPSHOT_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A page, possibly of many shards.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The rows in key order, with the namespace each is from.
+    pub items: Vec<(Namespace, Item)>,
+    /// The key after which the next page starts, or `None` at the end.
+    pub next: Option<Key>,
+}
+
+impl Listing {
+    /// The total size of the page's keys and values.
+    pub(in crate::api) fn bytes(&self) -> usize {
+        self.items.iter().map(|(_, item)| item_bytes(item)).sum()
+    }
+}
+
+/// The rows of a snapshot, read at the client's pace. Their shard stays open meanwhile.
+pub(in crate::api) struct HeldRows {
+    rows: Rows,
+    shard: Arc<Shard>,
+    _permit: FairPermit,
+}
+
+impl HeldRows {
+    pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        self.rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+}
+
+impl std::fmt::Debug for HeldRows {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.shard.fmt(f)
+    }
+}
+
+/// A full list, consumed chunk by chunk.
+#[derive(Debug)]
+pub(in crate::api) enum FullListing {
+    /// The shard is not stored here.
+    Nothing,
+    Shard(HeldRows),
+    /// An org's list, which is held in memory.
+    Org {
+        items: std::vec::IntoIter<Item>,
+        /// The time, on the service's monotonic clock, at which the list is abandoned.
+        abandon_at: Duration,
+        clock: Arc<dyn Clock>,
+        _permit: OwnedSemaphorePermit,
+        _memory: WorkMemory,
+    },
+}
+
+impl FullListing {
+    /// The next rows in key order, at least one; none at the end.
+    pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        match self {
+            Self::Nothing => Ok(None),
+            Self::Shard(rows) => rows.next().await,
+            Self::Org { abandon_at, clock, .. } if clock.monotonic() > *abandon_at => {
+                Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
+            }
+            Self::Org { items, .. } => {
+                let mut chunk = ListChunk::default();
+                while !chunk.is_full()
+                    && let Some(item) = items.next()
+                {
+                    chunk.push(item);
+                }
+                Ok(Some(chunk.items).filter(|rows| !rows.is_empty()))
+            }
+        }
+    }
+}
+
+impl Service {
+    /// Opens a snapshot of the shard's rows. `None` if nothing is stored in the shard.
+    ///
+    /// A snapshot keeps its shard open, so it needs one of a limited number of permits, which the orgs share. Otherwise one org's slow
+    /// readers could keep all open shards from being closed, and no other shard could be opened.
+    /// `on_snapshot` is called at the moment of the snapshot, so that a watch can note its position in the change feed.
+    pub(in crate::api) async fn hold(
+        &self,
+        shard: &ShardId,
+        query: ListQuery,
+        on_snapshot: impl FnMut() + Send + 'static,
+    ) -> Result<Option<HeldRows>, ApiError> {
+        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        let permit = tokio::time::timeout(SNAPSHOT_PERMIT_TIMEOUT, self.permits.snapshots.take(Some(&shard.org))).await;
+        let _permit = permit.map_err(|_| {
+            let max = self.store().open_shards_max().div_ceil(2);
+            ApiError::Busy(format!(
+                "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
+            ))
+        })?;
+        let Some(shard) = self.find_consistent(shard).await? else { return Ok(None) };
+        let rows =
+            shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        Ok(Some(HeldRows { rows, shard, _permit }))
+    }
+
+    /// Starts a full list. An org's list covers the shards that `is_visible` accepts. `rows_max` is the most rows that the client will
+    /// take.
+    pub(in crate::api) async fn whole(
+        &self,
+        scope: Scope,
+        query: ListQuery,
+        rows_max: usize,
+        is_visible: &(impl Fn(&ShardId) -> bool + Sync),
+    ) -> Result<FullListing, ApiError> {
+        match scope {
+            Scope::Shard(shard) => {
+                Ok(self.hold(&shard, query, || ()).await?.map_or(FullListing::Nothing, FullListing::Shard))
+            }
+            Scope::Org(org) => {
+                check_spans_namespaces(&query.prefix)?;
+                let _permit = self.org_list_permit().await?;
+                let shards = self.every_shard_of(org.clone()).await?.into_iter().filter(is_visible).collect();
+                let memory = self.pools.work.memory();
+                // The list's size is not known yet. So reserve ample memory, and release the excess once it is collected.
+                memory.wait_for(2 * self.org_list_memory_max(), &org, &self.deadline(self.timeout(None))).await?;
+                let listing = self.collect_org_rows(shards, query, rows_max).await?;
+                memory.shrink_to(listing.bytes());
+                let items: Vec<_> = listing.items.into_iter().map(|(_, item)| item).collect();
+                let clock = Arc::clone(&self.clock);
+                let abandon_at = clock.monotonic() + LIST_WAIT_MAX;
+                Ok(FullListing::Org { items: items.into_iter(), abandon_at, clock, _permit, _memory: memory })
+            }
+        }
+    }
+
+    /// Waits for a permit to hold an org's full list in memory.
+    async fn org_list_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(self.config().timeout_default, Arc::clone(&self.permits.org_lists).acquire_owned())
+            .await
+        {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(ApiError::Busy("too many lists of orgs are under way; try again".to_owned())),
+        }
+    }
+
+    /// The memory bound of an org's full list. `memory.rs` has one bound for such a list and for a transaction.
+    fn org_list_memory_max(&self) -> usize {
+        self.memory().transaction
+    }
+
+    /// The first `rows_max` rows of an org's shards, from one snapshot of each shard.
+    async fn collect_org_rows(
+        &self,
+        shards: Vec<ShardId>,
+        query: ListQuery,
+        rows_max: usize,
+    ) -> Result<Listing, ApiError> {
+        let bytes_max = ORG_LIST_BYTES_MAX.min(self.org_list_memory_max());
+        let mut merge = Merge::new(rows_max, bytes_max);
+        for id in shards {
+            let Some(shard) = self.find_consistent(&id).await? else { continue };
+            let query = query.clone();
+            merge = self
+                .blocking(Some(&id.org), move |wanted| merge.add_shard(&shard, &query, wanted).map(|()| merge))
+                .await?;
+            if merge.is_over_size() {
+                return Err(ApiError::TooLarge(format!(
+                    "the list has more than {bytes_max} bytes of keys and values: ask for pages, with limit and after"
+                )));
+            }
+        }
+        Ok(merge.finish())
+    }
+
+    /// One page. Of one shard it is a consistent snapshot of this node's copy; a shard that is not stored here has no
+    /// keys.
+    pub async fn list(&self, list: List) -> Result<Listing, ApiError> {
+        self.list_of(list, &|_| true).await
+    }
+
+    /// One page. An org's page covers the shards that `is_visible` accepts.
+    pub(in crate::api) async fn list_of(
+        &self,
+        list: List,
+        is_visible: &(impl Fn(&ShardId) -> bool + Sync),
+    ) -> Result<Listing, ApiError> {
+        let query = PageQuery {
+            prefix: list.prefix,
+            after: list.after,
+            limit: list.limit.clamp(1, PAGE_KEYS_MAX),
+            keys_only: list.keys_only,
+            bytes_max: self.memory().list_page,
+        };
+        match list.scope {
+            Scope::Shard(shard) => {
+                let page = self.page(&shard, query).await?;
+                let items = page.items.into_iter().map(|item| (shard.namespace.clone(), item)).collect();
+                Ok(Listing { items, next: page.next })
+            }
+            Scope::Org(org) => {
+                check_spans_namespaces(&query.prefix)?;
+                let mut merge = Merge::new(query.limit, query.bytes_max);
+                let shards: Vec<_> = self.every_shard_of(org).await?.into_iter().filter(is_visible).collect();
+                for shard in shards {
+                    merge.add(&shard.namespace, self.page(&shard, query.clone()).await?);
+                }
+                Ok(merge.finish())
+            }
+        }
+    }
+
+    /// One page of one shard.
+    pub(in crate::api) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+        let Some(open_shard) = self.find_consistent(shard).await? else {
+            return Ok(Page { items: Vec::new(), next: None });
+        };
+        self.blocking(Some(&shard.org), move |_| open_shard.page(&query)).await
+    }
+}
+
+/// Refuses to list a whole org, unless `prefix` is one of the few that may be listed across namespaces, such as `ns/`.
+fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
+    if crate::store::is_cross_namespace_prefix(prefix) {
+        return Ok(());
+    }
+    let kinds = CROSS_NAMESPACE_KINDS.map(|kind| format!("{kind}/")).join(", ");
+    let why = format!(
+        "the path names no namespace: want /v1/kv/{{org}}/{{namespace}}/{{key}}, or no key for a list. \
+         prefix={prefix:?} does not span namespaces, as {kinds} do"
+    );
+    Err(ApiError::Invalid(why))
+}

@@ -1,0 +1,92 @@
+//! Looks up shards for requests, and carries out simple requests on a whole shard.
+//!
+//! No lookup creates a shard. Each one below may wait longer than the one before it:
+//!
+//! | method | waits for |
+//! | --- | --- |
+//! | `shard_if_open` | nothing |
+//! | `find_here` | the shard's file to be opened |
+//! | `find` | a first copy from the replicas, if this node has none |
+//! | `find_current` (`behind.rs`) | an attempt to catch up, if this node is behind |
+//! | `find_consistent` | a repair, if the copy holds only part of a transaction |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::command::Scope;
+use super::service::Service;
+use crate::api::error::{ApiError, Written};
+use crate::store::error::Error as StoreError;
+use crate::store::{Rejection, Shard};
+use crate::types::ShardId;
+
+impl Service {
+    /// The shard, if it can be read without waiting for it to be opened.
+    pub(in crate::api) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
+        if self.replicator.has_copy(shard) { self.store().cached(shard) } else { None }
+    }
+
+    /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
+    pub(in crate::api) async fn find(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        self.find_here(shard).await
+    }
+
+    /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
+    pub(super) async fn find_consistent(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        let found = self.find_current(shard).await?;
+        self.store().wait_for_repair(shard, self.timeout(None)).await?;
+        Ok(found)
+    }
+
+    /// The shard if it is stored here.
+    async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+
+    /// The error for a list that timed out.
+    pub(in crate::api) fn late(&self, scope: &Scope, timeout: Duration) -> ApiError {
+        match scope {
+            Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, timeout).into(),
+            Scope::Shard(shard) if self.store().is_inconsistent(shard) => Rejection::inconsistent(shard).into(),
+            _ => ApiError::Timeout(Written::No),
+        }
+    }
+
+    /// Waits until this node has a copy of the shard, fetching one if necessary.
+    pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
+        if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
+    }
+
+    /// The approximate bytes that the shards of `shard`'s org use on this node's disk. Opens `shard` if it exists, because space freed by
+    /// deletions is left out only for open shards.
+    pub(in crate::api) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        let (store, org) = (Arc::clone(self.store()), shard.org.clone());
+        let _held_open = self.find_here(shard).await?;
+        // Runs as the node's own work: writes wait for this, and should not queue behind their org's lists.
+        self.blocking(None, move |_| store.stored_bytes(&org)).await
+    }
+
+    /// The number of live keys of a shard; 0 if it is not stored here.
+    pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        let Some(found) = self.find_current(shard).await? else { return Ok(0) };
+        Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
+    }
+
+    /// Requests a scrub of one of this node's shards.
+    pub async fn scrub(&self, shard: &ShardId) -> Result<(), ApiError> {
+        if self.find_here(shard).await?.is_none() {
+            return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
+        }
+        Ok(self.govern()?.scrub(Some(shard.clone()))?)
+    }
+
+    /// Writes a shard's WAL back into its file and truncates it.
+    pub async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
+        let _token = self.begin();
+        let Some(found) = self.find_here(shard).await? else {
+            return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
+        };
+        found.checkpoint().await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+}

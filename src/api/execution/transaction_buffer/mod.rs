@@ -1,0 +1,395 @@
+//! The transaction buffer: a snapshot of some keys of a shard, plus the changes that commands have made to them. Pure.
+//!
+//! Commands run on a [`TransactionBuffer`] in order, and each sees the writes of those before it. The buffer records which rows were read,
+//! so that its [`Transaction`] takes effect only if those are unchanged. It also collects the commands' pub/sub messages.
+//! `last_command.rs` undoes a single command, and measures it for quotas.
+//!
+//! A large collection is stored as several rows:
+//!
+//! - Its *head* is the key's own row, and its *pages* hold its parts.
+//! - Its *generation* is the id that all its pages share.
+//! - Its *anchor* is a row that names the key to which a generation belongs.
+
+mod last_command;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+pub(in crate::api) use self::last_command::CommandEffect;
+use self::last_command::{CommandUsage, UndoLog};
+use super::pages::WrittenPages;
+use crate::api::error::ApiError;
+use crate::api::messages::Publication;
+use crate::clock::ClockOffset;
+use crate::collections::paged::{Generation, PageWrites, life_of};
+use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::types::{Ballot, Causes, Key, Value, ValueType};
+
+/// The most bytes of pub/sub messages that one command may publish.
+const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Which version a key had, if it had a value.
+pub(in crate::api) type RowVersion = Option<Ballot>;
+
+/// The condition that a key has not changed since it had this version.
+pub(in crate::api) fn unchanged_since(version: RowVersion) -> Condition {
+    version.map_or(Condition::Absent, Condition::UpdIs)
+}
+
+/// Fails if the keys of a transaction hold too many bytes, before or after its commands.
+pub(super) fn check_held(bytes: usize) -> Result<(), ApiError> {
+    if bytes > FOUND_BYTES_MAX {
+        return Err(ApiError::TooLarge(format!(
+            "the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; nothing was written: name fewer of them at once"
+        )));
+    }
+    Ok(())
+}
+
+fn bytes_of(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
+}
+
+/// The state of one key in the buffer.
+#[derive(Debug, Clone, Default)]
+struct Cell {
+    loaded_version: RowVersion,
+    /// `None` unless the loaded value is a paged collection.
+    loaded_generation: Option<Generation>,
+    /// The row after the commands so far. `None` if the key has no value.
+    current: Option<Row>,
+    /// The transaction depends on the key's original row.
+    is_read: bool,
+    is_written: bool,
+    /// Only the value's bytes were written, not its expiry.
+    keeps_expiry: bool,
+    /// No later command of the batch may write the key: see `freeze`.
+    is_frozen: bool,
+    /// The keyspace events to report for this write, such as `expire`.
+    causes: Causes,
+    /// The number of the last command that used the key. Commands are numbered from 1.
+    used_by: u32,
+    /// The number of the last command that wrote it.
+    written_by: u32,
+}
+
+impl Cell {
+    fn of(row: Option<Row>) -> Self {
+        // `life_of` returns the generation of a paged collection.
+        let loaded_generation = row.as_ref().and_then(|row| life_of(&row.value));
+        Self { loaded_version: row.as_ref().map(|row| row.upd), loaded_generation, current: row, ..Self::default() }
+    }
+
+    fn is_used(&self) -> bool {
+        self.is_read || self.is_written
+    }
+
+    fn condition(&self) -> Option<Condition> {
+        self.is_read.then(|| unchanged_since(self.loaded_version))
+    }
+
+    fn change(&self) -> Option<Change> {
+        if !self.is_written {
+            return None;
+        }
+        let Some(row) = &self.current else { return Some(Change::Del) };
+        let value = row.value.clone().caused_by(self.causes);
+        Some(if self.keeps_expiry { Change::PutKeepingExpiry(value.expiring(None)) } else { Change::Put(value) })
+    }
+}
+
+/// The rows of one attempt, with the buffered writes of its commands. See the [module](self).
+#[derive(Debug, Clone)]
+pub(in crate::api) struct TransactionBuffer {
+    /// The time at which the commands run, in Unix nanoseconds. None of the rows has expired by then.
+    time: i64,
+    clock_offset: ClockOffset,
+    value_bytes_max: usize,
+    cells: BTreeMap<Key, Cell>,
+    /// The total size of the cells' current values.
+    held_bytes: usize,
+    /// The last command's pub/sub messages, to be published once the transaction has taken effect.
+    messages: Vec<Publication>,
+    message_bytes: usize,
+    /// How many undeclared rows the last command has loaded.
+    undeclared_count: usize,
+    /// How many random numbers were drawn.
+    random_draws: u64,
+    pages: WrittenPages,
+    undo: UndoLog,
+    usage: CommandUsage,
+}
+
+impl TransactionBuffer {
+    /// Creates a buffer with these rows, at about `time` in Unix nanoseconds. A key that is not among them has no value.
+    pub(in crate::api) fn new<'a>(
+        rows: impl IntoIterator<Item = (&'a Key, impl Into<Option<&'a Row>>)>,
+        mut time: i64,
+        clock_offset: ClockOffset,
+        value_bytes_max: usize,
+    ) -> Self {
+        let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
+        for (key, row) in rows {
+            let row = row.into();
+            // The replicas found these rows live, perhaps by another clock. So move the time back to just before the earliest expiry.
+            time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
+            held_bytes += bytes_of(row);
+            cells.insert(key.clone(), Cell::of(row.cloned()));
+        }
+        Self {
+            held_bytes,
+            time,
+            clock_offset,
+            value_bytes_max,
+            cells,
+            undeclared_count: 0,
+            random_draws: 0,
+            pages: WrittenPages::default(),
+            messages: Vec::new(),
+            message_bytes: 0,
+            undo: UndoLog::default(),
+            usage: CommandUsage::default(),
+        }
+    }
+
+    pub(in crate::api) fn time(&self) -> i64 {
+        self.time
+    }
+
+    pub(in crate::api) fn clock_offset(&self) -> ClockOffset {
+        self.clock_offset
+    }
+
+    pub(in crate::api) fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    /// Whether the key is loaded, with or without a value.
+    pub(in crate::api) fn covers(&self, key: &Key) -> bool {
+        self.cells.contains_key(key)
+    }
+
+    /// Like `load`, and counts the key as one that the command uses without having declared it.
+    pub(in crate::api) fn adopt(&mut self, key: &Key, row: Option<Row>) {
+        self.undeclared_count += 1;
+        self.cover(key, row);
+    }
+
+    /// Adds a key that is not in the buffer yet.
+    pub(super) fn cover(&mut self, key: &Key, row: Option<Row>) {
+        self.held_bytes += bytes_of(row.as_ref());
+        self.cells.insert(key.clone(), Cell::of(row));
+    }
+
+    pub(in crate::api) fn check_size(&self) -> Result<(), ApiError> {
+        check_held(self.held_bytes)
+    }
+
+    pub(super) fn adopted(&self) -> usize {
+        self.undeclared_count
+    }
+
+    pub(in crate::api) fn is_written(&self, key: &Key) -> bool {
+        self.cells.get(key).is_some_and(|cell| cell.is_written)
+    }
+
+    /// The keys that the transaction depends on or writes, sorted. Pages are not included.
+    pub(in crate::api) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.cells.iter().filter(|(_, cell)| cell.is_used()).map(|(key, _)| key)
+    }
+
+    /// How many rows its transaction has at most: keys, pages, and an anchor row for each paged collection.
+    pub(in crate::api) fn rows(&self) -> usize {
+        let is_head = |cell: &Cell| cell.is_written && cell.current.as_ref().is_some_and(|row| row.value.is_paged());
+        let keys = self.cells.values().map(|cell| usize::from(cell.is_used()) + usize::from(is_head(cell)));
+        keys.sum::<usize>() + self.pages.rows()
+    }
+
+    /// The total size of the buffer's values and pages.
+    pub(in crate::api) fn bytes(&self) -> usize {
+        self.held_bytes + self.pages.bytes()
+    }
+
+    /// The version that the key had when it was loaded into the buffer.
+    pub(super) fn version_before(&self, key: &Key) -> RowVersion {
+        self.cells.get(key)?.loaded_version
+    }
+
+    /// Whether the key still has this version, which also means that no command in this buffer has written it.
+    pub(in crate::api) fn has_version(&mut self, key: &Key, version: RowVersion) -> bool {
+        let cell = self.cell_to_read(key);
+        !cell.is_written && cell.loaded_version == version
+    }
+
+    /// The type of the key's current value, without making the transaction depend on it.
+    pub(in crate::api) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
+        self.cells.get(key)?.current.as_ref().map(|row| row.value.value_type())
+    }
+
+    /// The clients' keys that were written, and have a value now.
+    pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        self.cells
+            .iter()
+            .filter(|(key, cell)| cell.is_written && cell.current.is_some() && !key.is_internal())
+            .map(|(key, _)| key)
+    }
+
+    /// The cell of a key that the command reads. The transaction depends on the key's loaded row from now on.
+    fn cell_to_read(&mut self, key: &Key) -> &mut Cell {
+        let cell = self.cell_to_change(key);
+        // Reading the buffer's own write does not depend on the loaded row.
+        cell.is_read |= !cell.is_written;
+        cell
+    }
+
+    /// The cell of a key that the command uses. On the command's first use of it, the cell is saved for undoing.
+    fn cell_to_change(&mut self, key: &Key) -> &mut Cell {
+        let cell = self.cells.entry(key.clone()).or_default();
+        if cell.used_by != self.undo.command {
+            self.undo.cells.push((key.clone(), cell.clone()));
+            cell.used_by = self.undo.command;
+        }
+        cell
+    }
+
+    /// The key's current value.
+    pub(in crate::api) fn get(&mut self, key: &Key) -> Option<Value> {
+        self.cell_to_read(key).current.as_ref().map(|row| row.value.clone())
+    }
+
+    /// The bytes of a value, only for estimating a command's cost. The transaction does not come to depend on them.
+    pub(in crate::api) fn peek(&self, key: &Key) -> &[u8] {
+        self.cells.get(key).and_then(|cell| cell.current.as_ref()).map_or(&[], |row| row.value.as_bytes())
+    }
+
+    /// Puts a value, or deletes the key, regardless of its current value.
+    pub(in crate::api) fn put(&mut self, key: &Key, value: Option<Value>) {
+        let (time, upd) = (self.time, Ballot(self.time));
+        self.usage.has_added |= value.is_some() && !self.usage.is_freeing;
+        let cell = self.cell_to_change(key);
+        cell.is_written = true;
+        cell.keeps_expiry = false;
+        cell.written_by = cell.used_by;
+        let is_frozen = cell.is_frozen;
+        let replaced_bytes = bytes_of(cell.current.as_ref());
+        cell.current = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
+        self.held_bytes = bytes_of(cell.current.as_ref()) + self.held_bytes - replaced_bytes;
+        self.undo.wrote_frozen_key |= is_frozen;
+    }
+
+    /// Applies an update. The key does not count as read if the update is *blind*, which means independent of the current value, and the
+    /// caller does not need its outcome.
+    pub(in crate::api) fn update(&mut self, key: &Key, update: &Update, needs_outcome: bool) -> Outcome {
+        let (time, max) = (self.time, self.value_bytes_max);
+        let is_blind = !needs_outcome && update.blind().is_some();
+        let cell = if is_blind { self.cell_to_change(key) } else { self.cell_to_read(key) };
+        let before = cell.current.clone();
+        // The version of the key's deletion is given as zero, because only pending local writes depend on it.
+        let outcome = update.evaluate(before, Ballot::ZERO, Ballot(time), max);
+        if is_blind || outcome.verdict == Verdict::Written {
+            self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
+            match update.change {
+                Change::Expire(to) => self.note(key, if to.is_some() { "expire" } else { "persist" }),
+                _ if update.change.brings_collection() => self.note(key, "restore"),
+                _ => {}
+            }
+        }
+        outcome
+    }
+
+    /// Puts a value, keeping the expiry of the previous one.
+    pub(in crate::api) fn replace(&mut self, key: &Key, value: Value) {
+        let upd = Ballot(self.time);
+        self.usage.has_added |= !self.usage.is_freeing;
+        let cell = self.cell_to_read(key);
+        // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
+        cell.keeps_expiry |= !cell.is_written;
+        cell.is_written = true;
+        cell.written_by = cell.used_by;
+        let is_frozen = cell.is_frozen;
+        let replaced_bytes = bytes_of(cell.current.as_ref());
+        cell.current =
+            Some(Row { value: value.expiring(cell.current.as_ref().and_then(|row| row.value.expires())), upd });
+        self.held_bytes = bytes_of(cell.current.as_ref()) + self.held_bytes - replaced_bytes;
+        self.undo.wrote_frozen_key |= is_frozen;
+    }
+
+    /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
+    pub(in crate::api) fn note(&mut self, key: &Key, event: &str) {
+        let cell = self.cell_to_change(key);
+        cell.causes = cell.causes.and(event);
+    }
+
+    /// A pseudo-random number. It is derived from the time, so it is fine for picking members but not for secrets.
+    pub(in crate::api) fn random(&mut self) -> u64 {
+        self.random_draws += 1;
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((self.time, self.random_draws))
+    }
+
+    pub(in crate::api) fn publish(&mut self, message: Publication) -> Result<(), ApiError> {
+        self.message_bytes += message.weight();
+        if self.message_bytes > MESSAGES_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction or script publishes at most {MESSAGES_BYTES_MAX} bytes; nothing was written or published"
+            )));
+        }
+        self.messages.push(message);
+        Ok(())
+    }
+
+    pub(in crate::api) fn message_bytes(&self) -> usize {
+        self.message_bytes
+    }
+
+    pub(in crate::api) fn take_messages(&mut self) -> Vec<Publication> {
+        std::mem::take(&mut self.messages)
+    }
+
+    /// The transaction that applies all buffered writes if the rows that were read are unchanged.
+    pub(in crate::api) fn transaction(&self) -> Transaction {
+        let mut transaction = Transaction::default();
+        for (key, cell) in &self.cells {
+            transaction.when.extend(cell.condition().map(|condition| (key.clone(), condition)));
+            transaction.then.extend(cell.change().map(|change| (key.clone(), change)));
+        }
+        transaction
+    }
+}
+
+/// Collections that have pages.
+impl TransactionBuffer {
+    pub(in crate::api) fn written_pages(&self) -> &WrittenPages {
+        &self.pages
+    }
+
+    /// Adds the pages that a command has written.
+    pub(in crate::api) fn write_pages(&mut self, all: Vec<PageWrites>) -> Result<(), ApiError> {
+        all.into_iter().try_for_each(|writes| self.pages.add(writes))
+    }
+
+    /// The keys whose original collection has one of the wanted generations.
+    pub(in crate::api) fn heads(&self, is_wanted: impl Fn(Generation) -> bool) -> Vec<Key> {
+        let heads = self.cells.iter().filter(|(_, cell)| cell.loaded_generation.is_some_and(&is_wanted));
+        heads.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// The changes that belong in the [transaction](Self::transaction) besides those of the keys: the written pages of the remaining
+    /// collections, and an anchor for each collection that is new at its key.
+    pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
+        let (mut changes, mut generations) = (Vec::new(), BTreeSet::new());
+        for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
+            // A mix of rows from before and after a `RENAME` can show one generation twice. The conditions refuse such a transaction.
+            let generation = cell.current.as_ref().and_then(|row| life_of(&row.value));
+            let Some(generation) = generation.filter(|generation| generations.insert(*generation)) else { continue };
+            // If the key was not read, its original row is only a guess.
+            if !cell.is_read || cell.loaded_generation != Some(generation) {
+                changes.push((generation.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));
+            }
+            changes.extend(self.pages.changes_of(generation));
+        }
+        changes
+    }
+}

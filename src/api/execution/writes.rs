@@ -1,0 +1,110 @@
+//! Writes of one key. Each is handed to the replicator as a proposal.
+//!
+//! A write first waits for *admission*, the limit on the bytes that are being replicated (`admission/load.rs`), and then holds a
+//! `LoadPermit`. `write` is a client's write, and takes that permit itself. `write_admitted` is for a command that has one already.
+
+use std::time::Duration;
+
+use super::command::{Address, Consistency, Write};
+use super::service::{REPLICATOR_SLACK, Service, not_blind};
+use crate::api::admission::load::{Demand, LoadPermit};
+use crate::api::error::{ApiError, Written};
+use crate::replication::Proposal;
+use crate::replication::register::OnLoss;
+use crate::replication::writes::{self, AckBy};
+use crate::store::update::{Outcome, Update};
+use crate::types::ShardId;
+
+impl Service {
+    /// Executes one update. A failed condition is an outcome, not an error.
+    pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// [`Service::write`] for a caller that may already know how many bytes the key holds.
+    pub(in crate::api) async fn write_weighed(
+        &self,
+        write: Write,
+        current_bytes: Option<usize>,
+    ) -> Result<Outcome, ApiError> {
+        let Write { at, update, consistency, timeout } = write;
+        // A local write must be blind: independent of the key's current value.
+        if consistency == Consistency::Local && update.blind().is_none() {
+            return Err(not_blind());
+        }
+        self.check_not_draining()?;
+        if update.change.brings_collection() {
+            self.allow_type(&update.change, consistency).await?;
+        }
+        let load_permit = self.load.enter_weighed(demand(&at, &update, consistency, timeout), current_bytes).await?;
+        // The write counts as in flight only after the wait, so that a node that shuts down refuses the writes that still wait.
+        let _token = self.begin_unless_draining()?;
+        let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
+        self.update(at, update, ack_by, load_permit.timeout, Written::Unknown).await
+    }
+
+    /// A quorum write on behalf of a command that is already admitted.
+    pub(super) async fn write_with(
+        &self,
+        load_permit: &mut LoadPermit,
+        at: Address,
+        update: Update,
+        timeout: Duration,
+        on_loss: OnLoss,
+    ) -> Result<Outcome, ApiError> {
+        if update.change.brings_collection() {
+            self.allow_type(&update.change, Consistency::Quorum).await?;
+        }
+        self.load.grow(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
+        let _token = self.begin_unless_draining()?;
+        let ack_by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
+        self.update(at, update, ack_by, timeout, Written::Unknown).await
+    }
+
+    /// A quorum write of one of the node's internal rows, for a request in flight. It is allowed while the node drains.
+    pub(in crate::api) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
+        self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
+    }
+
+    /// Proposes an update that is already admitted. `ack_by` says which nodes must have it before the answer. `on_failure` is what an error
+    /// reports about whether it was written.
+    pub(super) async fn update(
+        &self,
+        at: Address,
+        update: Update,
+        ack_by: AckBy,
+        timeout: Duration,
+        on_failure: Written,
+    ) -> Result<Outcome, ApiError> {
+        let shard = self.store().shard(&at.shard);
+        let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
+        let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);
+        match tokio::time::timeout(timeout + REPLICATOR_SLACK, proposing).await {
+            Ok(result) => {
+                result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+            }
+            Err(_) => Err(ApiError::Timeout(on_failure)),
+        }
+    }
+
+    /// Delays a write while its shard's [throttle](crate::store::Throttle) has no credit. The wait is bounded, and the write is never
+    /// refused.
+    pub(in crate::api) async fn wait_for_credit(&self, shard: &ShardId) {
+        let throttles = self.store().throttles();
+        if throttles.is_exhausted(shard) {
+            metrics::counter!(crate::telemetry::THROTTLED_WRITES).increment(1);
+            let _ = Box::pin(tokio::time::timeout(2 * self.timeout(None), throttles.credit(shard))).await;
+        }
+    }
+}
+
+/// Describes a single-key update to admission control.
+pub(super) fn demand<'a>(
+    at: &'a Address,
+    update: &Update,
+    consistency: Consistency,
+    timeout: Option<Duration>,
+) -> Demand<'a> {
+    let (bytes, writes) = (update.change.weight(), update.change.may_write());
+    Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }
+}
