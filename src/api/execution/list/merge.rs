@@ -35,10 +35,20 @@ impl ListChunk {
     }
 }
 
+/// What becomes of a key if the row limit falls between two of its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyAtLimit {
+    /// It is left to the next page.
+    Dropped,
+    /// It is kept with all its rows, beyond the limit. This is for a full list, which has no next page.
+    Kept,
+}
+
 /// Merges pages of many shards, keeping the lowest keys. Holds no more than one page's worth and the page being added.
 pub(super) struct Merge {
     /// The most rows.
     limit: usize,
+    at_limit: KeyAtLimit,
     bytes_max: usize,
     bytes: usize,
     /// The rows so far, whose size is `bytes`.
@@ -49,8 +59,8 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    pub(super) fn new(limit: usize, bytes_max: usize) -> Self {
-        Self { limit, bytes_max, bytes: 0, rows: BTreeMap::new(), horizon: None }
+    pub(super) fn new(limit: usize, bytes_max: usize, at_limit: KeyAtLimit) -> Self {
+        Self { limit, at_limit, bytes_max, bytes: 0, rows: BTreeMap::new(), horizon: None }
     }
 
     /// Adds one shard's page, then drops the highest keys until the rows fit into `limit` and `bytes_max`.
@@ -68,6 +78,12 @@ impl Merge {
             let mut keys = self.rows.keys().rev().map(|(key, _)| key);
             let Some(last_key) = keys.next().cloned() else { break };
             let Some(previous_key) = keys.find(|key| **key != last_key).cloned() else { break };
+            if self.at_limit == KeyAtLimit::Kept
+                && self.bytes <= self.bytes_max
+                && self.rows_before(&last_key) < self.limit
+            {
+                break;
+            }
             self.lower_horizon(previous_key);
             self.drop_beyond_horizon();
         }
@@ -90,9 +106,14 @@ impl Merge {
         Ok(())
     }
 
-    /// True if rows had to be dropped for their size, although fewer than `limit` remain.
+    /// True if rows had to be dropped for their size, although fewer than `limit` remain. Meaningful only with `KeyAtLimit::Kept`.
     pub(super) fn is_over_size(&self) -> bool {
         self.horizon.is_some() && self.rows.len() < self.limit
+    }
+
+    /// The number of rows without those of `last_key`, the highest key.
+    fn rows_before(&self, last_key: &Key) -> usize {
+        self.rows.len() - self.rows.keys().rev().take_while(|(key, _)| key == last_key).count()
     }
 
     fn lower_horizon(&mut self, key: Key) {
@@ -133,7 +154,7 @@ mod tests {
     fn all_pages(shards: &[(&str, &[&str])], limit: usize) -> Vec<(String, String)> {
         let (mut after, mut seen) = (None::<Key>, Vec::new());
         for _ in 0..100 {
-            let mut merge = Merge::new(limit, usize::MAX);
+            let mut merge = Merge::new(limit, usize::MAX, KeyAtLimit::Dropped);
             for (name, keys) in shards {
                 let mut rest = keys.iter().filter(|key| after.as_ref().is_none_or(|after| **key > after.as_str()));
                 let items: Vec<_> = rest.by_ref().take(limit).map(|key| item(key)).collect();
@@ -148,6 +169,22 @@ mod tests {
             }
         }
         panic!("the pages never end");
+    }
+
+    #[test]
+    fn a_full_list_is_not_too_large_if_its_limit_falls_between_two_rows_of_one_key() {
+        let merged = |bytes_max| {
+            let mut merge = Merge::new(2, bytes_max, KeyAtLimit::Kept);
+            for (namespace, keys) in [("a", ["ns/a", "ns/same"]), ("b", ["ns/same", "ns/z"])] {
+                merge.add(&Namespace::parse(namespace).unwrap(), Page { items: keys.map(item).into(), next: None });
+            }
+            merge
+        };
+        let merge = merged(usize::MAX);
+        assert!(!merge.is_over_size());
+        let keys: Vec<_> = merge.finish().items.iter().map(|(_, item)| item.key.to_string()).collect();
+        assert_eq!(keys, ["ns/a", "ns/same", "ns/same"]);
+        assert!(merged("ns/a".len()).is_over_size(), "rows that do not fit in size are still reported");
     }
 
     #[test]

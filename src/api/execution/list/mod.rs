@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::merge::{ListChunk, Merge, item_bytes};
+use self::merge::{KeyAtLimit, ListChunk, Merge, item_bytes};
 use super::command::{List, Scope};
 use super::service::Service;
 use crate::api::admission::fair::FairPermit;
@@ -180,7 +180,8 @@ impl Service {
         self.memory().transaction
     }
 
-    /// The first `rows_max` rows of an org's shards, from one snapshot of each shard.
+    /// The first `rows_max` rows of an org's shards, from one snapshot of each shard. There may be a few more, if several shards have the
+    /// last key, so the reader has to stop at `rows_max` itself.
     async fn collect_org_rows(
         &self,
         shards: Vec<ShardId>,
@@ -188,7 +189,7 @@ impl Service {
         rows_max: usize,
     ) -> Result<Listing, ApiError> {
         let bytes_max = ORG_LIST_BYTES_MAX.min(self.org_list_memory_max());
-        let mut merge = Merge::new(rows_max, bytes_max);
+        let mut merge = Merge::new(rows_max, bytes_max, KeyAtLimit::Kept);
         for id in shards {
             let Some(shard) = self.find_consistent(&id).await? else { continue };
             let query = query.clone();
@@ -231,7 +232,7 @@ impl Service {
             }
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
-                let mut merge = Merge::new(query.limit, query.bytes_max);
+                let mut merge = Merge::new(query.limit, query.bytes_max, KeyAtLimit::Dropped);
                 let shards: Vec<_> = self.every_shard_of(org).await?.into_iter().filter(is_visible).collect();
                 for shard in shards {
                     merge.add(&shard.namespace, self.page(&shard, query.clone()).await?);
