@@ -23,6 +23,12 @@ fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
 
 /// Commits two values and four tombstones. Their keys say where they lie relative to a GC floor of 100.
 fn fill(store: &Arc<Store>) {
+    fill_without_the_last_round(store);
+    commit(store, &del("rechosen_above", 90, 300));
+}
+
+/// Like `fill`, for a replica that missed the round at ballot 300. It has "rechosen_above" at its first ballot, which is below the floor.
+fn fill_without_the_last_round(store: &Arc<Store>) {
     let shard = shard_a();
     for frame in
         [put(&shard, "value_below", "v", 5), put(&shard, "value_above", "v", 500), put(&shard, "at_floor", "v", 6)]
@@ -32,7 +38,7 @@ fn fill(store: &Arc<Store>) {
     for frame in [
         del("at_floor", 100, 100),
         del("above_floor", 101, 101),
-        del("rechosen_above", 90, 300),
+        del("rechosen_above", 90, 90),
         del("rechosen_below", 80, 95),
     ] {
         commit(store, &frame);
@@ -110,19 +116,25 @@ fn the_floor_and_the_digest_outlive_the_process() {
     }
 }
 
-/// Nodes with different GC floors agree if their values do. With the same floor, tombstones above it are compared too.
+/// Nodes with different GC floors agree if their values do. With the same floor, tombstones above it are compared too. A tombstone
+/// whose version is below the floor is not compared, even if its ballot keeps it on one replica and not on the other.
 #[test]
 fn what_lies_below_the_floor_is_not_compared() {
     let ((_dir, store_a, replica_a), (_other_dir, store_b, replica_b)) = (opened(), opened());
     fill(&store_a);
-    fill(&store_b);
-    // A late frame of the round that first chose this deletion. It changes nothing, since `fill` has committed a higher ballot.
-    commit(&store_b, &del("rechosen_above", 90, 90));
+    fill_without_the_last_round(&store_b);
+    let ballot = |shard: &Shard| shard.stored(&key("rechosen_above")).unwrap().unwrap().ballot;
+    assert_eq!((ballot(&replica_a), ballot(&replica_b)), (Ballot(300), Ballot(90)));
     let summary = |shard: &Shard| -> Summary { shard.digest().unwrap().summary() };
+    assert_eq!(summary(&replica_a), summary(&replica_b), "ballots are not compared");
     replica_a.raise_floor(Ballot(100), &[]).unwrap();
     assert!(summary(&replica_a).agrees(&summary(&replica_b)), "with different floors, only values are compared");
     replica_b.raise_floor(Ballot(100), &[]).unwrap();
-    assert_eq!(summary(&replica_a), summary(&replica_b));
+    // The replica with the higher ballot has kept the tombstone, and the other has removed it.
+    assert_eq!(rows_in_file(&replica_a, "tombstone"), ["above_floor", "rechosen_above"]);
+    assert_eq!(rows_in_file(&replica_b, "tombstone"), ["above_floor"]);
+    assert_eq!(summary(&replica_a), summary(&replica_b), "a tombstone with a version below the floor is not compared");
+    assert_eq!(digest_of_rows(&replica_a), digest_of_rows(&replica_b), "digests that are built anew must agree too");
     commit(&store_b, &del("more", 700, 700));
     assert!(!summary(&replica_a).agrees(&summary(&replica_b)), "with the same floor, tombstones above it are compared");
 }
