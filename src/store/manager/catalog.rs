@@ -53,8 +53,8 @@ impl Store {
     }
 
     /// Opens every shard of an org, in the order of namespaces. All are held open together, so an org of more than
-    /// [`open_shards_max`](crate::store::StoreConfig::open_shards_max) is [busy](crate::store::Rejection::Busy): go through [`Store::shards_of`] one by
-    /// one instead.
+    /// [`open_shards_max`](crate::store::StoreConfig::open_shards_max) is [busy](crate::store::Rejection::Busy): go through
+    /// [`Store::shards_of`] one by one instead.
     pub async fn list_shards(&self, org: &Org) -> Result<Vec<Arc<Shard>>, Error> {
         let mut shards = Vec::new();
         for id in self.shards_of(org)? {

@@ -110,7 +110,7 @@ struct Slots {
     local_writes: BTreeMap<Key, Arc<PendingFrame>>,
 }
 
-/// Identifies the contents of the file. If two versions are equal, no row of the file has changed in between.
+/// Identifies the state of the file. It changes when a batch is finished, and when the rows may have changed in any other way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileVersion {
     /// The number of batches written to the file. While this is unchanged, no frame has left the overlay.
