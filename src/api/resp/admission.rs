@@ -11,7 +11,7 @@
 
 use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
-use super::inline::LineWords;
+use super::inline::OwnedArgs;
 use super::request::{Alone, Queue, Request};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
@@ -22,7 +22,7 @@ const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 256 * QUEUE_MAX;
 
 /// The state of a connection that can keep commands from running: an open `MULTI`, or a failed login.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(super) struct MultiAndLogin {
     /// The queued commands, between `MULTI` and `EXEC`.
     queue: Option<Queue>,
     has_logged_in: bool,
@@ -42,7 +42,7 @@ impl Queue {
              about the connection or the server"
             )));
         }
-        let words = LineWords::copy(args);
+        let words = OwnedArgs::copy(args);
         self.bytes += words.weight();
         if self.commands.len() >= QUEUE_MAX || self.bytes > QUEUE_BYTES_MAX {
             return Err(Refusal::new(format!(
@@ -55,12 +55,12 @@ impl Queue {
     }
 
     /// Marks the transaction as failed: none of its commands will run.
-    fn spoil(&mut self) {
-        *self = Self { is_spoilt: true, ..Self::default() };
+    fn abort(&mut self) {
+        *self = Self { is_aborted: true, ..Self::default() };
     }
 }
 
-impl Admission {
+impl MultiAndLogin {
     /// True for an HTTP request from a web browser that was tricked into writing to a Redis port. Its headers are not commands, but its
     /// body may be. Redis has the same guard, which closes the connection.
     pub(super) fn is_http(args: Args<'_>) -> bool {
@@ -117,7 +117,7 @@ impl Admission {
         }
         let queued = queue.add(args, limits);
         if queued.is_err() {
-            queue.spoil();
+            queue.abort();
         }
         Ok((queued?, Request::constant(|reply| reply.simple("QUEUED"))))
     }
@@ -132,9 +132,9 @@ impl Admission {
     }
 
     /// Fails the open transaction, if any: one of its commands was discarded, or the queued commands exceed the memory budget.
-    pub(super) fn spoil(&mut self) {
+    pub(super) fn abort_multi(&mut self) {
         if let Some(queue) = &mut self.queue {
-            queue.spoil();
+            queue.abort();
         }
     }
 
@@ -158,25 +158,25 @@ fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
 
 /// True for a command that logs in, whether or not it can be parsed.
 fn is_login(args: Args<'_>) -> bool {
-    args.is(0, "auth") || args.is(0, "hello") && (2..args.len()).any(|place| args.is(place, "auth"))
+    args.is(0, "auth") || args.is(0, "hello") && (2..args.len()).any(|index| args.is(index, "auth"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resp::context::Answered;
+    use crate::api::resp::context::CommandResponse;
     use crate::api::resp::reply::Version;
     use crate::api::resp::request::AtOnce;
 
     /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error. For `EXEC` it is the
     /// number of queued commands, and whether the transaction has failed.
-    fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
+    fn outcomes(admission: &mut MultiAndLogin, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
-        let tell = |command: &&str| match admission.admit(LineWords::of(command.as_bytes()).unwrap().args(), limits) {
+        let tell = |command: &&str| match admission.admit(OwnedArgs::of(command.as_bytes()).unwrap().args(), limits) {
             Ok((_, Request::AtOnce(AtOnce::Constant(answer)))) => {
-                String::from_utf8_lossy(&Answered::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
+                String::from_utf8_lossy(&CommandResponse::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
             }
-            Ok((_, Request::Alone(Alone::Exec(queue)))) => format!("{} {}", queue.commands.len(), queue.is_spoilt),
+            Ok((_, Request::Alone(Alone::Exec(queue)))) => format!("{} {}", queue.commands.len(), queue.is_aborted),
             Ok(_) => "ok".to_owned(),
             Err(refusal) => refusal.line.split(' ').next().unwrap().to_owned(),
         };
@@ -185,16 +185,16 @@ mod tests {
 
     #[test]
     fn commands_between_multi_and_exec_are_queued() {
-        let mut admission = Admission::default();
+        let mut admission = MultiAndLogin::default();
         let commands = ["multi", "decr stock", "MULTI", "watch a", "incrby a x", "ping", "EXEC", "decr stock"];
         assert_eq!(
-            told(&mut admission, &commands),
+            outcomes(&mut admission, &commands),
             ["ok", "queued", "ERR", "ERR", "queued", "queued", "3 false", "ok"]
         );
-        assert_eq!(told(&mut admission, &["exec", "discard", "watch a", "unwatch"]), ["ERR", "ERR", "ok", "ok"]);
-        assert_eq!(told(&mut admission, &["multi", "set a b", "discard", "set a b"]), ["ok", "queued", "ok", "ok"]);
+        assert_eq!(outcomes(&mut admission, &["exec", "discard", "watch a", "unwatch"]), ["ERR", "ERR", "ok", "ok"]);
+        assert_eq!(outcomes(&mut admission, &["multi", "set a b", "discard", "set a b"]), ["ok", "queued", "ok", "ok"]);
         // `MULTI` with an argument is refused and opens no transaction, so the `GET` runs.
-        assert_eq!(told(&mut Admission::default(), &["multi now", "get a"]), ["ERR", "ok"], "that is no MULTI");
+        assert_eq!(outcomes(&mut MultiAndLogin::default(), &["multi now", "get a"]), ["ERR", "ok"], "that is no MULTI");
     }
 
     /// The commands after the refused one must not run either.
@@ -203,25 +203,25 @@ mod tests {
         for wrong in
             ["subscribe a", "scan 0", "nothing", "get", "discard now", "auth a/b x", "hello 3", "client writes local"]
         {
-            let told = told(&mut Admission::default(), &["multi", "set a b", wrong, "set a b", "exec"]);
-            assert_eq!(told, ["ok", "queued", "ERR", "queued", "1 true"], "{wrong}");
+            let outcomes = outcomes(&mut MultiAndLogin::default(), &["multi", "set a b", wrong, "set a b", "exec"]);
+            assert_eq!(outcomes, ["ok", "queued", "ERR", "queued", "1 true"], "{wrong}");
         }
-        let mut admission = Admission::default();
-        told(&mut admission, &["multi", "set a b"]);
-        admission.spoil();
-        assert_eq!((told(&mut admission, &["exec"]), admission.queued_bytes()), (vec!["0 true".to_owned()], 0));
+        let mut admission = MultiAndLogin::default();
+        outcomes(&mut admission, &["multi", "set a b"]);
+        admission.abort_multi();
+        assert_eq!((outcomes(&mut admission, &["exec"]), admission.queued_bytes()), (vec!["0 true".to_owned()], 0));
     }
 
     #[test]
     fn after_a_failed_first_login_commands_are_refused_until_one_succeeds() {
-        let mut admission = Admission::default();
+        let mut admission = MultiAndLogin::default();
         admission.on_login(false);
-        assert_eq!(told(&mut admission, &["set a b", "ping", "multi", "subscribe a"]), ["NOAUTH"; 4]);
-        assert_eq!(told(&mut admission, &["auth a/b x", "hello 3", "quit"]), ["ok"; 3]);
+        assert_eq!(outcomes(&mut admission, &["set a b", "ping", "multi", "subscribe a"]), ["NOAUTH"; 4]);
+        assert_eq!(outcomes(&mut admission, &["auth a/b x", "hello 3", "quit"]), ["ok"; 3]);
         admission.on_login(true);
-        assert_eq!(told(&mut admission, &["set a b"]), ["ok"]);
+        assert_eq!(outcomes(&mut admission, &["set a b"]), ["ok"]);
         // A failed login after a successful one leaves the connection in its shard.
         admission.on_login(false);
-        assert_eq!(told(&mut admission, &["set a b"]), ["ok"], "it stays where it was");
+        assert_eq!(outcomes(&mut admission, &["set a b"]), ["ok"], "it stays where it was");
     }
 }

@@ -27,60 +27,70 @@ impl<'a> Args<'a> {
         self.ranges.len()
     }
 
-    /// The argument at index `place`, 0 being the command's name. Empty if there is none.
-    pub(super) fn at(&self, place: usize) -> &'a [u8] {
-        self.ranges.get(place).and_then(|range| self.buf.get(range.clone())).unwrap_or_default()
+    /// The argument at `index`, 0 being the command's name. Empty if there is none.
+    pub(super) fn at(&self, index: usize) -> &'a [u8] {
+        self.ranges.get(index).and_then(|range| self.buf.get(range.clone())).unwrap_or_default()
     }
 
-    /// The arguments from `place` on.
+    /// The arguments from `index` on.
     pub(super) fn from(
         &self,
-        place: usize,
+        index: usize,
     ) -> impl ExactSizeIterator<Item = &'a [u8]> + DoubleEndedIterator + Clone + use<'a> {
         let buf = self.buf;
-        let rest = self.ranges.get(place..).unwrap_or_default();
+        let rest = self.ranges.get(index..).unwrap_or_default();
         rest.iter().map(move |range| buf.get(range.clone()).unwrap_or_default())
     }
 
-    /// Whether the argument at `place` is `word`, in upper or lower case.
-    pub(super) fn is(&self, place: usize, word: &str) -> bool {
-        self.at(place).eq_ignore_ascii_case(word.as_bytes())
+    /// The arguments from `index` on, two at a time.
+    pub(super) fn pairs_from(&self, index: usize) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone + use<'a> {
+        self.from(index).zip(self.from(index + 1)).step_by(2)
+    }
+
+    /// Whether the argument at `index` is `word`, in upper or lower case.
+    pub(super) fn is(&self, index: usize, word: &str) -> bool {
+        self.at(index).eq_ignore_ascii_case(word.as_bytes())
     }
 }
 
 /// The options at the end of a command, read from left to right.
 pub(super) struct OptionReader<'a> {
     args: Args<'a>,
-    place: usize,
+    index: usize,
 }
 
 impl<'a> OptionReader<'a> {
-    pub(super) fn new(args: Args<'a>, place: usize) -> Self {
-        Self { args, place }
+    pub(super) fn new(args: Args<'a>, index: usize) -> Self {
+        Self { args, index }
     }
 
     /// How many arguments have not been read yet.
-    pub(super) fn left(&self) -> usize {
-        self.args.len().saturating_sub(self.place)
+    pub(super) fn remaining(&self) -> usize {
+        self.args.len().saturating_sub(self.index)
     }
 
-    /// Takes the next word if it is `name`, and at least `operands` words follow it.
-    pub(super) fn takes(&mut self, name: &str, operands: usize) -> bool {
-        let is = self.left() > operands && self.args.is(self.place, name);
-        self.place += usize::from(is);
-        is
+    /// Takes the next argument if it is `name`.
+    pub(super) fn take_flag(&mut self, name: &str) -> bool {
+        self.take_with_operands(name, 0)
+    }
+
+    /// Takes the next argument if it is `name`, and at least `operands` arguments follow it. Those are left for the caller to take.
+    pub(super) fn take_with_operands(&mut self, name: &str, operands: usize) -> bool {
+        let is_next = self.remaining() > operands && self.args.is(self.index, name);
+        self.index += usize::from(is_next);
+        is_next
     }
 
     /// Takes the next argument. It is empty if none is left.
-    pub(super) fn word(&mut self) -> &'a [u8] {
-        self.place += 1;
-        self.args.at(self.place - 1)
+    pub(super) fn next_arg(&mut self) -> &'a [u8] {
+        self.index += 1;
+        self.args.at(self.index - 1)
     }
 
     /// Consumes words as long as they are among `names`, and returns which of the names were present.
     pub(super) fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
         let mut flags = [false; N];
-        while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.takes(name, 0)) {
+        while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.take_flag(name)) {
             *flag = true;
         }
         flags
@@ -200,7 +210,7 @@ pub(super) fn copy(bytes: &[u8]) -> Bytes {
 }
 
 /// The arguments from index `from` on, in lower case.
-pub(super) fn lowered(args: Args<'_>, from: usize) -> Vec<Bytes> {
+pub(super) fn lowercase_args(args: Args<'_>, from: usize) -> Vec<Bytes> {
     args.from(from).map(|word| Bytes::from(word.to_ascii_lowercase())).collect()
 }
 
@@ -210,10 +220,10 @@ const TOPICS_MAX: usize = 1_024;
 const TOPICS_BYTES_MAX: usize = 64 * 1024;
 
 /// What `COMMAND`, `CONFIG GET` or `INFO` is asked about, in lower case.
-pub(super) fn topics(args: Args<'_>, from: usize) -> Result<Vec<Bytes>, Refusal> {
+pub(super) fn queried_names(args: Args<'_>, from: usize) -> Result<Vec<Bytes>, Refusal> {
     if args.from(from).len() > TOPICS_MAX || args.from(from).map(<[u8]>::len).sum::<usize>() > TOPICS_BYTES_MAX {
         let why = format!("ask about at most {TOPICS_MAX} names at once, of {TOPICS_BYTES_MAX} bytes together");
         return Err(ApiError::TooLarge(why).into());
     }
-    Ok(lowered(args, from))
+    Ok(lowercase_args(args, from))
 }

@@ -8,12 +8,13 @@ use bytes::BytesMut;
 
 use super::args::Refusal;
 use super::context::Context;
-use super::inline::LineWords;
+use super::inline::OwnedArgs;
 use super::keyspace::several_shards;
-use super::operation::{Operation, Several, Workspace};
+use super::operation::{Operation, Several};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
+use super::workspace::Workspace;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Stop, copy_steps};
@@ -28,58 +29,59 @@ use crate::types::{Key, ShardId};
 /// Parses a command again, using the time of the attempt that runs it. `None` if that yields no operation.
 type Reparse = Box<dyn Fn(&Workspace<'_>) -> Result<Option<Operation>, Stop> + Send + Sync>;
 
-pub(super) enum BatchItem {
+pub(super) enum AtomicItem {
     Operation(Operation),
-    /// An operation whose arguments depend on the current time.
-    Timed(Operation, Reparse),
+    /// An operation whose arguments depend on the current time, such as `SET ... EX`: as it was first parsed, and how to parse it again.
+    TimeDependent(Operation, Reparse),
     Script(ScriptCall),
     Publish(Publish),
     /// The ready-made reply of a command that uses no keys, or whose arguments are wrong.
-    Answered(BytesMut),
+    ReadyReply(BytesMut),
 }
 
-impl From<Several> for BatchItem {
+impl From<Several> for AtomicItem {
     fn from(several: Several) -> Self {
         Self::Operation(Operation::Several(several))
     }
 }
 
-impl BatchItem {
+impl AtomicItem {
     fn keys(&self) -> Vec<&Key> {
         match self {
-            Self::Operation(operation) | Self::Timed(operation, _) => operation.keys(),
+            Self::Operation(operation) | Self::TimeDependent(operation, _) => operation.keys(),
             Self::Script(call) => call.keys.iter().collect(),
-            Self::Publish(_) | Self::Answered(_) => Vec::new(),
+            Self::Publish(_) | Self::ReadyReply(_) => Vec::new(),
         }
     }
 }
 
-/// Commands that take effect atomically.
+/// Commands that take effect atomically: those of a `MULTI`, or a single script or command.
 #[derive(Default)]
-pub(super) struct CommandBatch {
-    pub(super) items: Vec<BatchItem>,
+pub(super) struct AtomicGroup {
+    pub(super) items: Vec<AtomicItem>,
     /// For a transaction that may be forwarded: the arguments of each item, as the client sent them.
-    pub(super) words: Option<Vec<Arc<LineWords>>>,
-    /// Whether the answers come as one array.
+    pub(super) raw_args: Option<Vec<Arc<OwnedArgs>>>,
+    /// Whether the commands come from `MULTI`. Their replies then form one array.
     pub(super) is_multi: bool,
     /// The database that the last `SELECT` in the transaction names, if there is one.
     pub(super) selects: Option<u8>,
 }
 
-impl CommandBatch {
-    pub(super) fn of(item: impl Into<BatchItem>) -> Self {
+impl AtomicGroup {
+    pub(super) fn of(item: impl Into<AtomicItem>) -> Self {
         Self { items: vec![item.into()], ..Self::default() }
     }
 
     /// The keys that its commands name.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.items.iter().flat_map(BatchItem::keys)
+        self.items.iter().flat_map(AtomicItem::keys)
     }
 
-    /// Makes one attempt: runs all items in order on the transaction buffer in `work`, and writes their replies.
+    /// Makes one attempt: runs all items in order on the workspace's transaction buffer, and writes their replies. The work is charged to
+    /// the workspace's CPU budget.
     pub(super) fn run(
         &self,
-        work: &mut Workspace<'_>,
+        workspace: &mut Workspace<'_>,
         copy: &LocalCopy,
         caller: &Caller,
         reply: &mut Reply<'_>,
@@ -89,28 +91,32 @@ impl CommandBatch {
         }
         for item in &self.items {
             match item {
-                BatchItem::Operation(operation) => operation.apply(work, reply)?,
-                BatchItem::Timed(first, again) => again(work)?.as_ref().unwrap_or(first).apply(work, reply)?,
-                BatchItem::Script(call) => script::run(call, work, copy, caller, reply)?,
-                BatchItem::Publish(publish) => {
-                    work.budget.pay(publish.clone().defer(work.buffer, work.keyspace, caller, reply)?)?;
+                AtomicItem::Operation(operation) => operation.apply(workspace, reply)?,
+                AtomicItem::TimeDependent(as_queued, reparse) => {
+                    let reparsed = reparse(workspace)?;
+                    reparsed.as_ref().unwrap_or(as_queued).apply(workspace, reply)?;
                 }
-                BatchItem::Answered(answer) => {
-                    work.budget.pay(copy_steps(answer.len()))?;
+                AtomicItem::Script(call) => script::run(call, workspace, copy, caller, reply)?,
+                AtomicItem::Publish(publish) => {
+                    let steps_spent = publish.clone().defer(workspace.buffer, workspace.keyspace, caller, reply)?;
+                    workspace.budget.pay(steps_spent)?;
+                }
+                AtomicItem::ReadyReply(answer) => {
+                    workspace.budget.pay(copy_steps(answer.len()))?;
                     reply.encoded(answer);
                 }
             }
             check_reply_bytes(reply.bytes())?;
-            work.hold(MemoryUse::Reply, reply.bytes())?;
+            workspace.hold(MemoryUse::Reply, reply.bytes())?;
         }
         Ok(())
     }
 
-    /// The batch's name in error messages.
+    /// The name of the group in error messages.
     pub(super) fn name(&self) -> &'static str {
         match self.items.first() {
             _ if self.is_multi => "the transaction",
-            Some(BatchItem::Script(_)) => "the script",
+            Some(AtomicItem::Script(_)) => "the script",
             _ => "the command",
         }
     }
@@ -122,8 +128,9 @@ impl Context {
         if self.writes == Consistency::Local { Err(not_blind()) } else { Ok(()) }
     }
 
-    /// The single shard that holds all these keys, and the keys sorted and without duplicates.
-    pub(super) fn gather(&self, mut keys: Vec<&Key>, is_multi: bool) -> Result<(ShardId, Vec<Key>), ApiError> {
+    /// The single shard that holds all these keys, and the keys sorted and without duplicates. `is_multi` only chooses the advice in the
+    /// error for too many keys.
+    pub(super) fn shard_and_keys(&self, mut keys: Vec<&Key>, is_multi: bool) -> Result<(ShardId, Vec<Key>), ApiError> {
         keys.sort_unstable();
         keys.dedup();
         if keys.len() > TRANSACTION_KEYS_MAX {
@@ -131,8 +138,8 @@ impl Context {
         }
         let mut shard = None;
         for key in &keys {
-            let of_key = self.keyspace.shard_of(key.as_str())?;
-            if *shard.get_or_insert_with(|| of_key.clone()) != of_key {
+            let key_shard = self.keyspace.shard_of(key.as_str())?;
+            if *shard.get_or_insert_with(|| key_shard.clone()) != key_shard {
                 return Err(several_shards());
             }
         }
@@ -140,19 +147,25 @@ impl Context {
         Ok((shard, keys.into_iter().cloned().collect()))
     }
 
+    /// Fails unless the keys are in one shard, and few enough for one transaction.
+    pub(super) fn check_same_shard(&self, keys: Vec<&Key>) -> Result<(), ApiError> {
+        self.shard_and_keys(keys, false).map(drop)
+    }
+
     /// Resolves the text of the call's script. A script that is sent with the call is cached, so unauthenticated clients may not send
     /// any.
     pub(super) fn find_script(&self, call: ScriptCall) -> Result<ScriptCall, Refusal> {
+        // Asks for no particular right, so only an unauthenticated client fails.
         self.caller.check(Want::Anything)?;
         self.shared.scripts.resolve(&self.keyspace.shard.org, call)
     }
 }
 
 fn too_many_keys(count: usize, is_multi: bool) -> ApiError {
-    let way_out = if is_multi {
+    let advice = if is_multi {
         "split it, or send the commands without MULTI, where there is no such limit (in redis-py: pipeline(transaction=False))"
     } else {
         "name fewer keys in each call"
     };
-    ApiError::Invalid(format!("{}. Nothing was written: {way_out}", InvalidTransaction::TooManyKeys(count)))
+    ApiError::Invalid(format!("{}. Nothing was written: {advice}", InvalidTransaction::TooManyKeys(count)))
 }

@@ -35,7 +35,7 @@ pub(super) struct ClientFilter {
     pub(super) local_address: Option<Bytes>,
     pub(super) user: Option<Bytes>,
     /// Leaves out the connection that asks (`SKIPME`).
-    pub(super) but_me: bool,
+    pub(super) skip_me: bool,
 }
 
 /// All RESP connections, by id. The socket's connection limit bounds their number.
@@ -131,7 +131,7 @@ impl Clients {
 
     /// The connections that match the filter, and that `me` may see or kill.
     fn find(&self, which: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
-        let is_meant = |client: &&Arc<Client>| {
+        let matches_filter = |client: &&Arc<Client>| {
             let (session, activity) = &*client.shown.lock();
             let is = |wanted: Option<&Bytes>, value: &str| wanted.is_none_or(|wanted| *wanted == value.as_bytes());
             let (is_me, [address, local_address]) = (client.id == me.id, self.addresses(client));
@@ -140,9 +140,9 @@ impl Clients {
                 && is(which.address.as_ref(), address)
                 && is(which.local_address.as_ref(), local_address)
                 && is(which.user.as_ref(), &session.user())
-                && if is_me { !which.but_me } else { may(session) }
+                && if is_me { !which.skip_me } else { may(session) }
         };
-        self.known.lock().clients.values().filter(is_meant).cloned().collect()
+        self.known.lock().clients.values().filter(matches_filter).cloned().collect()
     }
 
     /// One line for each matching connection.

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 
 use super::Shared;
 use super::executor::EvaluatedTransaction;
-use super::inline::LineWords;
+use super::inline::OwnedArgs;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
 use crate::api::access::caller::Caller;
@@ -34,12 +34,12 @@ pub(super) struct Context {
     /// The parent span for work that another task does for a traced command.
     pub(super) span: Option<SpanParent>,
     /// The command as the client sent it, if it may have to be forwarded to another node.
-    pub(super) words: Option<Arc<LineWords>>,
+    pub(super) raw_args: Option<Arc<OwnedArgs>>,
 }
 
 /// A finished reply.
 #[derive(Default)]
-pub(super) struct Answered {
+pub(super) struct CommandResponse {
     pub(super) out: BytesMut,
     /// The error's label, if the reply is an error.
     pub(super) error: Option<&'static str>,
@@ -55,7 +55,7 @@ pub(super) struct Answered {
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
 }
 
-impl Answered {
+impl CommandResponse {
     pub(super) fn new(version: Version, write: impl FnOnce(&mut Reply<'_>)) -> Self {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, version);
@@ -69,8 +69,8 @@ impl Answered {
         write: impl FnOnce(&mut Reply<'_>) -> Result<(), Stop>,
     ) -> Result<Self, Stop> {
         let mut ended = Ok(());
-        let answered = Self::new(version, |reply| ended = write(reply));
-        ended.map(|()| answered)
+        let response = Self::new(version, |reply| ended = write(reply));
+        ended.map(|()| response)
     }
 }
 
@@ -85,12 +85,12 @@ impl Context {
             version: Version::Resp2,
             shared,
             span: None,
-            words: None,
+            raw_args: None,
         }
     }
 
-    pub(super) fn answer(&self, write: impl FnOnce(&mut Reply<'_>)) -> Answered {
-        Answered::new(self.version, write)
+    pub(super) fn answer(&self, write: impl FnOnce(&mut Reply<'_>)) -> CommandResponse {
+        CommandResponse::new(self.version, write)
     }
 
     pub(super) async fn get(&self, key: Key) -> Result<Option<Row>, ApiError> {

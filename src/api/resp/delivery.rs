@@ -1,7 +1,7 @@
 //! A connection's subscriptions, and what is pushed to it between replies: published messages and cache invalidations.
 
 use super::connection::{Begun, Connection, OUTPUT_BYTES_MAX};
-use super::pubsub::{Publish, Pubsub, Subscriptions};
+use super::pubsub::{Publish, SubscriptionChange, Subscriptions};
 use super::reply::Version;
 use super::request::Request;
 use super::tracking::{self, Tracking};
@@ -13,23 +13,23 @@ impl Connection {
     }
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest comes back as `NotYet`.
-    pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
+    pub(super) fn pubsub(&mut self, mut change: SubscriptionChange) -> Begun {
         // Messages that arrived before an unsubscribe are delivered before it is confirmed.
         while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.must_deliver_before(&mut change)) {
             if self.is_full() {
-                return Begun::NotYet(Request::Pubsub(change));
+                return Begun::NotYet(Request::SubscriptionChange(change));
             }
             self.deliver_chunk();
         }
         let Self { caller, session, slice, .. } = self;
         // Creates the connection's `Subscriptions`, if it has none yet. `slice` counts the work done since the task last yielded.
-        let first = || {
+        let create = || {
             Subscriptions::new(
                 caller.messages(),
                 caller.service().pools.subscriptions.share_for(&session.keyspace.shard.org),
             )
         };
-        let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(first())), Ok(()));
+        let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(create())), Ok(()));
         self.replies.write(session.version, |reply| {
             outcome = subscriptions.change(&mut change, &session.keyspace, caller, slice, reply);
         });
@@ -38,15 +38,15 @@ impl Connection {
         self.waits_for_peers = true;
         match outcome {
             Err(refusal) => self.refuse(&refusal),
-            Ok(()) if change.is_done() => {}
-            Ok(()) => return Begun::NotYet(Request::Pubsub(change)),
+            Ok(()) if change.has_no_names() => {}
+            Ok(()) => return Begun::NotYet(Request::SubscriptionChange(change)),
         }
         Begun::Yes
     }
 
     /// `PUBLISH`: checks access, queues the message, and replies with the number of subscribers.
     pub(super) fn publish(&mut self, publish: Publish) {
-        let message = publish.allowed(&self.session.keyspace, &self.caller);
+        let message = publish.authorize(&self.session.keyspace, &self.caller);
         match message.and_then(|message| self.caller.messages().publish(message, &mut self.slice)) {
             Ok(published) => {
                 self.waits_for_peers |= published.is_congested;

@@ -1,22 +1,27 @@
 //! Decides when a connection's next request may start, and routes it to the code that runs it.
 //!
-//! A command on one key waits only for earlier commands on that key. Most others run *alone*: after all earlier commands, and before all
-//! later ones. Scripts, transactions and moves need not wait for each other, because the executor keeps them in order; those in flight are
-//! the connection's *sequence*. An *edit* is a read-modify-write command on one key, such as `HSET`.
+//! - A command on one key waits only for earlier commands on that key.
+//! - Most other commands are *exclusive*: they run after all earlier commands, and before all later ones.
+//! - Scripts, transactions and moves need not wait for each other, because the executor keeps them in order. Those in flight are the
+//!   connection's *sequence*.
+//!
+//! An *edit* is a read-modify-write command on one key, such as `HSET`.
 
 use std::sync::Arc;
 
-use super::admission::Admission;
+use super::admission::MultiAndLogin;
 use super::args::Refusal;
-use super::atomic::{BatchItem, CommandBatch};
+use super::atomic::{AtomicGroup, AtomicItem};
 use super::connection::{Begun, Connection, Order};
-use super::context::{Answered, Context};
+use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
-use super::operation::{BlockingPop, Needs, Several, Single};
+use super::operation::{Several, Single};
 use super::reply::Reply;
 use super::request::{Alone, AtOnce, HandlerContext, Job, Login, Queue, Request};
 use super::script::ScriptCall;
-use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
+use super::sequence::{SequenceTag, can_overtake_sequence, fits_sequence};
+use super::views::Needs;
+use super::wait::BlockingPop;
 use super::watched::Watched;
 use crate::api::access::Want;
 use crate::api::access::caller::FILLING;
@@ -32,23 +37,16 @@ const LONG_COMMAND_BYTES: usize = 256 * 1024;
 impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
-        // `is_sequenced`: the request is of a kind that joins the sequence. `follows`: it may start behind those that are in it now.
-        let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
-        let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
-        // Wait while a command runs alone. Wait for the sequence too, unless the request joins it or depends on nothing in it.
-        if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
+        let is_sequenced = fits_sequence(&request, bytes) && self.allows_sequence();
+        // Such a request starts although the earlier commands of the sequence are still in flight.
+        let extends_sequence = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
+        let waits_for_sequence = !self.sequence.is_empty() && !extends_sequence && !can_overtake_sequence(&request);
+        if self.is_exclusive_running || waits_for_sequence {
             return Begun::NotYet(request);
         }
-        // A node that is still fetching its data refuses commands on keys. A job with an `at_once` handler can answer without the data.
-        if matches!(request, Request::OnKey(..) | Request::Alone(_)) && self.refuses_as_loading() {
-            if let Request::Alone(Alone::Job(Job { at_once: Some(handler), .. })) = request {
-                self.handle(handler);
-                return Begun::Yes;
-            }
-            if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
-                *self.watched.lock() = Watched::default();
-            }
-            self.refuse(&Refusal { line: format!("LOADING {FILLING}"), label: "busy" });
+        let needs_data = matches!(request, Request::OnKey(..) | Request::Alone(_));
+        if needs_data && self.refuses_as_loading() {
+            self.answer_while_loading(request);
             return Begun::Yes;
         }
         // `CLIENT TRACKING`: record the keys before they are read, so that no change between the read and the record is missed.
@@ -59,45 +57,61 @@ impl Connection {
         }
         match request {
             Request::OnKey(key, single) => match self.session.keyspace.address(key) {
-                Ok(at) if self.is_busy(&at) && !self.may_follow(&at, &single) => {
+                Ok(at) if self.is_key_busy(&at) && !self.is_edit_after_edits(&at, &single) => {
                     return Begun::NotYet(Request::OnKey(at.key, single));
                 }
                 Ok(at) => self.begin_on_key(at, single, bytes),
                 Err(error) => self.fail(&error),
             },
-            Request::AtOnce(at_once) => self.answer_at_once(at_once),
-            Request::Alone(_) | Request::Pubsub(_) | Request::Publish(_) if !self.running.is_empty() && !follows => {
+            Request::AtOnce(immediate) => self.answer_immediately(immediate),
+            Request::Alone(_) | Request::SubscriptionChange(_) | Request::Publish(_)
+                if !self.running.is_empty() && !extends_sequence =>
+            {
                 return Begun::NotYet(request);
             }
-            Request::Pubsub(change) => return self.pubsub(change),
+            Request::SubscriptionChange(change) => return self.pubsub(change),
             Request::Publish(publish) => self.publish(publish),
-            Request::Alone(alone) => self.begin_alone(alone, bytes, is_sequenced),
+            Request::Alone(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
         }
         Begun::Yes
     }
 
-    /// Whether to reply with `LOADING`, which clients know and wait on. An unauthenticated client gets the authentication error
-    /// instead.
+    /// Whether to reply with `LOADING`, because the cluster is still restoring its data. Clients know that error, and wait. An
+    /// unauthenticated client gets the authentication error instead.
+    ///
+    /// Clients resend a whole pipeline, so once one command is refused, the rest is too. The flag is cleared when the input is used up.
     fn refuses_as_loading(&mut self) -> bool {
         self.is_loading |= self.caller.service().is_filling() && !self.caller.is_unauthenticated();
         self.is_loading
     }
 
+    /// Refuses a request with `LOADING`, unless it is a job that can answer without the data.
+    fn answer_while_loading(&mut self, request: Request) {
+        if let Request::Alone(Alone::Job(Job { fallback: Some(handler), .. })) = request {
+            return self.run_handler(handler);
+        }
+        // Even a refused `EXEC` ends the watches.
+        if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
+            *self.watched.lock() = Watched::default();
+        }
+        self.refuse(&Refusal { line: format!("LOADING {FILLING}"), label: "busy" });
+    }
+
     /// Whether commands may join the sequence. The executor keeps order only within one shard. A connection with key tracking records
     /// its keys only once all earlier commands have ended.
-    fn may_sequence(&self) -> bool {
+    fn allows_sequence(&self) -> bool {
         self.session.keyspace.only().is_some()
             && !self.session.is_tracking
             && self.session.writes == Consistency::Quorum
     }
 
     /// Whether an earlier command of this connection is still running on the key.
-    fn is_busy(&self, at: &Address) -> bool {
+    fn is_key_busy(&self, at: &Address) -> bool {
         !self.busy_keys.is_empty() && self.busy_keys.contains(at)
     }
 
     /// Whether the command may start although its key is busy. An edit may follow earlier edits, because the executor keeps them in order.
-    fn may_follow(&self, at: &Address, single: &Single) -> bool {
+    fn is_edit_after_edits(&self, at: &Address, single: &Single) -> bool {
         matches!(single, Single::Edit { .. }) && self.queued_edits.contains_key(at)
     }
 
@@ -108,14 +122,14 @@ impl Connection {
             Single::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
             // A write whose reply needs the previous value, such as `GETSET`.
             Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
-                let weight = self.cost_with_reply(&at, bytes);
+                let cost = self.cost_with_reply(&at, bytes);
                 let job = self.context().exchange(at.clone(), update, answer);
-                self.start(Order::Key(at), Class::Write, weight, job);
+                self.start(Order::Key(at), Class::Write, cost, job);
             }
             Single::Write(update, answer) => {
-                let found = self.caller.value_bytes(&at);
-                let job = self.context().write(at.clone(), found, update, answer);
-                self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, found, None), job);
+                let stored_bytes = self.caller.value_bytes(&at);
+                let job = self.context().write(at.clone(), stored_bytes, update, answer);
+                self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
             }
             Single::Edit { .. } => self.begin_edit(at, single, bytes),
         }
@@ -131,19 +145,19 @@ impl Connection {
         *queued += 1;
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
-        let found = if is_first { self.caller.value_bytes(&at) } else { Some(0) };
-        let weight = CommandCost::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
-        let job = self.context().edit(at.clone(), found.filter(|_| is_first), single);
-        self.start(Order::Key(at), Class::Write, weight, job);
+        let stored_bytes = if is_first { self.caller.value_bytes(&at) } else { Some(0) };
+        let cost = CommandCost::of_row(bytes, stored_bytes, None).at_least(single.growth().min(self.value_bytes_max));
+        let job = self.context().edit(at.clone(), stored_bytes.filter(|_| is_first), single);
+        self.start(Order::Key(at), Class::Write, cost, job);
     }
 
     /// Answers a command about the connection or the server, which needs no key.
-    fn answer_at_once(&mut self, at_once: AtOnce) {
-        match at_once {
+    fn answer_immediately(&mut self, immediate: AtOnce) {
+        match immediate {
             AtOnce::Constant(answer) => self.answer(answer),
-            AtOnce::Question(handler) | AtOnce::Action(None, handler) => self.handle(handler),
+            AtOnce::ServerQuery(handler) | AtOnce::Action(None, handler) => self.run_handler(handler),
             AtOnce::Action(Some(login), handler) => match self.log_in(&login) {
-                Ok(()) => self.handle(handler),
+                Ok(()) => self.run_handler(handler),
                 Err(error) => self.fail(&error),
             },
             AtOnce::Ping(text) if self.is_subscribed() => self.answer(|reply| {
@@ -163,24 +177,25 @@ impl Connection {
             AtOnce::Reset => {
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
-                self.admission = Admission::default();
+                self.multi_and_login = MultiAndLogin::default();
                 // Log out: the caller presents no token from now on.
                 self.caller = self.caller.showing(None);
                 self.client.stop_tracking(&mut self.session);
                 self.session.reset();
-                self.handle(|_, reply| reply.simple("RESET"));
+                self.run_handler(|_, reply| reply.simple("RESET"));
             }
         }
     }
 
     /// Runs a handler. The connection's entry in `CLIENT LIST` is updated before the handler runs, and again with what it changed.
-    fn handle(&mut self, handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>)) {
-        self.show(true);
+    fn run_handler(&mut self, handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>)) {
+        let has_begun = true;
+        self.publish_activity(has_begun);
         let Self { session, caller, shared, client, replies, .. } = self;
         let (command, mut has_failed) = (session.command, false);
         replies.write(session.version, |reply| {
-            has_failed =
-                reply.fails_in(|reply| handler(&mut HandlerContext { session, caller, shared, client }, reply));
+            has_failed = reply
+                .write_and_is_error(|reply| handler(&mut HandlerContext { session, caller, shared, client }, reply));
         });
         if has_failed {
             shared.statistics.of(command).failed.add(1);
@@ -209,8 +224,11 @@ impl Connection {
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
         let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
         let caller = self.caller.log_in(named.and_then(Keyspace::only), login.token);
-        let logged_in = caller.and_then(|caller| Ok((caller, named.unwrap_or(current).select(current.database())?)));
-        self.admission.on_login(logged_in.is_ok());
+        let logged_in = caller.and_then(|caller| {
+            let keyspace = named.unwrap_or(current).select(current.database())?;
+            Ok((caller, keyspace))
+        });
+        self.multi_and_login.on_login(logged_in.is_ok());
         (self.caller, self.session.keyspace) = logged_in?;
         self.renew_tracking();
         if login.wants_quorum_reads {
@@ -219,11 +237,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Starts a command that runs alone, or in the sequence if `is_sequenced`.
-    fn begin_alone(&mut self, alone: Alone, bytes: usize, is_sequenced: bool) {
+    /// Starts an exclusive command, which joins the sequence if `is_sequenced`.
+    fn begin_exclusive(&mut self, exclusive: Alone, bytes: usize, is_sequenced: bool) {
         self.slice.spend(LARGE_ITEM_STEPS);
         let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
-        match alone {
+        match exclusive {
             Alone::Keys(several) => self.begin_on_keys(context, several, bytes, sequence),
             Alone::Script(call) => match context.find_script(call) {
                 Ok(call) => self.begin_script(context, call, bytes, sequence),
@@ -249,6 +267,7 @@ impl Connection {
         match several {
             Several::Blocking(pop) => {
                 self.count_as_worker(&pop);
+                // Over TCP, only reading on to the end of the input shows that a blocked client has left.
                 self.reads_ahead = self.caller.presence().is_over_tcp();
                 let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
                 self.start(Order::Alone, class, bytes, context.pop(pop, self.session.id));
@@ -257,14 +276,18 @@ impl Connection {
                 self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs));
             }
             Several::Atomic(..) | Several::PutEach(_) => {
-                let (order, batch) = (order_of(sequence.as_deref()), CommandBatch::of(several));
-                let job = run_sized(bytes, || context.atomically(batch, Watched::default(), sequence));
+                let (order, group) = (order_of(sequence.as_deref()), AtomicGroup::of(several));
+                let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
-            Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
+            Several::ReadEach(keys, reply_kind) => {
+                self.start_read(Class::Read, bytes, context.read_each(keys, reply_kind))
+            }
             Several::DeleteEach(keys) => self.start(Order::Alone, Class::Write, bytes, context.delete_each(keys)),
-            Several::Faulty(key, faulty) => self.start_read(Class::Read, bytes, context.faulty(key, faulty)),
+            Several::InvalidArguments(key, invalid) => {
+                self.start_read(Class::Read, bytes, context.reply_to_invalid(key, invalid))
+            }
         }
     }
 
@@ -280,8 +303,8 @@ impl Connection {
 
     fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         let order = order_of(sequence.as_deref());
-        let (may_write, batch) = (call.may_write(), CommandBatch::of(BatchItem::Script(call)));
-        let job = run_sized(bytes, || context.atomically(batch, Watched::default(), sequence));
+        let (may_write, group) = (call.may_write(), AtomicGroup::of(AtomicItem::Script(call)));
+        let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
@@ -293,12 +316,12 @@ impl Connection {
     fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         let watched = std::mem::take(&mut *self.watched.lock());
         // A command was refused while it was being queued.
-        if queue.is_spoilt {
+        if queue.is_aborted {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
         let (order, bytes, session) = (order_of(sequence.as_deref()), bytes + queue.bytes, self.session.clone());
         self.slice.spend(queue.bytes);
-        let job = run_sized(bytes, || context.exec(queue, watched, session, &self.client, sequence));
+        let job = without_stalling_others(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }
 
@@ -308,7 +331,7 @@ impl Connection {
         &mut self,
         class: Class,
         bytes: usize,
-        job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
+        job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
         let (presence, job) = (self.caller.presence().clone(), Box::pin(job));
         self.start(Order::Alone, class, bytes, async move { presence.unless_left(job).await? });
@@ -320,6 +343,6 @@ fn order_of(sequence: Option<&SequenceTag>) -> Order {
 }
 
 /// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.
-fn run_sized<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+fn without_stalling_others<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

@@ -11,14 +11,14 @@ use super::args::Args;
 
 /// An owned list of arguments: the words of an inline command, or a copy of the arguments of any other command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct LineWords {
+pub(super) struct OwnedArgs {
     /// The words, concatenated and without their quotes.
     text: Vec<u8>,
     /// The range of each word in `text`.
-    places: Vec<Range<usize>>,
+    ranges: Vec<Range<usize>>,
 }
 
-impl LineWords {
+impl OwnedArgs {
     /// Splits a line into words. `None` if a quote is not closed, or if the closing quote is directly followed by more text.
     pub(super) fn of(line: &[u8]) -> Option<Self> {
         let mut words = Self::default();
@@ -26,7 +26,7 @@ impl LineWords {
         while !rest.is_empty() {
             let start = words.text.len();
             rest = skip_blanks(word(rest, &mut words.text)?);
-            words.places.push(start..words.text.len());
+            words.ranges.push(start..words.text.len());
         }
         Some(words)
     }
@@ -34,7 +34,7 @@ impl LineWords {
     /// Copies the arguments of a command.
     pub(super) fn copy(args: Args<'_>) -> Self {
         let text = Vec::with_capacity(args.from(0).map(<[u8]>::len).sum());
-        let mut words = Self { text, places: Vec::with_capacity(args.len()) };
+        let mut words = Self { text, ranges: Vec::with_capacity(args.len()) };
         args.from(0).for_each(|word| words.push(word));
         words
     }
@@ -43,22 +43,22 @@ impl LineWords {
     pub(super) fn push(&mut self, word: &[u8]) {
         let start = self.text.len();
         self.text.extend_from_slice(word);
-        self.places.push(start..self.text.len());
+        self.ranges.push(start..self.text.len());
     }
 
     /// The approximate size in memory, in bytes.
     pub(super) fn weight(&self) -> usize {
-        size_of::<Self>() + self.text.len() + self.places.len() * size_of::<Range<usize>>()
+        size_of::<Self>() + self.text.len() + self.ranges.len() * size_of::<Range<usize>>()
     }
 
     /// The words as the arguments of a command.
     pub(super) fn args(&self) -> Args<'_> {
-        Args::new(&self.text, &self.places)
+        Args::new(&self.text, &self.ranges)
     }
 }
 
 /// Serialized as a list of byte strings.
-impl Serialize for LineWords {
+impl Serialize for OwnedArgs {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         struct Word<'a>(&'a [u8]);
 
@@ -68,11 +68,11 @@ impl Serialize for LineWords {
             }
         }
 
-        serializer.collect_seq(self.places.iter().map(|place| Word(self.text.get(place.clone()).unwrap_or_default())))
+        serializer.collect_seq(self.ranges.iter().map(|range| Word(self.text.get(range.clone()).unwrap_or_default())))
     }
 }
 
-impl<'de> Deserialize<'de> for LineWords {
+impl<'de> Deserialize<'de> for OwnedArgs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut words = Self::default();
         Vec::<&[u8]>::deserialize(deserializer)?.into_iter().for_each(|word| words.push(word));
@@ -92,17 +92,17 @@ fn skip_blanks(line: &[u8]) -> &[u8] {
 
 /// Reads one word, and returns what follows it.
 fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
-    while let Some((&byte, behind)) = rest.split_first() {
+    while let Some((&byte, tail)) = rest.split_first() {
         match byte {
             b'"' | b'\'' => {
-                let behind = quoted(byte, behind, text)?;
-                let is_end = behind.first().is_none_or(|byte| is_blank(*byte));
-                return is_end.then_some(behind);
+                let tail = quoted(byte, tail, text)?;
+                let is_end = tail.first().is_none_or(|byte| is_blank(*byte));
+                return is_end.then_some(tail);
             }
             b' ' | b'\t' | b'\r' | b'\n' => return Some(rest),
             _ => text.push(byte),
         }
-        rest = behind;
+        rest = tail;
     }
     Some(rest)
 }
@@ -110,22 +110,22 @@ fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
 /// Reads up to the closing `quote`, and returns what follows that.
 fn quoted<'a>(quote: u8, mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        let (byte, behind) = match (quote, rest) {
+        let (byte, tail) = match (quote, rest) {
             (_, []) => return None,
-            (_, [byte, behind @ ..]) if *byte == quote => return Some(behind),
-            (b'"', [b'\\', b'x', high, low, behind @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
-                (hex(*high) << 4 | hex(*low), behind)
+            (_, [byte, tail @ ..]) if *byte == quote => return Some(tail),
+            (b'"', [b'\\', b'x', high, low, tail @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                (hex(*high) << 4 | hex(*low), tail)
             }
-            (b'"', [b'\\', b'n', behind @ ..]) => (b'\n', behind),
-            (b'"', [b'\\', b'r', behind @ ..]) => (b'\r', behind),
-            (b'"', [b'\\', b't', behind @ ..]) => (b'\t', behind),
-            (b'"', [b'\\', b'b', behind @ ..]) => (8, behind),
-            (b'"', [b'\\', b'a', behind @ ..]) => (7, behind),
-            (_, [b'\\', escaped, behind @ ..]) if quote == b'"' || *escaped == quote => (*escaped, behind),
-            (_, [byte, behind @ ..]) => (*byte, behind),
+            (b'"', [b'\\', b'n', tail @ ..]) => (b'\n', tail),
+            (b'"', [b'\\', b'r', tail @ ..]) => (b'\r', tail),
+            (b'"', [b'\\', b't', tail @ ..]) => (b'\t', tail),
+            (b'"', [b'\\', b'b', tail @ ..]) => (8, tail),
+            (b'"', [b'\\', b'a', tail @ ..]) => (7, tail),
+            (_, [b'\\', escaped, tail @ ..]) if quote == b'"' || *escaped == quote => (*escaped, tail),
+            (_, [byte, tail @ ..]) => (*byte, tail),
         };
         text.push(byte);
-        rest = behind;
+        rest = tail;
     }
 }
 
@@ -163,7 +163,7 @@ mod tests {
             (br#"it's"#, None),
         ];
         for (line, expected) in cases {
-            let words = LineWords::of(line);
+            let words = OwnedArgs::of(line);
             let words = words.as_ref().map(|words| words.args().from(0).collect::<Vec<_>>());
             assert_eq!(words.as_deref(), expected, "{}", line.escape_ascii());
         }

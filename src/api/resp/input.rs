@@ -44,8 +44,8 @@ impl ReadBuffer {
         match needed {
             // Nearly full: grow towards the announced length, and at least by one read or a quarter.
             Some(needed) if capacity - length < SPARE_BYTES_MIN => {
-                let believed = (needed + SPARE_BYTES_MIN).min(length * GROWTH_MAX);
-                believed.max(length + READ_BYTES.max(length / 4))
+                let trusted_length = (needed + SPARE_BYTES_MIN).min(length * GROWTH_MAX);
+                trusted_length.max(length + READ_BYTES.max(length / 4))
             }
             // Large and at most a quarter used: shrink.
             _ if capacity > 2 * READ_BYTES && length.max(needed.unwrap_or(0)) <= capacity / 4 => length + READ_BYTES,

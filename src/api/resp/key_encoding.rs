@@ -1,11 +1,17 @@
-//! A one-to-one encoding (the *spelling*) of Redis keys, which are arbitrary bytes, as shard keys, which are text without NUL. Pure.
+//! A one-to-one encoding of Redis keys, which are arbitrary bytes, as shard keys, which are non-empty text without NUL. Pure.
 //!
-//! | Redis key | stored as |
-//! | --- | --- |
-//! | empty | [`EMPTY`] |
-//! | not valid text | each NUL, invalid UTF-8 byte and byte of a [`MARK`] as a mark and two hexadecimal digits |
-//! | text that equals such an encoding, followed by any number of marks | the text with one more mark appended |
-//! | any other text | itself |
+//! Almost every key is stored as it is. The others are escaped with a special character, the [`MARK`], shown here as `%`:
+//!
+//! | Redis key | example | stored as |
+//! | --- | --- | --- |
+//! | ordinary text | `user:1` | `user:1` |
+//! | empty | | `%empty` |
+//! | with a NUL or invalid UTF-8 | `a\xffb` | `a%ffb` |
+//! | text that looks like an escaped key | `a%ffb` | `a%ffb%` |
+//! | such text, followed by marks | `a%ffb%` | `a%ffb%%` |
+//!
+//! In the third row, each byte that text cannot hold becomes a mark and two hexadecimal digits, and so does each byte of a mark.
+//! The last two rows get one more mark at the end, because each would otherwise collide with the row above it.
 
 use std::borrow::Cow;
 
@@ -19,8 +25,9 @@ const EMPTY: &str = "\u{fdd0}empty";
 /// The key that is stored for `bytes`. The encoded key may have up to `max` bytes.
 pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     match Key::parse_bytes(bytes, max) {
-        Ok(key) if unspell(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
-        Err(InvalidInput::KeyNotUtf8 | InvalidInput::KeyHasNul) => Key::parse_bytes(spell(bytes).as_bytes(), max),
+        // Valid text that looks like an escaped key.
+        Ok(key) if unescape(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
+        Err(InvalidInput::KeyNotUtf8 | InvalidInput::KeyHasNul) => Key::parse_bytes(escape(bytes).as_bytes(), max),
         Err(InvalidInput::EmptyKey) => Key::parse_bytes(EMPTY.as_bytes(), max),
         parsed => parsed,
     }
@@ -29,10 +36,11 @@ pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
 /// Undoes [`key_of`].
 pub(super) fn bytes_of(key: &Key) -> Cow<'_, [u8]> {
     let text = key.as_str();
-    match (unspell(text), text.strip_suffix(MARK)) {
-        (None, _) => text.as_bytes().into(),
-        (Some(_), Some(shorter)) => shorter.as_bytes().into(),
-        (Some(bytes), None) => bytes.into(),
+    let Some(unescaped) = unescape(text) else { return text.as_bytes().into() };
+    match text.strip_suffix(MARK) {
+        // Text that only looks like an escaped key, and has got one more mark for that.
+        Some(original) => original.as_bytes().into(),
+        None => unescaped.into(),
     }
 }
 
@@ -42,8 +50,8 @@ pub(super) fn prefix_of(literal: &[u8]) -> &str {
 }
 
 /// Escapes the bytes that a stored key cannot hold.
-fn spell(bytes: &[u8]) -> String {
-    let escape = |text: &mut String, bytes: &[u8]| {
+fn escape(bytes: &[u8]) -> String {
+    let push_escaped = |text: &mut String, bytes: &[u8]| {
         for byte in bytes {
             text.push(MARK);
             text.extend([byte >> 4, byte & 0xf].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16)));
@@ -53,17 +61,17 @@ fn spell(bytes: &[u8]) -> String {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
-                '\0' | MARK => escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
+                '\0' | MARK => push_escaped(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
                 _ => text.push(character),
             }
         }
-        escape(&mut text, chunk.invalid());
+        push_escaped(&mut text, chunk.invalid());
     }
     text
 }
 
-/// If `text`, ignoring trailing marks, is the encoding of bytes that are not a valid key as they are, returns those bytes.
-fn unspell(text: &str) -> Option<Vec<u8>> {
+/// The bytes that `text` stands for, if it is an escaped key. Marks at its end are ignored. `None` for ordinary text.
+fn unescape(text: &str) -> Option<Vec<u8>> {
     if text.is_ascii() {
         return None;
     }
@@ -71,15 +79,16 @@ fn unspell(text: &str) -> Option<Vec<u8>> {
     if text == EMPTY {
         return Some(Vec::new());
     }
-    let (plain, escapes) = text.split_once(MARK)?;
+    let (plain, rest) = text.split_once(MARK)?;
     let mut bytes = plain.as_bytes().to_vec();
-    for escape in escapes.split(MARK) {
-        let (digits, plain) = escape.split_at_checked(2)?;
+    for after_mark in rest.split(MARK) {
+        let (digits, plain) = after_mark.split_at_checked(2)?;
         bytes.push(u8::from_str_radix(digits, 16).ok()?);
         bytes.extend(plain.as_bytes());
     }
+    // It counts as escaped only if `key_of` would have produced exactly this text from these bytes.
     let is_text = !bytes.contains(&0) && str::from_utf8(&bytes).is_ok();
-    (!is_text && spell(&bytes) == text).then_some(bytes)
+    (!is_text && escape(&bytes) == text).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -90,11 +99,11 @@ mod tests {
     /// and `prefix_of` must hold for each of its prefixes.
     #[test]
     fn keys_and_bytes_are_one_to_one() {
-        let pieces: [&[u8]; 10] =
+        let fragments: [&[u8]; 10] =
             [b"", b"empty", b"\0", b"\xff", b"\xc3", b"\xa4", b"00", b"ff", b"41", "\u{fdd0}".as_bytes()];
         let mut all = vec![Vec::new()];
         for _ in 0..5 {
-            all = all.iter().flat_map(|head| pieces.map(|piece| [head, piece].concat())).collect();
+            all = all.iter().flat_map(|head| fragments.map(|fragment| [head, fragment].concat())).collect();
             for bytes in &all {
                 let key = key_of(bytes, 100).unwrap();
                 assert_eq!(*bytes_of(&key), **bytes);

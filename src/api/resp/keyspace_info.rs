@@ -1,6 +1,6 @@
 //! The keyspace section of `INFO`: key counts of the selected database, and of the other databases that the caller may read.
 //!
-//! Each Redis database is one shard. `exact` counts them anew, and `at_hand` may use cached counts.
+//! Each Redis database is one shard. `exact` counts them anew, and `best_effort` may use cached counts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,23 +16,23 @@ use crate::types::{KeyMap, ShardId};
 /// A count that took at least this long is cached.
 const COSTLY_FROM: Duration = Duration::from_millis(10);
 /// A cached count stays valid for this many times as long as it took.
-const KEPT_FOR_COUNTS: u32 = 20;
+const CACHE_TTL_FACTOR: u32 = 20;
 
 /// A plain `INFO` waits at most this long for counts. After that it reports the last known ones.
-const AT_HAND_WITHIN: Duration = Duration::from_millis(250);
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most large shards whose last counts are cached.
-const KEPT_MAX: usize = 1_024;
+const CACHED_SHARDS_MAX: usize = 1_024;
 
 /// The cache of key counts. Counting reads the whole shard, and client libraries send `INFO` whenever they connect.
 #[derive(Debug, Default)]
-pub(super) struct KeptCounts {
+pub(super) struct KeyCountCache {
     /// The last counts of large shards, each with the time until which it is valid.
     last: Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>,
     /// One count runs at a time, however many clients connect at once.
     counting: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl KeptCounts {
+impl KeyCountCache {
     fn get(&self, shard: &ShardId, now: Duration) -> Option<KeyCounts> {
         self.last.lock().get(shard).filter(|(until, _)| now < *until).map(|(_, counts)| *counts)
     }
@@ -40,11 +40,11 @@ impl KeptCounts {
     fn keep(&self, shard: ShardId, counts: KeyCounts, now: Duration, took: Duration) {
         let mut last = self.last.lock();
         last.remove(&shard);
-        if last.len() >= KEPT_MAX {
+        if last.len() >= CACHED_SHARDS_MAX {
             last.retain(|_, (until, _)| now < *until);
         }
         if took >= COSTLY_FROM {
-            last.insert(shard, (now + took * KEPT_FOR_COUNTS, counts));
+            last.insert(shard, (now + took * CACHE_TTL_FACTOR, counts));
         }
     }
 }
@@ -70,13 +70,13 @@ pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError>
 
 /// The lines for a plain `INFO`, which client libraries send when they connect. Fetches no shard and never fails. A database is left
 /// out if it cannot be counted in time and has no earlier count.
-pub(super) async fn at_hand(context: &Context) -> Vec<String> {
+pub(super) async fn best_effort(context: &Context) -> Vec<String> {
     let (caller, service) = (&context.caller, context.caller.service());
-    let (deadline, mut lines) = (caller.deadline(AT_HAND_WITHIN), Vec::new());
+    let (deadline, mut lines) = (caller.deadline(BEST_EFFORT_TIMEOUT), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
         if caller.may(Want::Read(shard)) && service.replicator.holds(shard) {
-            let counted = tokio::time::timeout(deadline.left(), count_or_recall(context, shard)).await;
+            let counted = tokio::time::timeout(deadline.left(), cached_or_count(context, shard)).await;
             // Asking for time zero returns the cached count even if it is out of date.
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));
             lines.extend(counted.and_then(|counts| line(keyspace.database(), counts)));
@@ -86,7 +86,7 @@ pub(super) async fn at_hand(context: &Context) -> Vec<String> {
 }
 
 /// The shard's cached count if that is still valid, or else a new one.
-async fn count_or_recall(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
+async fn cached_or_count(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
     let (service, shared) = (context.caller.service(), Arc::clone(&context.shared));
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));
     let permit = Arc::clone(&shared.key_counts.counting).lock_owned().await;

@@ -10,7 +10,7 @@
 //!
 //! Ordering: replies are sent in the order of their commands. Commands of one connection on the same key take effect in order, reads
 //! included. Commands on different keys run concurrently. Scripts, transactions and moves enter the executor in order (`sequence`). Any
-//! other command on several keys or on the whole keyspace runs alone on its connection, and so does a command that changes
+//! other command on several keys or on the whole keyspace runs *exclusively* on its connection, and so does a command that changes
 //! subscriptions. Published messages are sent between replies.
 //!
 //! Atomicity: the commands between `MULTI` and `EXEC` are queued in `admission`. They run on a copy of the rows (`transaction`,
@@ -30,12 +30,13 @@ mod context;
 mod delivery;
 mod dispatch;
 mod executor;
-mod faulty;
 mod inline;
 mod input;
+mod invalid_arguments;
 mod key_encoding;
 mod keyspace;
 mod keyspace_info;
+mod next_request;
 mod notifications;
 mod numbers;
 mod operation;
@@ -47,6 +48,7 @@ mod replies;
 mod reply;
 mod request;
 mod rows;
+mod running;
 mod script;
 mod sequence;
 mod serve;
@@ -59,8 +61,11 @@ mod statistics;
 mod timed;
 mod tracking;
 mod transaction;
+mod views;
+mod wait;
 mod watched;
 mod workers;
+mod workspace;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +74,7 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::executor::Executor;
-use self::keyspace_info::KeptCounts;
+use self::keyspace_info::KeyCountCache;
 use self::script::Scripts;
 use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
@@ -98,7 +103,7 @@ pub(super) struct Shared {
     commands: AtomicU64,
     statistics: Statistics,
     slow_log: parking_lot::Mutex<SlowLog>,
-    key_counts: KeptCounts,
+    key_counts: KeyCountCache,
     clients: Clients,
     pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
@@ -123,7 +128,7 @@ impl Shared {
             commands: AtomicU64::new(0),
             statistics: Statistics::new(),
             slow_log: parking_lot::Mutex::default(),
-            key_counts: KeptCounts::default(),
+            key_counts: KeyCountCache::default(),
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
             scripts: Scripts::new(service.memory().script_cache),
             trackers: Trackers::default(),
@@ -136,13 +141,13 @@ impl Shared {
 
     /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.
     pub(super) fn withhold_jobs(&self) -> bool {
-        self.executor.blocked.withhold();
+        self.executor.blocked.pause_pops();
         self.workers.has_any()
     }
 
     /// Ends the connections of clients that are blocked, or block later, without an answer.
     pub(super) fn dismiss_blocked(&self) {
-        self.executor.blocked.dismiss();
+        self.executor.blocked.end_all_waits();
     }
 }
 

@@ -4,11 +4,11 @@ use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float as _, Round};
 
 /// Up to this magnitude, Redis writes an integer with all its digits.
-const WHOLE_MAX: f64 = (1_u64 << 62) as f64;
+const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
 
 /// The shortest digits that identify the number uniquely, as Redis 7.2 writes them.
 pub(super) fn shortest(number: f64) -> String {
-    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
+    if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
         // Formatting an `i64` is much faster, but would lose the sign of -0.
         return if number == 0.0 { number.to_string() } else { (number as i64).to_string() };
     }
@@ -43,26 +43,26 @@ fn parts(text: &str) -> Option<(&str, i32)> {
 }
 
 /// Whether `text` begins with `word`, in upper or lower case.
-pub(super) fn begins(text: &[u8], word: &str) -> bool {
+pub(super) fn starts_with_ignore_case(text: &[u8], word: &str) -> bool {
     text.get(..word.len()).is_some_and(|head| head.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// The number at the start of a text and its length in bytes, as C's `strtod` parses it.
 pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
     match text {
-        [b'-', rest @ ..] => magnitude(rest).map(|(number, length)| (-number, length + 1)),
-        [b'+', rest @ ..] => magnitude(rest).map(|(number, length)| (number, length + 1)),
-        _ => magnitude(text),
+        [b'-', rest @ ..] => abs_as_usize(rest).map(|(number, length)| (-number, length + 1)),
+        [b'+', rest @ ..] => abs_as_usize(rest).map(|(number, length)| (number, length + 1)),
+        _ => abs_as_usize(text),
     }
 }
 
-/// Like `leading`, for a text without a sign.
-fn magnitude(text: &[u8]) -> Option<(f64, usize)> {
+/// Like `parse_float_prefix`, for a text without a sign.
+fn abs_as_usize(text: &[u8]) -> Option<(f64, usize)> {
     let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
-    if let Some((word, number)) = words.into_iter().find(|(word, _)| begins(text, word)) {
+    if let Some((word, number)) = words.into_iter().find(|(word, _)| starts_with_ignore_case(text, word)) {
         return Some((number, word.len()));
     }
-    if begins(text, "0x")
+    if starts_with_ignore_case(text, "0x")
         && let Some(digits) = numeral(text.get(2..)?, 16, b'p')
     {
         let exponent = if digits.contains(['p', 'P']) { "" } else { "p0" };

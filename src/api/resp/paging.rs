@@ -1,11 +1,14 @@
-//! How a command opens and saves a collection, whether it is flat (one value) or paged (a tree of pages).
+//! How a command opens and saves a collection. A collection is stored in one of two *forms* (`Form`):
 //!
-//! A `Workspace` is everything that a running command may access. Its `budget` counts CPU work, in *steps* of about a nanosecond. Its
-//! `supply` provides pages and accounts for memory. A `Stop` ends the current attempt to run the command.
+//! - *flat*: one value.
+//! - *paged*: a head under the collection's key, and a tree of further rows, the *pages*.
+//!
+//! These methods extend `Workspace`, a running command's access to rows, pages, memory and CPU budget. A `Stop` ends the current attempt to
+//! run the command.
 
 use std::rc::Rc;
 
-use super::operation::Workspace;
+use super::workspace::Workspace;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
@@ -14,20 +17,24 @@ use crate::collections::{Form, Malformed};
 use crate::types::{InvalidInput, Value, ValueType};
 
 /// This many bytes can be copied within the usual timeout of a command.
-const USUAL_BYTES_MAX: usize = 256 * 1024;
+const SHORT_TIMEOUT_BYTES_MAX: usize = 256 * 1024;
+/// The CPU cost of flattening a collection, in steps of about a nanosecond.
+const FLATTEN_STEPS_PER_BYTE: usize = 8;
 
 impl Workspace<'_> {
     /// Opens a collection from the value of its key. A paged one gets a reader for its pages.
-    pub(super) fn form_of(&self, value: &Value) -> Result<Form, Malformed> {
+    pub(super) fn decode_collection(&self, value: &Value) -> Result<Form, Malformed> {
         Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
     }
 
     /// The value to store under the collection's key. The collection's pages are written when the command ends.
-    /// `is_first_change` says that this is the first of the changes that go into one write.
-    pub(super) fn value_of(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
-        let (value, writes) = self.supply.stored(form, kind, is_first_change, self.budget)?;
-        if let Some(writes) = writes {
-            self.page_reader().write(writes);
+    /// A head counts the bytes that its writes have carried. One write may encode it several times, so only the change for which
+    /// `is_first_change` is set adds to that count.
+    pub(super) fn encode_collection(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
+        let (value, changed_pages) = self.supply.stored(form, kind, is_first_change, self.budget)?;
+        if let Some(changed_pages) = changed_pages {
+            // The page reader also collects the pages that the command writes.
+            self.page_reader().write(changed_pages);
         }
         Ok(value)
     }
@@ -39,21 +46,20 @@ impl Workspace<'_> {
     }
 
     /// Stops the command unless it has the longer timeout of a large transaction. The command is then run again with that timeout.
-    pub(super) fn take_time_for_many(&self) -> Result<(), Stop> {
+    pub(super) fn require_long_timeout(&self) -> Result<(), Stop> {
         if self.supply.has_time_for_many { Ok(()) } else { Err(Stop::NeedsTime) }
     }
 
     /// The whole collection in the flat form, which may take at most `bytes_max` bytes.
     pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
-        let form = self.form_of(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
-        if form.weight() > USUAL_BYTES_MAX {
-            self.take_time_for_many()?;
+        let form = self.decode_collection(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
+        if form.weight() > SHORT_TIMEOUT_BYTES_MAX {
+            self.require_long_timeout()?;
         }
         let bytes_max = bytes_max.min(self.supply.memory_bounds().transaction);
         // Two copies: the flat form, and the dump or the new pages made from it.
         self.hold(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
-        // Flattening is charged 8 steps a byte.
-        self.budget.pay(8 * form.weight())?;
+        self.budget.pay(FLATTEN_STEPS_PER_BYTE * form.weight())?;
         let too_large = || {
             ApiError::TooLarge(format!(
                 "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once ([node] memory_max): read it in ranges or by a scan",

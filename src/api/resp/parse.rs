@@ -85,7 +85,7 @@ impl Parser {
     }
 
     /// For a command that is too large: the limit on all arguments together. `None` if a single argument exceeded its own limit.
-    pub(super) fn bound_of_all_met(&self) -> Option<usize> {
+    pub(super) fn exceeded_total_limit(&self) -> Option<usize> {
         (self.longest <= self.bulk_bytes_max).then_some(self.command_bytes_max)
     }
 
@@ -204,10 +204,10 @@ impl Parser {
             }
         };
         // The argument is complete once its bytes and the `\r\n` after them are in the buffer.
-        let there = buf.len().saturating_sub(self.at);
-        if there < bytes + 2 {
+        let available = buf.len().saturating_sub(self.at);
+        if available < bytes + 2 {
             if self.skipping {
-                let skip = there.min(bytes);
+                let skip = available.min(bytes);
                 self.at += skip;
                 self.bulk = Some(bytes - skip);
             }

@@ -1,9 +1,9 @@
 //! What one connection is subscribed to, and its messages: those that were [published](crate::api::messages), and keyspace
 //! [notifications](super::notifications).
 //!
-//! The node's *hub* routes published messages into the *mailbox* of each subscribed connection. `By` is the kind of a subscription:
-//! channel, pattern or shard channel. Its *scope* is the namespace whose channels it sees. Long work is cut into *time slices*, between
-//! which the connection yields to other tasks. A `Slice` counts that work in *steps* of about a nanosecond.
+//! - The node's *hub* routes published messages into the *mailbox* of each subscribed connection.
+//! - A subscription is to a channel, a pattern or a shard channel. Its *scope* is the namespace whose channels it sees.
+//! - A `Slice` counts CPU work in *steps* of about a nanosecond. After each time slice of work, the connection yields to other tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,43 +28,43 @@ use crate::types::ShardId;
 const SUBSCRIPTIONS_MAX: usize = 128 * 1024;
 
 /// A change of a connection's subscriptions. A change with many names takes several time slices.
-pub(super) struct Pubsub {
+pub(super) struct SubscriptionChange {
     by: By,
+    /// The channels or patterns that are not processed yet.
     names: VecDeque<Bytes>,
-    step: PubsubStep,
+    phase: ChangePhase,
 }
 
 #[derive(PartialEq, Eq)]
-enum PubsubStep {
-    /// Subscribing, before the keyspace notifications among the names are set up.
-    Check,
-    Subscribe,
-    /// Unsubscribing, before the messages that have to be sent first are counted.
-    Drain,
-    Unsubscribe,
+enum ChangePhase {
+    /// The keyspace notifications among the names are not set up yet.
+    BeforeSubscribing,
+    Subscribing,
+    /// The messages that have to be delivered first are not counted yet.
+    BeforeUnsubscribing,
+    Unsubscribing,
 }
 
-impl Pubsub {
+impl SubscriptionChange {
     pub(super) fn subscribe(by: By, names: VecDeque<Bytes>) -> Self {
-        Self { by, names, step: PubsubStep::Check }
+        Self { by, names, phase: ChangePhase::BeforeSubscribing }
     }
 
     /// Without names, unsubscribes from all subscriptions of that kind.
     pub(super) fn unsubscribe(by: By, names: VecDeque<Bytes>) -> Self {
-        Self { by, names, step: PubsubStep::Drain }
+        Self { by, names, phase: ChangePhase::BeforeUnsubscribing }
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn has_no_names(&self) -> bool {
         self.names.is_empty()
     }
 
-    /// Whether the change unsubscribes.
     fn is_unsubscribe(&self) -> bool {
-        matches!(self.step, PubsubStep::Drain | PubsubStep::Unsubscribe)
+        matches!(self.phase, ChangePhase::BeforeUnsubscribing | ChangePhase::Unsubscribing)
     }
 
     /// The first element of the confirmation that the client gets for each name.
-    fn word(&self) -> &'static [u8] {
+    fn confirmation_name(&self) -> &'static [u8] {
         match (self.by, self.is_unsubscribe()) {
             (By::Channel, false) => b"subscribe",
             (By::Pattern, false) => b"psubscribe",
@@ -86,7 +86,7 @@ pub(super) struct Publish {
 
 impl Publish {
     /// The message, if the caller may publish it. Its scope is the shard of the user's database 0, whichever database is selected.
-    pub(super) fn allowed(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
+    pub(super) fn authorize(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
         let scope = keyspace.home();
         caller.check_right(Want::Write(&scope))?;
         caller.charge_request(&scope.org)?;
@@ -102,8 +102,9 @@ impl Publish {
         caller: &Caller,
         reply: &mut Reply<'_>,
     ) -> Result<usize, Stop> {
-        let (message, mut slice) = (self.allowed(keyspace, caller)?, Slice::default());
-        reply.count(caller.messages().reach(&message.channel, &mut slice)?);
+        let (message, mut slice) = (self.authorize(keyspace, caller)?, Slice::default());
+        let receivers = caller.messages().reach(&message.channel, &mut slice)?;
+        reply.count(receivers);
         buffer.publish(message)?;
         Ok(slice.spent())
     }
@@ -116,19 +117,28 @@ pub(super) struct Subscriptions {
     /// A subscription stays with the namespace that the connection had when it was made.
     scopes: BTreeMap<By, BTreeMap<Bytes, ShardId>>,
     notifications: Notifications,
-    /// The memory that the subscriptions take, which `share` reserves.
+    /// The memory that the subscriptions take, which `reservation` reserves.
     bytes: usize,
-    share: Share,
+    reservation: Share,
     /// How many messages still have to be sent before the connection may unsubscribe.
-    owed: usize,
+    due_before_unsubscribe: usize,
     /// There may be something to deliver.
     pub(super) is_notified: bool,
 }
 
 impl Subscriptions {
-    pub(super) fn new(hub: &Arc<Hub>, share: Share) -> Self {
+    pub(super) fn new(hub: &Arc<Hub>, reservation: Share) -> Self {
         let (mailbox, scopes, notifications) = Default::default();
-        Self { hub: Arc::clone(hub), mailbox, scopes, notifications, bytes: 0, share, owed: 0, is_notified: false }
+        Self {
+            hub: Arc::clone(hub),
+            mailbox,
+            scopes,
+            notifications,
+            bytes: 0,
+            reservation,
+            due_before_unsubscribe: 0,
+            is_notified: false,
+        }
     }
 
     pub(super) fn count(&self, by: By) -> usize {
@@ -163,30 +173,30 @@ impl Subscriptions {
     }
 
     /// True while there are undelivered messages that arrived before an unsubscribing `change`.
-    pub(super) fn must_deliver_before(&mut self, change: &mut Pubsub) -> bool {
-        if change.step == PubsubStep::Drain {
-            (change.step, self.owed) = (PubsubStep::Unsubscribe, self.mailbox.waiting());
+    pub(super) fn must_deliver_before(&mut self, change: &mut SubscriptionChange) -> bool {
+        if change.phase == ChangePhase::BeforeUnsubscribing {
+            (change.phase, self.due_before_unsubscribe) = (ChangePhase::Unsubscribing, self.mailbox.waiting());
         }
-        self.owed > 0
+        self.due_before_unsubscribe > 0
     }
 
     /// Processes and confirms names until the time slice ends. An error applies to all remaining names.
     pub(super) fn change(
         &mut self,
-        change: &mut Pubsub,
+        change: &mut SubscriptionChange,
         keyspace: &Keyspace,
         caller: &Caller,
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
         let (by, scope) = (change.by, keyspace.home());
-        if change.step == PubsubStep::Check {
+        if change.phase == ChangePhase::BeforeSubscribing {
             self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
-            change.step = PubsubStep::Subscribe;
-        } else if change.is_done() {
+            change.phase = ChangePhase::Subscribing;
+        } else if change.has_no_names() {
             // An unsubscribe without names applies to all subscriptions of its kind.
             change.names.extend(self.scopes.entry(by).or_default().keys().cloned());
-            if change.is_done() {
+            if change.has_no_names() {
                 self.confirm(change, None, reply);
             }
         }
@@ -211,18 +221,18 @@ impl Subscriptions {
         if outcome.is_err() || change.is_unsubscribe() {
             let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
             self.notifications.retain(is_kept, caller, &self.mailbox.notifier);
-            // The share only shrinks, so this cannot fail.
-            let _ = self.share.resize(self.bytes);
+            // The reservation only shrinks, so this cannot fail.
+            let _ = self.reservation.resize(self.bytes);
         }
         Ok(outcome?)
     }
 
     /// Writes the confirmation for one name, with the number of subscriptions that the connection now has. Shard channels are counted
     /// separately from channels and patterns.
-    fn confirm(&self, change: &Pubsub, name: Option<&[u8]>, reply: &mut Reply<'_>) {
+    fn confirm(&self, change: &SubscriptionChange, name: Option<&[u8]>, reply: &mut Reply<'_>) {
         let sharded = self.count(By::ShardChannel);
         reply.push(3);
-        reply.bulk(change.word());
+        reply.bulk(change.confirmation_name());
         reply.bulk_or_nil(name);
         reply.count(if change.by == By::ShardChannel { sharded } else { self.len() - sharded });
     }
@@ -233,8 +243,9 @@ impl Subscriptions {
         }
         // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace. Such a
         // subscription gets only keyspace notifications, and is not registered with the hub.
-        let is_for_messages = caller.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
-        if is_for_messages {
+        let is_notifications_only =
+            !caller.may(Want::Read(&topic.scope)) && self.notifications.has(topic.by, &topic.name);
+        if !is_notifications_only {
             caller.check_right(Want::Read(&topic.scope))?;
         }
         self.remove(topic.by, &topic.name, slice);
@@ -243,8 +254,8 @@ impl Subscriptions {
                 "a connection may have {SUBSCRIPTIONS_MAX} subscriptions; use a pattern"
             )));
         }
-        self.share.resize(self.bytes + topic.weight())?;
-        if is_for_messages {
+        self.reservation.resize(self.bytes + topic.weight())?;
+        if !is_notifications_only {
             self.hub.subscribe(&topic, &self.mailbox, slice)?;
         }
         self.bytes += topic.weight();
@@ -268,22 +279,22 @@ impl Subscriptions {
         reply: &mut Reply<'_>,
     ) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
-        self.owed = self.owed.saturating_sub(deliveries.len());
+        self.due_before_unsubscribe = self.due_before_unsubscribe.saturating_sub(deliveries.len());
         // The subscription that was checked last, so that a run of its messages is checked once.
-        let mut allowed = None;
+        let mut last_authorized = None;
         for delivery in &deliveries {
             let Publication { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
             let (by, name) =
                 delivery.pattern.as_ref().map_or((channel.by, &channel.name), |pattern| (By::Pattern, pattern));
-            if allowed != Some((by, name, &channel.scope)) {
+            if last_authorized != Some((by, name, &channel.scope)) {
                 // Nothing may follow the confirmation that a subscription has ended.
                 if self.scope(by, name) != Some(&channel.scope) {
                     continue;
                 }
                 // The token may have been revoked in the meantime.
                 caller.check_right(Want::Read(&channel.scope))?;
-                allowed = Some((by, name, &channel.scope));
+                last_authorized = Some((by, name, &channel.scope));
             }
             let parts: &[&[u8]] = match by {
                 By::Channel => &[b"message", name, payload],
@@ -302,16 +313,16 @@ impl Drop for Subscriptions {
     /// Unsubscribes from everything. What does not fit into one time slice is left to a spawned task.
     fn drop(&mut self) {
         let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), Slice::default());
-        let of_kind =
+        let topics_of_kind =
             |(by, names): (By, BTreeMap<_, _>)| names.into_iter().map(move |(name, scope)| Topic::new(scope, by, name));
-        let mut topics = std::mem::take(&mut self.scopes).into_iter().flat_map(of_kind);
+        let mut queried_names = std::mem::take(&mut self.scopes).into_iter().flat_map(topics_of_kind);
         while !slice.is_overdrawn() {
-            let Some(topic) = topics.next() else { return };
+            let Some(topic) = queried_names.next() else { return };
             hub.unsubscribe(&topic, &mailbox, &mut slice);
         }
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
-            for topic in topics {
+            for topic in queried_names {
                 hub.unsubscribe(&topic, &mailbox, &mut slice);
                 slice.pause(0).await;
             }

@@ -1,11 +1,14 @@
-//! Reads from this node's copy, answered on the connection's own task. Consecutive reads of one shard are handled together, as a *run*.
+//! Reads from this node's copy, answered on the connection's own task.
 //!
-//! A read that cannot be answered at once becomes an asynchronous *job* (`start`). Its `Order::Key` makes the connection's later commands
-//! on that key wait for it. CPU work is counted in *steps* against the task's time slice.
+//! Consecutive reads of one shard form a *run*, and share one access to the shard. A read that cannot be answered at once becomes an
+//! asynchronous *job*, for which the connection's later commands on that key wait (`Order::Key`).
+//!
+//! CPU work is counted in *steps* of about a nanosecond, so that the connection yields to other tasks after each time slice.
 
 use super::connection::{Connection, Order};
-use super::operation::{Single, View, needs_pages};
+use super::operation::Single;
 use super::request::Request;
+use super::views::{View, needs_pages};
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::{ApiError, Written};
@@ -25,7 +28,7 @@ struct PendingRead {
 /// Why a value that was read is not answered at once.
 enum Deferred {
     /// Computing the reply from this value is too much work for the connection's task.
-    MuchWork(Value),
+    Expensive(Value),
     /// The value is the head of a paged collection, and the reply needs the pages.
     Paged(Value),
     /// The reply has to wait until the memory budget has this many bytes.
@@ -37,71 +40,86 @@ impl Connection {
     pub(super) fn begin_read(&mut self, Address { shard, key }: Address, view: Box<dyn View>, bytes: usize) {
         let mut next = Some(PendingRead { key, view, bytes });
         if self.session.consistency == Consistency::Local
-            && let Err(error) = self.read_here(&shard, &mut next)
+            && let Err(error) = self.read_locally(&shard, &mut next)
         {
             return self.fail(&error);
         }
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
         if let Some(PendingRead { key, view, bytes }) = next {
             let at = Address { shard, key };
-            let (weight, job) = (self.cost_with_reply(&at, bytes), self.context().read(at.clone(), view));
-            self.start(Order::Key(at), Class::Read, weight, job);
+            let (cost, job) = (self.cost_with_reply(&at, bytes), self.context().read(at.clone(), view));
+            self.start(Order::Key(at), Class::Read, cost, job);
         }
     }
 
     /// Answers `next`, and the reads of the same shard that directly follow it. Leaves the first read that has to wait in `next`.
-    fn read_here(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
-        let Some(open) = self.caller.open_shard(shard)? else { return Ok(()) };
+    fn read_locally(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
+        let Some(local_copy) = self.caller.open_shard(shard)? else { return Ok(()) };
         let (started, command) = (self.caller.monotonic(), self.session.command);
-        let ended = open.reading(|reads| self.read_run(reads, shard, next)).flatten();
+        let result = local_copy.reading(|reads| self.read_run(reads, shard, next)).flatten();
         let took = self.caller.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).took(took);
-        match ended {
+        match result {
             // The read stays in `next`. Its job settles the key's undecided vote, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
     }
 
-    /// The loop of `read_here`, within one read of the shard. A request that cannot join the run is held back for `dispatch`.
+    /// The loop of `read_locally`, within one access to the shard. A read stays in `next` if it would have to wait, or fails in the store.
     fn read_run(
         &mut self,
         reads: &mut Reads<'_>,
         shard: &ShardId,
         next: &mut Option<PendingRead>,
     ) -> Result<(), StoreError> {
-        // Each iteration answers `next`, or starts a job for it, and then parses the following request.
         while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
-            // A read that has to wait is charged again on the asynchronous path.
-            if let Err(refused) = self.caller.charge_request(&shard.org) {
-                self.fail(&refused);
-            } else if let Some(deferred) =
-                reads.get(&read.key, |row| self.look_up(shard, row.map(|(value, _)| value), &*read.view))?
-                && let Some(read) = next.take()
+            let deferred = self.answer_one(reads, shard, read)?;
+            if let Some(deferred) = deferred
+                && let Some(PendingRead { key, view, .. }) = next.take()
             {
-                self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
+                self.defer(Address { shard: shard.clone(), key }, view, deferred);
             }
-            // Charge the reads that went to the file. The next request then joins the run if it is a read of a free key in this shard, and
-            // the connection does not track keys for client-side caching.
+            // Only the reads that went to the file are charged.
             self.slice.spend(reads.take_file_reads() * READ_STEPS);
-            *next = match self.next_request() {
-                Some((Request::OnKey(key, Single::Read(view)), bytes))
-                    if !self.session.is_tracking && self.is_free(shard, &key) =>
-                {
-                    Some(PendingRead { key, view, bytes })
-                }
-                other => {
-                    self.held_back = other;
-                    None
-                }
-            };
+            *next = self.next_read_of_run(shard);
         }
         Ok(())
     }
 
+    /// Charges a read to its org's rate limit, reads the key, and writes the reply. Returns the reason if the reply needs a job instead.
+    fn answer_one(
+        &mut self,
+        reads: &mut Reads<'_>,
+        shard: &ShardId,
+        read: &PendingRead,
+    ) -> Result<Option<Deferred>, StoreError> {
+        if let Err(refused) = self.caller.charge_request(&shard.org) {
+            self.fail(&refused);
+            return Ok(None);
+        }
+        reads.get(&read.key, |row| self.answer_and_count(shard, row.map(|(value, _)| value), &*read.view))
+    }
+
+    /// Parses the next request, and returns it if it can join the run. Any other request is held back, to be started after the run. No
+    /// read joins while the connection tracks keys for client-side caching.
+    fn next_read_of_run(&mut self, shard: &ShardId) -> Option<PendingRead> {
+        match self.next_request() {
+            Some((Request::OnKey(key, Single::Read(view)), bytes))
+                if !self.session.is_tracking && self.is_idle_key_of_shard(shard, &key) =>
+            {
+                Some(PendingRead { key, view, bytes })
+            }
+            other => {
+                self.held_back = other;
+                None
+            }
+        }
+    }
+
     /// Answers a read, and counts it as a hit or a miss. Returns `None` if it is answered, and otherwise why it has to be deferred.
-    fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
+    fn answer_and_count(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
         let deferred = self.answer_read(shard, value, view);
         // A read that has to wait for memory is repeated, and counted then.
         if !matches!(deferred, Some(Deferred::NoMemory(_))) {
@@ -118,7 +136,7 @@ impl Connection {
         let steps = view.steps(length);
         self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
-            return Some(Deferred::MuchWork(value.clone()));
+            return Some(Deferred::Expensive(value.clone()));
         }
         // A reply within the allowance needs no reservation in the memory pool for replies.
         if length > self.caller.service().pools.answers.allowance()
@@ -135,13 +153,13 @@ impl Connection {
     fn defer(&mut self, at: Address, view: Box<dyn View>, deferred: Deferred) {
         let context = self.context();
         match deferred {
-            Deferred::MuchWork(value) => {
+            Deferred::Expensive(value) => {
                 self.start(Order::Key(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
             }
             Deferred::Paged(head) => {
-                let reply_bytes = view.of_pages().map_or(0, |view| view.reply_bytes(&head));
-                let weight = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
-                self.start(Order::Key(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
+                let reply_bytes = view.as_paged().map_or(0, |view| view.reply_bytes(&head));
+                let cost = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
+                self.start(Order::Key(at.clone()), Class::Read, cost, context.view_paged(at, head, view));
             }
             Deferred::NoMemory(length) => {
                 self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view));
@@ -151,13 +169,13 @@ impl Connection {
 
     /// Reserves memory for a reply of this size. Returns false if there is not enough.
     fn try_reserve_reply(&mut self, shard: &ShardId, bytes: usize) -> bool {
-        let mut share = self.caller.answer_share(&shard.org);
-        share.resize(bytes).map(|()| self.keep_memory(share)).is_ok()
+        let mut reservation = self.caller.answer_share(&shard.org);
+        reservation.resize(bytes).map(|()| self.keep_reply_memory(reservation)).is_ok()
     }
 
     /// True if `key` lives in `shard`, and no command on it is in flight.
-    fn is_free(&self, shard: &ShardId, key: &Key) -> bool {
-        self.session.keyspace.shard_of(key.as_str()).is_ok_and(|at| *at == *shard)
+    fn is_idle_key_of_shard(&self, shard: &ShardId, key: &Key) -> bool {
+        self.session.keyspace.shard_of(key.as_str()).is_ok_and(|key_shard| *key_shard == *shard)
             && (self.busy_keys.is_empty()
                 || !self.busy_keys.contains(&Address { shard: shard.clone(), key: key.clone() }))
     }

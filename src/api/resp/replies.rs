@@ -39,8 +39,8 @@ impl Replies {
     /// Puts a reply in its slot, and moves the replies that are now in order to the output.
     pub(super) fn fill(&mut self, slot: u64, reply: BytesMut) {
         self.held_bytes += reply.len();
-        let place = usize::try_from(slot - self.first_slot).unwrap_or(usize::MAX);
-        if let Some(slot) = self.slots.get_mut(place) {
+        let index = usize::try_from(slot - self.first_slot).unwrap_or(usize::MAX);
+        if let Some(slot) = self.slots.get_mut(index) {
             *slot = Some(reply);
         }
         while let Some(Some(reply)) = self.slots.pop_front_if(|slot| slot.is_some()) {

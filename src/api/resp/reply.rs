@@ -57,7 +57,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Writes one complete reply, and returns whether it is an error. Not every error has a [label](Self::error_label).
-    pub(super) fn fails_in(&mut self, write: impl FnOnce(&mut Self)) -> bool {
+    pub(super) fn write_and_is_error(&mut self, write: impl FnOnce(&mut Self)) -> bool {
         let start = self.out.len();
         write(self);
         self.out.get(start) == Some(&b'-')
@@ -151,7 +151,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Replies with `WRONGTYPE` if a string command has found a collection. Returns whether it did.
-    pub(super) fn refuses_collection(&mut self, found: Option<&Value>) -> bool {
+    pub(super) fn wrong_type_if_collection(&mut self, found: Option<&Value>) -> bool {
         found.filter(|value| value.is_collection()).inspect(|_| self.wrong_type()).is_some()
     }
 
@@ -260,12 +260,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The head of a map that RESP2 shows as an array of two-element arrays. Call [`Reply::pair_of_map`] before each entry.
+    /// The head of a map that RESP2 shows as an array of two-element arrays. Call [`Reply::begin_map_pair`] before each entry.
     pub(super) fn map_of_pairs(&mut self, count: usize) {
         self.length(if self.version == Version::Resp2 { b'*' } else { b'%' }, count);
     }
 
-    pub(super) fn pair_of_map(&mut self) {
+    pub(super) fn begin_map_pair(&mut self) {
         if self.version == Version::Resp2 {
             self.array(2);
         }

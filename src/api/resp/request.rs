@@ -1,4 +1,6 @@
 //! A parsed and validated command. The kinds of request differ in how they are run, and know nothing about individual commands.
+//!
+//! The constructors of [`Request`] are what the parsers in `commands/` return.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -6,15 +8,18 @@ use futures_util::future::BoxFuture;
 use super::Shared;
 use super::args::Refusal;
 use super::clients::Client;
-use super::context::{Answered, Context};
-use super::faulty::{Faulty, Unless};
-use super::inline::LineWords;
+use super::context::{CommandResponse, Context};
+use super::inline::OwnedArgs;
+use super::invalid_arguments::{InvalidArguments, KeyException};
 use super::keyspace::Keyspace;
-use super::operation::{Answer, BlockingPop, Several, Single, View, Wait, Workspace};
-use super::pubsub::{Publish, Pubsub};
+use super::operation::{Several, Single};
+use super::pubsub::{Publish, SubscriptionChange};
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
+use super::views::{OutcomeReply, View};
+use super::wait::{BlockingPop, Wait};
+use super::workspace::Workspace;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
@@ -27,14 +32,14 @@ use crate::types::{Key, Value};
 pub(super) enum Request {
     /// Waits for earlier commands on this key.
     OnKey(Key, Single),
-    /// Waits for nothing but a command that runs alone.
+    /// Uses no key, and is answered on the spot. It does not wait for earlier `OnKey` commands.
     AtOnce(AtOnce),
-    /// Waits for all earlier commands, and all later ones wait for it. The commands of a [sequence](super::sequence) are pipelined
-    /// instead.
+    /// Waits for all earlier commands, and all later ones wait for it. As an exception, consecutive scripts, transactions and atomic
+    /// commands on several keys do not wait for each other, because the executor keeps them in order (`sequence.rs`).
     Alone(Alone),
-    /// Waits for all earlier commands, and then runs synchronously.
-    Pubsub(Pubsub),
-    /// Ordered like `Pubsub`, because a message may announce the writes before it.
+    /// Subscribes or unsubscribes. Waits for all earlier commands, and then runs synchronously.
+    SubscriptionChange(SubscriptionChange),
+    /// Ordered like `SubscriptionChange`, because a message may announce the writes before it.
     Publish(Publish),
 }
 
@@ -42,8 +47,8 @@ pub(super) enum Request {
 pub(super) enum AtOnce {
     /// The reply follows from the arguments.
     Constant(Box<dyn FnOnce(&mut Reply<'_>) + Send>),
-    /// Changes nothing, so it may be part of a transaction.
-    Question(Handler),
+    /// Asks about the connection or the server. It may be part of a transaction.
+    ServerQuery(Handler),
     /// Changes the connection or the server. If the command includes a login, that has to succeed first.
     Action(Option<Box<Login>>, Handler),
     /// Its reply has a different form on a subscribed connection.
@@ -62,7 +67,7 @@ pub(super) enum Alone {
     Watch(Vec<Key>),
     /// The commands queued since `MULTI`.
     Exec(Queue),
-    /// This is refused, but still ends the transaction and its watches.
+    /// `EXEC` with arguments. It is refused, but still ends the transaction and its watches.
     ExecWithArguments,
 }
 
@@ -101,13 +106,13 @@ impl Request {
         Self::view(key, answer)
     }
 
-    /// A read of one key by any `View`. `read` is the short form for a closure.
+    /// Like `read`, for a reply that may cost more. A [`View`] computes the reply from the value, and estimates that cost.
     pub(super) fn view(key: Key, view: impl View + 'static) -> Self {
         Self::OnKey(key, Single::Read(Box::new(view)))
     }
 
     /// A write of one key that is evaluated within a single Paxos round. `answer` turns its outcome into the reply.
-    pub(super) fn write(key: Key, update: Update, answer: &'static Answer) -> Self {
+    pub(super) fn write(key: Key, update: Update, answer: &'static OutcomeReply) -> Self {
         Self::OnKey(key, Single::Write(update, answer))
     }
 
@@ -117,7 +122,10 @@ impl Request {
         growth: usize,
         edit: impl Fn(&Key, &mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
     ) -> Self {
-        Self::OnKey(key.clone(), Single::Edit { growth, program: Box::new(move |work, reply| edit(&key, work, reply)) })
+        Self::OnKey(
+            key.clone(),
+            Single::Edit { growth, program: Box::new(move |workspace, reply| edit(&key, workspace, reply)) },
+        )
     }
 
     /// A command that reads and writes several keys atomically.
@@ -144,10 +152,16 @@ impl Request {
         Several::Blocking(BlockingPop { wait, program: Box::new(program) }.into()).into()
     }
 
-    /// A command with invalid arguments, which Redis reports only after it has looked up the key. The reply is `refusal`, except in the
-    /// case that `unless` names.
-    pub(super) fn faulty(key: Key, refusal: Refusal, unless: Unless) -> Self {
-        Several::Faulty(key, Faulty { refusal, unless }).into()
+    /// A command with invalid arguments that Redis reports only if the key has a value. Otherwise the reply is `reply_if_absent`, with nil
+    /// for `None`.
+    pub(super) fn error_if_key_exists(key: Key, refusal: Refusal, reply_if_absent: Option<i64>) -> Self {
+        Several::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfAbsent(reply_if_absent) })
+            .into()
+    }
+
+    /// A `RESTORE` with invalid arguments that Redis reports only if the key has no value. Otherwise the reply is `BUSYKEY`.
+    pub(super) fn error_if_key_absent(key: Key, refusal: Refusal) -> Self {
+        Several::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfPresent }).into()
     }
 
     /// The length of the value that a single-key write carries. For `RESTORE`, that can be more than the client sent.
@@ -166,19 +180,19 @@ impl Request {
         Self::AtOnce(AtOnce::Constant(Box::new(answer)))
     }
 
-    pub(super) fn question(answer: impl FnOnce(&HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
-        Self::AtOnce(AtOnce::Question(Box::new(|handler_context, reply| answer(handler_context, reply))))
+    pub(super) fn server_query(answer: impl FnOnce(&HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+        Self::AtOnce(AtOnce::ServerQuery(Box::new(|handler_context, reply| answer(handler_context, reply))))
     }
 
-    pub(super) fn action(act: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
-        Self::after_login(None, act)
+    pub(super) fn action(handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+        Self::after_login(None, handler)
     }
 
     pub(super) fn after_login(
         login: Option<Login>,
-        act: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static,
+        handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static,
     ) -> Self {
-        Self::AtOnce(AtOnce::Action(login.map(Box::new), Box::new(act)))
+        Self::AtOnce(AtOnce::Action(login.map(Box::new), Box::new(handler)))
     }
 
     /// Changes the session, and answers `OK`.
@@ -193,10 +207,10 @@ impl Request {
     pub(super) fn fits_transaction(&self) -> bool {
         match self {
             Self::OnKey(..) | Self::Publish(_) => true,
-            Self::Pubsub(_) => false,
-            Self::AtOnce(at_once) => !matches!(at_once, AtOnce::Action(..) | AtOnce::Reset),
-            Self::Alone(alone) => {
-                matches!(alone, Alone::Keys(_) | Alone::Script(_) | Alone::Job(Job { at_once: Some(_), .. }))
+            Self::SubscriptionChange(_) => false,
+            Self::AtOnce(immediate) => !matches!(immediate, AtOnce::Action(..) | AtOnce::Reset),
+            Self::Alone(exclusive) => {
+                matches!(exclusive, Alone::Keys(_) | Alone::Script(_) | Alone::Job(Job { fallback: Some(_), .. }))
             }
         }
     }
@@ -217,7 +231,7 @@ impl From<Job> for Request {
 /// Answers a command that lists keys from this node's copy, without waiting.
 pub(super) type KeySearch = Box<dyn FnOnce(&LocalCopy, &Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send>;
 
-type Running = BoxFuture<'static, Result<Answered, ApiError>>;
+type Running = BoxFuture<'static, Result<CommandResponse, ApiError>>;
 
 /// A command that names no key and has to wait for the node, such as `SCAN` or `FLUSHDB`.
 pub(super) struct Job {
@@ -225,21 +239,21 @@ pub(super) struct Job {
     pub(super) may_write: bool,
     /// What the command does in a script, which cannot wait.
     pub(super) in_script: Option<KeySearch>,
-    /// The handler that replies instead in a transaction, and while the cluster is still loading its data.
-    pub(super) at_once: Option<Handler>,
+    /// Gives a reply without waiting. It is used instead of `run` inside `MULTI`, and while the cluster is still loading its data.
+    pub(super) fallback: Option<Handler>,
 }
 
 impl Job {
     pub(super) fn reading<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self
     where
-        F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
+        F: Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     {
-        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None, at_once: None }
+        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None, fallback: None }
     }
 
     pub(super) fn writing<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self
     where
-        F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
+        F: Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     {
         Self { may_write: true, ..Self::reading(run) }
     }
@@ -257,10 +271,10 @@ pub(super) struct Login {
 /// The commands after `MULTI`, kept as they were sent, because their meaning may depend on when they run.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Queue {
-    pub(super) commands: Vec<LineWords>,
+    pub(super) commands: Vec<OwnedArgs>,
     pub(super) bytes: usize,
     /// A command was refused, so none of them will run.
-    pub(super) is_spoilt: bool,
-    /// One of them is `SELECT`.
+    pub(super) is_aborted: bool,
+    /// One of the commands is `SELECT`.
     pub(super) selects: bool,
 }

@@ -37,11 +37,16 @@ impl Context {
         self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
     }
 
-    /// Applies an update to one row. `found` is the size of the key's value, if it is known.
-    pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
+    /// Applies an update to one row. `stored_bytes` is the size of the key's value, if it is known.
+    pub(super) async fn update(
+        &self,
+        at: Address,
+        update: Update,
+        stored_bytes: Option<usize>,
+    ) -> Result<Outcome, ApiError> {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
         let write =
-            |(at, update), timeout| self.caller.write_weighed(Write { at, update, consistency, timeout }, found);
+            |(at, update), timeout| self.caller.write_weighed(Write { at, update, consistency, timeout }, stored_bytes);
         self.with_retry(wait, (at, update), write).await
     }
 
@@ -65,9 +70,9 @@ impl Context {
         attempt: impl Fn(R, Option<Duration>) -> F,
     ) -> Result<T, ApiError> {
         let Some(wait) = wait else { return attempt(request, None).await };
-        let again = |timeout| attempt(request.clone(), Some(timeout));
+        let retry = |timeout| attempt(request.clone(), Some(timeout));
         // Boxed, so that the futures of commands that never retry stay small.
-        Box::pin(retry_in_outage(self.caller.service(), self.caller.presence(), wait, again)).await
+        Box::pin(retry_in_outage(self.caller.service(), self.caller.presence(), wait, retry)).await
     }
 
     fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {

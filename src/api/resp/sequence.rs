@@ -85,6 +85,6 @@ pub(super) fn fits_sequence(request: &Request, bytes: usize) -> bool {
 }
 
 /// Whether a request need not wait for the sequence, because its reply (such as `QUEUED`) depends on no earlier command.
-pub(super) fn passes_sequence(request: &Request) -> bool {
+pub(super) fn can_overtake_sequence(request: &Request) -> bool {
     matches!(request, Request::AtOnce(AtOnce::Constant(_) | AtOnce::Ping(_)))
 }

@@ -1,4 +1,5 @@
-//! The I/O loop of one connection. It waits for the client, for commands in flight and for timers, and makes no decisions.
+//! The I/O loop of one connection. It waits for the client and for commands in flight. It also times out a client that does not log in,
+//! or does not finish sending a command.
 //!
 //! The *backlog* counts the replies that the client has not read yet. At its limit, no further command starts. A *time slice* bounds the
 //! work that the connection does before it yields to other tasks. *Messages* are those of pub/sub, and *invalidations* tell a client to
@@ -30,7 +31,10 @@ use crate::api::listening::cancel::Cancellation;
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most bytes that are handed to the stream before other tasks may run. The stream copies what the client does not read at once.
-const PUSHED_BYTES_MAX: usize = 1024 * 1024;
+const WRITE_BYTES_MAX: usize = 1024 * 1024;
+
+/// A timer that may be off.
+type OptionalTimer = Pin<Box<Option<Sleep>>>;
 
 /// Serves one connection until either side ends it. `input` is what has already been read from it.
 pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
@@ -54,51 +58,36 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     backlog: &Arc<Backlog>,
 ) -> Ended {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    // Two timers, for the rest of a command and for a login, and a wait for the client to read enough of its backlog of replies.
-    let mut half_sent: Pin<Box<Option<Sleep>>> = Box::pin(None);
-    let mut unauthenticated: Pin<Box<Option<Sleep>>> = Box::pin(None);
-    let mut room: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
+    let mut partial_command_timer: OptionalTimer = Box::pin(None);
+    let mut login_timer: OptionalTimer = Box::pin(None);
+    // Set while the backlog is at its limit. Resolves once the client has read enough, or fails if the client is stuck.
+    let mut backlog_drained: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     loop {
         let commands_before = connection.session.commands;
-        let mut has_more = false;
-        // `dispatch` starts buffered commands, and `deliver` writes pending messages. Each gets its own time slice, so that neither starves
-        // the other: `pause(0)` yields if the slice is used up.
-        for work in [Connection::dispatch, Connection::deliver] {
-            work(&mut connection);
-            has_more |= connection.slice.is_overdrawn();
-            connection.slice.pause(0).await;
-        }
-        // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
-        if std::mem::take(&mut connection.waits_for_peers) {
-            Box::pin(connection.caller.messages().flush()).await;
-        }
+        let has_more_work = dispatch_and_deliver(&mut connection).await;
         let begun = connection.session.commands - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
         }
         connection.count_replies();
-        // Publish the connection's activity to the registry of clients.
-        connection.show(begun > 0);
+        connection.publish_activity(begun > 0);
         if connection.is_finished() {
             break;
         }
-        // The backlog is at a limit: wait for the client to read. If that wait fails, the connection gives up on the client.
-        if room.is_none() && backlog.met().is_some() && !backlog.is_over() {
-            room = Some(Arc::clone(backlog).room().boxed());
+        if backlog_drained.is_none() && backlog.met().is_some() && !backlog.is_over() {
+            backlog_drained = Some(Arc::clone(backlog).room().boxed());
         }
-        if connection.caller.is_unauthenticated() {
-            // The timer of an unauthenticated client keeps running, whatever the client sends.
-            if unauthenticated.is_none() {
-                unauthenticated.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
-            }
-        } else {
-            unauthenticated.set(None);
+        // The timer of an unauthenticated client keeps running, whatever the client sends.
+        if !connection.caller.is_unauthenticated() {
+            login_timer.set(None);
+        } else if login_timer.is_none() {
+            login_timer.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
         }
         // Each command that has only partly arrived gets its own timeout.
-        if !connection.is_midway() {
-            half_sent.set(None);
-        } else if half_sent.is_none() || connection.session.commands != commands_before {
-            half_sent.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
+        if !connection.has_partial_command() {
+            partial_command_timer.set(None);
+        } else if partial_command_timer.is_none() || connection.session.commands != commands_before {
+            partial_command_timer.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
         }
         let (may_read, takes_invalidations) = (connection.may_read(), connection.takes_invalidations());
         tokio::select! {
@@ -107,68 +96,90 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 connection.finish(finished);
                 connection.finish_all_ready();
             }
-            written = push(&mut writer, &mut connection.replies.output, backlog),
+            written = send_replies(&mut writer, &mut connection.replies.output, backlog),
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
                 let Ok(bytes) = written else { return connection.finish_writes().await };
                 connection.slice.spend(copy_steps(bytes));
                 connection.shared.statistics.output_bytes.add(bytes);
-                connection.shrink();
+                connection.shrink_output();
             }
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
                 Ok(bytes) => {
                     // The input may now hold a complete command.
-                    connection.starved = false;
+                    connection.needs_input = false;
                     connection.shared.statistics.input_bytes.add(bytes);
                 }
                 Err(_) => return connection.finish_writes().await,
             },
-            found = or_never(room.as_mut()) => {
-                room = None;
-                if let Err(why) = found {
+            drained = or_never(backlog_drained.as_mut()) => {
+                backlog_drained = None;
+                if let Err(why) = drained {
                     connection.give_up(&why);
                 }
             }
             // Invalidations or messages have arrived. The next iteration delivers them.
             () = connection.client.invalidations.arrival(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
-            () = or_never(unauthenticated.as_mut().as_pin_mut()) => {
+            () = or_never(login_timer.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                 connection.session.ended = true;
-                unauthenticated.set(None);
+                login_timer.set(None);
             }
-            () = or_never(half_sent.as_mut().as_pin_mut()) => {
+            () = or_never(partial_command_timer.as_mut().as_pin_mut()) => {
                 // Reply in case the client is still reading. The rest of the command is not waited for.
                 connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
                 connection.input_ended = true;
-                half_sent.set(None);
+                partial_command_timer.set(None);
             }
             // A time slice ended with work left, so do not wait.
-            () = std::future::ready(()), if has_more => {}
+            () = std::future::ready(()), if has_more_work => {}
         }
     }
     let _ = writer.flush().await;
     connection.ended()
 }
 
+/// Starts buffered commands, and writes pending messages. Each of the two gets its own time slice, so that neither starves the other.
+/// Returns true if a slice has ended with work left.
+async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
+    let mut has_more_work = false;
+    for work in [Connection::dispatch, Connection::deliver] {
+        work(connection);
+        has_more_work |= connection.slice.is_overdrawn();
+        // Charges nothing more, and yields if the slice is used up.
+        connection.slice.pause(0).await;
+    }
+    // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
+    if std::mem::take(&mut connection.waits_for_peers) {
+        Box::pin(connection.caller.messages().flush()).await;
+    }
+    has_more_work
+}
+
 /// Hands replies to the stream, and returns how many bytes. If there are no replies, waits until the client has read some of those that
 /// are buffered in the stream.
-async fn push(
+async fn send_replies(
     writer: &mut (impl AsyncWrite + Unpin),
     output: &mut BytesMut,
     backlog: &Backlog,
 ) -> std::io::Result<usize> {
-    if !output.is_empty() {
-        // `write_buf` is avoided because it calls `writev`, which takes a longer path through the kernel.
-        let count = writer.write(output.get(..PUSHED_BYTES_MAX).unwrap_or(output)).await?;
-        output.advance(count);
-        return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) };
+    if output.is_empty() {
+        return wait_for_drain(writer, backlog).await.map(|()| 0);
     }
-    // `taken` counts the buffered bytes that have been sent on to the client. Flush until it grows.
-    let taken = backlog.taken();
+    // `write_buf` is avoided because it calls `writev`, which takes a longer path through the kernel.
+    let count = writer.write(output.get(..WRITE_BYTES_MAX).unwrap_or(output)).await?;
+    output.advance(count);
+    if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) }
+}
+
+/// Waits until the stream has sent some of its buffered replies on to the client.
+async fn wait_for_drain(writer: &mut (impl AsyncWrite + Unpin), backlog: &Backlog) -> std::io::Result<()> {
+    let sent_before = backlog.taken();
     poll_fn(|context| {
+        // This stream's flush sends what it can, and is ready even if bytes remain. The socket then wakes the task once it takes more.
         ready!(Pin::new(&mut *writer).poll_flush(context))?;
-        if backlog.taken() == taken { Poll::Pending } else { Poll::Ready(Ok(0)) }
+        if backlog.taken() == sent_before { Poll::Pending } else { Poll::Ready(Ok(())) }
     })
     .await
 }
@@ -189,9 +200,9 @@ mod tests {
     /// Regression test: a reply of 64 MiB was copied without yielding.
     #[tokio::test]
     async fn a_long_reply_is_handed_on_in_parts() {
-        let (backlog, mut output) = (WaitingReplies::alone(1, 1).backlog(), BytesMut::zeroed(PUSHED_BYTES_MAX + 7));
-        for part in [PUSHED_BYTES_MAX, 7] {
-            assert_eq!(push(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
+        let (backlog, mut output) = (WaitingReplies::alone(1, 1).backlog(), BytesMut::zeroed(WRITE_BYTES_MAX + 7));
+        for part in [WRITE_BYTES_MAX, 7] {
+            assert_eq!(send_replies(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
         }
     }
 }

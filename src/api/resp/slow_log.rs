@@ -47,10 +47,10 @@ impl CommandHead {
         }
     }
 
-    /// The first `most` words, with Redis' notes on what is left out.
-    pub(super) fn words(&self, most: usize) -> Vec<Vec<u8>> {
+    /// The first `words_max` words, with Redis' notes on what is left out.
+    pub(super) fn words(&self, words_max: usize) -> Vec<Vec<u8>> {
         let (mut words, mut left) = (Vec::new(), &self.bytes[..]);
-        for length in self.lengths.iter().take(self.count.min(most)).map(|length| *length as usize) {
+        for length in self.lengths.iter().take(self.count.min(words_max)).map(|length| *length as usize) {
             let (kept, rest) = left.split_at(length.min(WORD_BYTES_MAX).min(left.len()));
             let note =
                 if length > kept.len() { format!("... ({} more bytes)", length - kept.len()) } else { String::new() };
@@ -92,28 +92,28 @@ impl SlowLog {
         self.entries.iter()
     }
 
-    /// Removes the entries of the shards that `is_meant` selects.
-    pub(super) fn remove(&mut self, is_meant: impl Fn(&ShardId) -> bool) {
-        self.entries.retain(|(_, command)| !is_meant(&command.shard));
+    /// Removes the entries of the shards that `matches_filter` selects.
+    pub(super) fn remove(&mut self, matches_filter: impl Fn(&ShardId) -> bool) {
+        self.entries.retain(|(_, command)| !matches_filter(&command.shard));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::resp::inline::LineWords;
+    use crate::api::resp::inline::OwnedArgs;
 
     #[test]
     fn a_head_says_what_it_leaves_out() {
         let (long, mut head) = ("x".repeat(100), CommandHead::default());
-        let shown = |head: &CommandHead, most| head.words(most).join(&b' ').escape_ascii().to_string();
-        head.set(LineWords::of(format!("MSET a {long} b {long} c 3 d 4 e 5\r\n").as_bytes()).unwrap().args());
+        let shown = |head: &CommandHead, words_max| head.words(words_max).join(&b' ').escape_ascii().to_string();
+        head.set(OwnedArgs::of(format!("MSET a {long} b {long} c 3 d 4 e 5\r\n").as_bytes()).unwrap().args());
         // The first value is cut at 96 bytes, and the second at 90, where the 192 bytes in all are used up. Nothing is kept of the three
         // words after it, and the last three are beyond the limit of 8 words.
         let (first, second, none) = (&long[..96], &long[..90], "... (1 more bytes)");
         let all = format!("MSET a {first}... (4 more bytes) b {second}... (10 more bytes) {none} {none} {none}");
         assert_eq!(shown(&head, usize::MAX), format!("{all} ... (3 more arguments)"));
-        head.set(LineWords::of(b"GET k\r\n").unwrap().args());
+        head.set(OwnedArgs::of(b"GET k\r\n").unwrap().args());
         assert_eq!([shown(&head, 9), shown(&head, 1)], ["GET k", "GET ... (1 more arguments)"]);
     }
 }

@@ -39,7 +39,7 @@ impl CommandTallies {
 pub(super) struct Statistics {
     by_command: KeyMap<&'static str, CommandTallies>,
     /// For a connection that has sent no command yet.
-    of_none: CommandTallies,
+    unknown_command: CommandTallies,
     pub(super) hits: Counter,
     pub(super) misses: Counter,
     pub(super) input_bytes: Counter,
@@ -50,12 +50,12 @@ impl Statistics {
     pub(super) fn new() -> Self {
         let [hits, misses, input_bytes, output_bytes] = Default::default();
         let by_command = specs().map(|spec| (spec.name, CommandTallies::default())).collect();
-        Self { by_command, of_none: CommandTallies::default(), hits, misses, input_bytes, output_bytes }
+        Self { by_command, unknown_command: CommandTallies::default(), hits, misses, input_bytes, output_bytes }
     }
 
-    /// The counters of the command with this name. Any unknown name gets `of_none`, which `INFO` does not show.
+    /// The counters of the command with this name. Any unknown name gets `unknown_command`, which `INFO` does not show.
     pub(super) fn of(&self, command: &str) -> &CommandTallies {
-        self.by_command.get(command).unwrap_or(&self.of_none)
+        self.by_command.get(command).unwrap_or(&self.unknown_command)
     }
 
     /// Counts a key lookup of a reading command as a hit or a miss.

@@ -8,42 +8,43 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use super::args::{Limits, Refusal};
-use super::atomic::BatchItem;
+use super::atomic::AtomicItem;
 use super::commands::{parse, parse_steps};
-use super::inline::LineWords;
-use super::operation::{Operation, Workspace};
+use super::inline::OwnedArgs;
+use super::operation::Operation;
 use super::request::{Alone, Request};
+use super::workspace::Workspace;
 use crate::api::access::caller::Caller;
 
 /// Parses a command with the current time, and converts it to an item of the transaction with `into_item`. If the parser
 /// has read the clock, the item also carries a function that parses the command again.
 pub(super) fn parse_item<E: From<Refusal>>(
-    words: &Arc<LineWords>,
+    raw_args: &Arc<OwnedArgs>,
     caller: &Caller,
-    into_item: impl FnOnce(Request) -> Result<BatchItem, E>,
-) -> Result<BatchItem, E> {
+    into_item: impl FnOnce(Request) -> Result<AtomicItem, E>,
+) -> Result<AtomicItem, E> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let is_timed = Cell::new(false);
     let clock = || {
         is_timed.set(true);
         (caller.time(), caller.clock_offset())
     };
-    let parsed = parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
+    let parsed = parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
     // The processor work of parsing, which each later parse charges to the transaction's budget.
-    let steps = parse_steps(&parsed, words.weight());
+    let steps = parse_steps(&parsed, raw_args.weight());
     let operation = match into_item(parsed?.1)? {
-        BatchItem::Operation(operation) if is_timed.get() => operation,
+        AtomicItem::Operation(operation) if is_timed.get() => operation,
         item => return Ok(item),
     };
-    let words = Arc::clone(words);
-    let again = move |work: &Workspace<'_>| {
-        work.budget.pay(steps)?;
-        let clock = || (work.buffer.time(), work.buffer.clock_offset());
-        Ok(match parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
+    let raw_args = Arc::clone(raw_args);
+    let reparse = move |workspace: &Workspace<'_>| {
+        workspace.budget.pay(steps)?;
+        let clock = || (workspace.buffer.time(), workspace.buffer.clock_offset());
+        Ok(match parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
             Ok((_, Request::OnKey(key, single))) => Some(Operation::Single(key, single)),
             Ok((_, Request::Alone(Alone::Keys(several)))) => Some(Operation::Several(several)),
             _ => None,
         })
     };
-    Ok(BatchItem::Timed(operation, Box::new(again)))
+    Ok(AtomicItem::TimeDependent(operation, Box::new(reparse)))
 }

@@ -1,14 +1,17 @@
-//! `EXEC`: parses the commands queued since `MULTI`, and runs them as one atomic batch.
+//! `EXEC`: parses the commands queued since `MULTI`, and has the executor run them as one atomic group.
+//!
+//! Commands on keys become operations of the group. Commands that use no key, such as `PING`, are answered while the queue is parsed, and
+//! the group only carries their replies along.
 
 use std::sync::Arc;
 
 use super::args::Refusal;
-use super::atomic::{BatchItem, CommandBatch};
+use super::atomic::{AtomicGroup, AtomicItem};
 use super::clients::Client;
 use super::connection::COMMAND_BYTES_MAX;
-use super::context::{Answered, Context};
+use super::context::{CommandResponse, Context};
 use super::executor::FORWARDED_BYTES_MAX;
-use super::inline::LineWords;
+use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
@@ -19,9 +22,26 @@ use super::timed::parse_item;
 use super::watched::Watched;
 use crate::api::error::ApiError;
 
+/// The parsed commands of a transaction.
+struct ParsedQueue {
+    items: Vec<AtomicItem>,
+    /// Each command's arguments as the client sent them. Kept only if the transaction is small enough to be forwarded to another node.
+    raw_args: Option<Vec<Arc<OwnedArgs>>>,
+    /// The database of the commands that use keys. `None` if there are no such commands.
+    keyspace: Option<Keyspace>,
+}
+
+impl ParsedQueue {
+    /// Fails unless a command on keys is in the same database as the first such command, which sets `keyspace`.
+    fn check_same_database(&mut self, selected: &Keyspace) -> Result<(), ApiError> {
+        let first = self.keyspace.get_or_insert_with(|| selected.clone());
+        if *first == *selected { Ok(()) } else { Err(one_database("a transaction")) }
+    }
+}
+
 impl Context {
-    /// Runs the transaction after the earlier commands of its `sequence` (`sequence.rs`). `watched` has the keys of `WATCH`. `session`
-    /// and `client` are needed by queued commands that ask about the connection.
+    /// Runs the transaction, unless one of the `watched` keys has changed. `sequence` orders it after the connection's earlier scripts and
+    /// transactions that are still in flight. `session` and `client` are needed by queued commands that ask about the connection.
     pub(super) fn exec(
         self,
         queue: Queue,
@@ -29,76 +49,69 @@ impl Context {
         mut session: Session,
         client: &Client,
         sequence: Option<Arc<SequenceTag>>,
-    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let mut handler_context =
             HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };
-        // The commands' raw arguments are kept only if the transaction is small enough to be forwarded to another node.
-        let mut words = (queue.bytes <= FORWARDED_BYTES_MAX).then(Vec::new);
-        let queued = self.items(queue.commands, &mut words, &mut handler_context).map(|(items, used)| {
-            // `session` is a copy, on which queued `SELECT`s have acted. The connection switches database only if the transaction runs.
-            let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
-            let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
-            context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, sequence)
-        });
-        async move { queued?.await }
+        let submitted =
+            self.parse_queue(queue, &mut handler_context).map(|ParsedQueue { items, raw_args, keyspace }| {
+                // `session` is a copy, on which queued `SELECT`s have acted. The connection switches database only if the transaction runs.
+                let final_database = session.keyspace.database();
+                let selects = (final_database != self.keyspace.database()).then_some(final_database);
+                let context = Self { keyspace: keyspace.unwrap_or(self.keyspace), ..self };
+                context.atomically(AtomicGroup { items, raw_args, is_multi: true, selects }, watched, sequence)
+            });
+        async move { submitted?.await }
     }
 
-    /// The parsed commands, and the database of those that use keys. If `kept` is a list, the commands' arguments are added to it.
-    fn items(
-        &self,
-        commands: Vec<LineWords>,
-        kept: &mut Option<Vec<Arc<LineWords>>>,
-        handler_context: &mut HandlerContext<'_>,
-    ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
-        let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
-        // Reserves memory for the replies that are produced here.
-        let mut share = self.caller.answer_share(&self.keyspace.shard.org);
-        let mut used = None;
-        // The number of this transaction's `MULTI` among the connection's commands. The keys that its commands use are tracked for
-        // client-side caching under that number.
-        let multi = handler_context.session.commands.saturating_sub(commands.len() as u64 + 1);
-        for words in commands.into_iter().map(Arc::new) {
+    fn parse_queue(&self, queue: Queue, handler_context: &mut HandlerContext<'_>) -> Result<ParsedQueue, ApiError> {
+        let mut parsed = ParsedQueue {
+            items: Vec::with_capacity(queue.commands.len()),
+            raw_args: (queue.bytes <= FORWARDED_BYTES_MAX).then(Vec::new),
+            keyspace: None,
+        };
+        let (mut reply_bytes, mut value_bytes) = (0, 0);
+        // For the replies that are produced here.
+        let mut reply_memory = self.caller.answer_share(&self.keyspace.shard.org);
+        // The position of the `MULTI` among the connection's commands. Client-side caching tracks the transaction's keys under that number.
+        let multi_number = handler_context.session.commands.saturating_sub(queue.commands.len() as u64 + 1);
+        for args in queue.commands.into_iter().map(Arc::new) {
             let into_item = |request: Request| {
                 value_bytes += request.value_bytes();
-                handler_context.track(&request, multi);
-                self.item(request, handler_context)
+                handler_context.track(&request, multi_number);
+                self.item_of(request, handler_context)
             };
-            let item = parse_item(&words, &self.caller, into_item)
-                .unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
-            // A command that uses no keys has its reply already. All the others must use one database, which the first of them sets.
-            if let BatchItem::Answered(out) = &item {
-                reply_bytes += out.len();
-            } else if *used.get_or_insert_with(|| handler_context.session.keyspace.clone())
-                != handler_context.session.keyspace
-            {
-                return Err(one_database("a transaction"));
+            let item = parse_item(&args, &self.caller, into_item)
+                .unwrap_or_else(|refusal| AtomicItem::ReadyReply(self.answer(|reply| reply.refusal(&refusal)).out));
+            match &item {
+                AtomicItem::ReadyReply(out) => reply_bytes += out.len(),
+                _ => parsed.check_same_database(&handler_context.session.keyspace)?,
             }
             check_reply_bytes(reply_bytes)?;
-            share.resize(reply_bytes)?;
+            reply_memory.resize(reply_bytes)?;
             if value_bytes > COMMAND_BYTES_MAX {
                 let why = format!(
                     "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"
                 );
                 return Err(ApiError::TooLarge(why));
             }
-            items.push(item);
-            if let Some(kept) = kept {
-                kept.push(words);
+            parsed.items.push(item);
+            if let Some(raw_args) = &mut parsed.raw_args {
+                raw_args.push(args);
             }
         }
-        Ok((items, used))
+        Ok(parsed)
     }
 
-    /// Converts one queued command. A command that uses no keys is answered right here, and its reply is carried along in the batch.
-    fn item(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<BatchItem, Refusal> {
-        let answered = match request {
-            Request::OnKey(key, single) => return Ok(BatchItem::Operation(Operation::Single(key, single))),
+    /// Converts one queued command. A command that uses no keys is answered right here.
+    fn item_of(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<AtomicItem, Refusal> {
+        let response = match request {
+            Request::OnKey(key, single) => return Ok(AtomicItem::Operation(Operation::Single(key, single))),
             Request::Alone(Alone::Keys(several)) => return Ok(several.into()),
-            Request::Alone(Alone::Script(call)) => return self.find_script(call).map(BatchItem::Script),
-            Request::Publish(publish) => return Ok(BatchItem::Publish(publish)),
+            Request::Alone(Alone::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
+            Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
             Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
-            Request::AtOnce(AtOnce::Question(answer))
-            | Request::Alone(Alone::Job(Job { at_once: Some(answer), .. })) => {
+            Request::AtOnce(AtOnce::ServerQuery(answer))
+            | Request::Alone(Alone::Job(Job { fallback: Some(answer), .. })) => {
                 self.answer(|reply| answer(handler_context, reply))
             }
             Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
@@ -107,11 +120,11 @@ impl Context {
                 self.answer(|reply| reply.ok())
             }
             Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),
-            // `admission.rs` has kept these out of the queue.
-            Request::AtOnce(_) | Request::Alone(_) | Request::Pubsub(_) => {
+            // These never get into the queue: see `Request::fits_transaction`.
+            Request::AtOnce(_) | Request::Alone(_) | Request::SubscriptionChange(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));
             }
         };
-        Ok(BatchItem::Answered(answered.out))
+        Ok(AtomicItem::ReadyReply(response.out))
     }
 }

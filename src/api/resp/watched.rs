@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
-use super::context::{Answered, Context};
+use super::context::{CommandResponse, Context};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice};
 use crate::api::admission::pool::Share;
@@ -27,15 +27,16 @@ pub(super) struct Watched {
     pub(super) keys: HashMap<Address, RowVersion>,
     /// The error that makes it unknown whether a key has changed.
     pub(super) failed: Option<ApiError>,
-    /// The memory that the keys take. It is charged as buffered input.
+    /// The memory that the keys take.
     bytes: usize,
-    share: Option<Share>,
+    /// Reserves those bytes, from the same memory budget as buffered input.
+    reservation: Option<Share>,
 }
 
 impl Watched {
     fn add(&mut self, at: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
         let bytes = self.bytes + size_of::<(Address, RowVersion)>() + at.key.as_str().len();
-        self.share.get_or_insert_with(|| caller.share()).resize(bytes)?;
+        self.reservation.get_or_insert_with(|| caller.share()).resize(bytes)?;
         self.bytes = bytes;
         self.keys.insert(at, version);
         Ok(())
@@ -52,49 +53,55 @@ impl Context {
         keys: Vec<Key>,
         watched: SharedWatched,
         is_pipelined: bool,
-    ) -> Result<Answered, ApiError> {
-        // `ends_transaction`: whether an error of this `WATCH` also has to fail the next `EXEC`.
-        let (ended, ends_transaction) = match self.unwatched(keys, &watched).await {
-            Ok(keys) => (self.note_versions(keys, &watched).await, true),
-            // A client that gets this error sends no `UNWATCH`, and its pool reuses the connection. A recorded error would then fail
-            // an unrelated transaction. So it is recorded only if the client has not waited for the reply.
-            Err(refused) => (Err(refused), is_pipelined),
+    ) -> Result<CommandResponse, ApiError> {
+        // The client may already have sent its transaction. After a failed `WATCH`, that must not run as if nothing had changed.
+        let fail_next_exec = |why: &ApiError| watched.lock().failed = Some(why.clone());
+        let new_keys = match self.not_yet_watched(keys, &watched).await {
+            Ok(new_keys) => new_keys,
+            Err(why) => {
+                // The keys were refused, and nothing is watched for them. A client that has waited for this error sends neither `EXEC`
+                // nor `UNWATCH`, and returns the connection to its pool. The next `EXEC` is then an unrelated one, and must not fail.
+                if is_pipelined {
+                    fail_next_exec(&why);
+                }
+                return Err(why);
+            }
         };
-        // The client may already have sent the transaction, which must not run as if nothing had changed.
-        if ends_transaction && let Err(why) = &ended {
-            watched.lock().failed = Some(why.clone());
-        }
-        ended.map(|()| self.answer(|reply| reply.ok()))
+        // If a lookup fails, only some of the keys are watched.
+        self.record_versions(new_keys, &watched).await.inspect_err(fail_next_exec)?;
+        Ok(self.answer(|reply| reply.ok()))
     }
 
     /// The keys that are not watched yet. Fails if they would exceed the limit on watched keys.
-    async fn unwatched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
-        let (mut new, mut slice) = (HashSet::new(), Slice::default());
+    async fn not_yet_watched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
+        let (mut new_keys, mut slice) = (HashSet::new(), Slice::default());
         for key in keys {
             slice.pause(ITEM_STEPS).await;
             let (at, watched) = (self.keyspace.address(key)?, watched.lock());
             if !watched.keys.contains_key(&at) {
-                new.insert(at);
+                new_keys.insert(at);
             }
-            if watched.keys.len() + new.len() > TRANSACTION_KEYS_MAX {
+            if watched.keys.len() + new_keys.len() > TRANSACTION_KEYS_MAX {
                 return Err(ApiError::TooLarge(format!(
                     "at most {TRANSACTION_KEYS_MAX} keys can be watched at once: watch fewer, or one key that every writer changes"
                 )));
             }
         }
-        Ok(new)
+        Ok(new_keys)
     }
 
     /// Reads the keys, and records their current versions in `watched`.
-    async fn note_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
+    async fn record_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
         let look_up = |at: Address| async move {
             let row = self.get(at.key.clone()).await?;
-            Ok::<_, ApiError>((at, row.map(|row| (row.upd, row.value.as_bytes().len())).unzip()))
+            let value_bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
+            Ok::<_, ApiError>((at, row.map(|row| row.upd), value_bytes))
         };
-        let (mut found, mut slice) = (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
-        while let Some((at, (version, bytes))) = found.try_next().await? {
+        let (mut lookups, mut slice) =
+            (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
+        while let Some((at, version, value_bytes)) = lookups.try_next().await? {
             watched.lock().add(at, version, &self.caller)?;
-            slice.pause(LOOKUP_STEPS + bytes.unwrap_or(0)).await;
+            slice.pause(LOOKUP_STEPS + value_bytes).await;
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
 //! `BITFIELD`: integers of any width, at any bit offset in a value. Pure.
 //!
-//! A command is a list of `GET`, `SET` and `INCRBY` subcommands, each parsed into a `FieldStep`. `ITEM_STEPS` is unrelated to those: it is
+//! A command is a list of `GET`, `SET` and `INCRBY` subcommands, each parsed into a `BitfieldOp`. `ITEM_STEPS` is unrelated to those: it is
 //! what one subcommand costs in the work budget.
 
 use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 
-use super::bits::{bit, place, put_bit};
+use super::bits::{bit, parse_bit_offset, parse_scaled_offset, put_bit};
 use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::admission::budget::ITEM_STEPS;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
@@ -26,10 +26,10 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
     let key = limits.key(args.at(1))?;
     let steps = parse(args)?;
     if let Some(fields) = only_read(&steps) {
-        return Ok(Request::query([key.clone()], move |work, reply| {
-            work.budget.pay(fields.len() * ITEM_STEPS)?;
-            let value = work.buffer.get(&key).unwrap_or_default();
-            if reply.refuses_collection(Some(&value)) {
+        return Ok(Request::query([key.clone()], move |workspace, reply| {
+            workspace.budget.pay(fields.len() * ITEM_STEPS)?;
+            let value = workspace.buffer.get(&key).unwrap_or_default();
+            if reply.wrong_type_if_collection(Some(&value)) {
                 return Ok(());
             }
             reply.array(fields.len());
@@ -41,9 +41,9 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
         return Err(Refusal::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     let length = length(&steps);
-    Ok(Request::edit(key, length, move |key, work, reply| {
-        work.budget.pay(steps.len() * ITEM_STEPS)?;
-        work.patch(key, length, reply, |value, reply| {
+    Ok(Request::edit(key, length, move |key, workspace, reply| {
+        workspace.budget.pay(steps.len() * ITEM_STEPS)?;
+        workspace.patch(key, length, reply, |value, reply| {
             reply.array(steps.len());
             for step in &steps {
                 match step.run(value) {
@@ -60,7 +60,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
 struct Field {
     is_signed: bool,
     width: usize,
-    place: usize,
+    bit_offset: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,16 +82,16 @@ enum Overflow {
 
 /// What to do with one field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct FieldStep {
+struct BitfieldOp {
     field: Field,
-    does: FieldAction,
+    action: FieldAction,
     overflow: Overflow,
 }
 
 impl Field {
     /// Parses a type, such as `i16` or `u8`, and an offset.
     fn parse(options: &mut OptionReader<'_>) -> Result<Self, Refusal> {
-        let (kind, offset) = (options.word(), options.word());
+        let (kind, offset) = (options.next_arg(), options.next_arg());
         let is_signed = kind.first() == Some(&b'i');
         let width = kind.strip_prefix(if is_signed { b"i" } else { b"u" }).and_then(|width| integer(width).ok());
         let width = width.and_then(|width| usize::try_from(width).ok());
@@ -101,16 +101,16 @@ impl Field {
             )
         })?;
         // `#2` is the offset after two numbers of the same type.
-        let place = match offset.strip_prefix(b"#") {
-            Some(count) => place(count, width)?,
-            None => place(offset, 1)?,
+        let bit_offset = match offset.strip_prefix(b"#") {
+            Some(count) => parse_scaled_offset(count, width)?,
+            None => parse_bit_offset(offset)?,
         };
-        Ok(Self { is_signed, width, place })
+        Ok(Self { is_signed, width, bit_offset })
     }
 
     /// The length in bytes of a value that ends with this field.
     fn end(self) -> usize {
-        (self.place + self.width).div_ceil(8)
+        (self.bit_offset + self.width).div_ceil(8)
     }
 
     fn range(self) -> RangeInclusive<i128> {
@@ -119,13 +119,13 @@ impl Field {
     }
 
     fn get(self, bytes: &[u8]) -> i128 {
-        let bits = self.place..self.place + self.width;
-        self.wrapped(bits.fold(0, |number, place| number << 1 | i128::from(bit(bytes, place))))
+        let bits = self.bit_offset..self.bit_offset + self.width;
+        self.wrapped(bits.fold(0, |number, bit_offset| number << 1 | i128::from(bit(bytes, bit_offset))))
     }
 
     fn put(self, bytes: &mut BytesMut, number: i128) {
         for at in 0..self.width {
-            put_bit(bytes, self.place + at, number >> (self.width - 1 - at) & 1 == 1);
+            put_bit(bytes, self.bit_offset + at, number >> (self.width - 1 - at) & 1 == 1);
         }
     }
 
@@ -147,13 +147,13 @@ impl Field {
     }
 }
 
-impl FieldStep {
+impl BitfieldOp {
     /// Runs the subcommand, and returns its reply: the old number for `GET` and `SET`, the new one for `INCRBY`. `None` if the number did
     /// not fit.
     fn run(self, bytes: &mut BytesMut) -> Option<i64> {
-        let Self { field, does, overflow } = self;
+        let Self { field, action, overflow } = self;
         let before = field.get(bytes);
-        let after = match does {
+        let after = match action {
             FieldAction::Get => return Some(answer(before)),
             FieldAction::Set(number) if field.is_signed => field.fit(number.into(), overflow)?,
             // For an unsigned field a negative argument counts as a large `u64`, so it saturates to the maximum and not to zero.
@@ -161,7 +161,7 @@ impl FieldStep {
             FieldAction::Add(more) => field.fit(before + i128::from(more), overflow)?,
         };
         field.put(bytes, after);
-        Some(answer(if matches!(does, FieldAction::Set(_)) { before } else { after }))
+        Some(answer(if matches!(action, FieldAction::Set(_)) { before } else { after }))
     }
 }
 
@@ -171,23 +171,23 @@ fn answer(number: i128) -> i64 {
 }
 
 /// The minimum length of the value after these steps.
-fn length(steps: &[FieldStep]) -> usize {
-    steps.iter().filter(|step| step.does != FieldAction::Get).map(|step| step.field.end()).max().unwrap_or_default()
+fn length(steps: &[BitfieldOp]) -> usize {
+    steps.iter().filter(|step| step.action != FieldAction::Get).map(|step| step.field.end()).max().unwrap_or_default()
 }
 
 /// Parses the arguments of `BITFIELD` after the key.
-fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
-    // `takes(name, n)` consumes the next word if it is `name` and at least `n` words follow. `OVERFLOW` applies to the later subcommands.
+fn parse(args: Args<'_>) -> Result<Vec<BitfieldOp>, Refusal> {
+    // `OVERFLOW` applies to the later subcommands.
     let (mut options, mut steps, mut overflow) = (OptionReader::new(args, 2), Vec::new(), Overflow::Wrap);
-    while options.left() > 0 {
-        let (field, does) = if options.takes("GET", 2) {
+    while options.remaining() > 0 {
+        let (field, action) = if options.take_with_operands("GET", 2) {
             (Field::parse(&mut options)?, FieldAction::Get)
-        } else if options.takes("SET", 3) {
-            (Field::parse(&mut options)?, FieldAction::Set(integer(options.word())?))
-        } else if options.takes("INCRBY", 3) {
-            (Field::parse(&mut options)?, FieldAction::Add(integer(options.word())?))
-        } else if options.takes("OVERFLOW", 1) {
-            overflow = match &*options.word().to_ascii_lowercase() {
+        } else if options.take_with_operands("SET", 3) {
+            (Field::parse(&mut options)?, FieldAction::Set(integer(options.next_arg())?))
+        } else if options.take_with_operands("INCRBY", 3) {
+            (Field::parse(&mut options)?, FieldAction::Add(integer(options.next_arg())?))
+        } else if options.take_with_operands("OVERFLOW", 1) {
+            overflow = match &*options.next_arg().to_ascii_lowercase() {
                 b"wrap" => Overflow::Wrap,
                 b"sat" => Overflow::Saturate,
                 b"fail" => Overflow::Fail,
@@ -197,14 +197,14 @@ fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
         } else {
             return Err(syntax());
         };
-        steps.push(FieldStep { field, does, overflow });
+        steps.push(BitfieldOp { field, action, overflow });
     }
     Ok(steps)
 }
 
 /// The fields, if all steps only read.
-fn only_read(steps: &[FieldStep]) -> Option<Vec<Field>> {
-    steps.iter().map(|step| (step.does == FieldAction::Get).then_some(step.field)).collect()
+fn only_read(steps: &[BitfieldOp]) -> Option<Vec<Field>> {
+    steps.iter().map(|step| (step.action == FieldAction::Get).then_some(step.field)).collect()
 }
 
 #[cfg(test)]
@@ -214,7 +214,7 @@ mod tests {
     /// A number that is put into a field is read back the same, and no bit outside the field changes.
     #[test]
     fn numbers_keep_to_their_bits() {
-        let field = |is_signed, width, place| Field { is_signed, width, place };
+        let field = |is_signed, width, bit_offset| Field { is_signed, width, bit_offset };
         let mut bytes = BytesMut::zeroed(17);
         for (field, number) in [
             (field(true, 64, 3), i128::from(i64::MIN)),
@@ -226,8 +226,12 @@ mod tests {
             let before = bytes.clone();
             field.put(&mut bytes, number);
             assert_eq!(field.get(&bytes), number, "{field:?}");
-            let others = (0..bytes.len() * 8).filter(|place| !(field.place..field.place + field.width).contains(place));
-            assert!(others.into_iter().all(|place| bit(&bytes, place) == bit(&before, place)), "{field:?}");
+            let others = (0..bytes.len() * 8)
+                .filter(|bit_offset| !(field.bit_offset..field.bit_offset + field.width).contains(bit_offset));
+            assert!(
+                others.into_iter().all(|bit_offset| bit(&bytes, bit_offset) == bit(&before, bit_offset)),
+                "{field:?}"
+            );
         }
         assert_eq!(field(true, 8, 200).get(&bytes), 0, "beyond the end all is zero");
     }
@@ -235,7 +239,7 @@ mod tests {
     #[test]
     fn what_does_not_fit_wraps_saturates_or_fails() {
         let (byte, signed) =
-            (Field { is_signed: false, width: 8, place: 0 }, Field { is_signed: true, width: 8, place: 0 });
+            (Field { is_signed: false, width: 8, bit_offset: 0 }, Field { is_signed: true, width: 8, bit_offset: 0 });
         for (field, number, wrapped, nearest) in
             [(byte, 300, 44, 255), (byte, -1, 255, 0), (signed, 128, -128, 127), (signed, -129, 127, -128)]
         {

@@ -12,8 +12,8 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
 use crate::api::glob::Glob;
 use crate::api::messages::{By, Hub, Topic};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, syntax};
-use crate::api::resp::context::Answered;
-use crate::api::resp::pubsub::{Publish, Pubsub};
+use crate::api::resp::context::CommandResponse;
+use crate::api::resp::pubsub::{Publish, SubscriptionChange};
 use crate::api::resp::reply::{Reply, Version, check_reply_bytes};
 use crate::api::resp::request::{Job, Request};
 use crate::types::ShardId;
@@ -71,11 +71,11 @@ fn publish(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusa
 
 fn subscribe(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
     let names = args.from(1).map(|name| limits.pattern(name)).collect::<Result<_, _>>()?;
-    Ok(Request::Pubsub(Pubsub::subscribe(by, names)))
+    Ok(Request::SubscriptionChange(SubscriptionChange::subscribe(by, names)))
 }
 
 fn unsubscribe(args: Args<'_>, by: By) -> Request {
-    Request::Pubsub(Pubsub::unsubscribe(by, args.from(1).map(copy).collect()))
+    Request::SubscriptionChange(SubscriptionChange::unsubscribe(by, args.from(1).map(copy).collect()))
 }
 
 /// `PUBSUB CHANNELS` and `PUBSUB SHARDCHANNELS`.
@@ -131,11 +131,11 @@ fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(),
         caller.charge_request(&scope.org)?;
         // A reservation in the memory pool for replies. It is resized to the reply's length below.
         let mut share = caller.answer_share(&scope.org);
-        let work = move |budget: &Budget| {
-            Answered::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
+        let workspace = move |budget: &Budget| {
+            CommandResponse::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
-        let answered = context.compute_read(SLICE_STEPS, work).await?;
-        share.resize(answered.out.len())?;
-        Ok(Answered { share: Some(share), ..answered })
+        let response = context.compute_read(SLICE_STEPS, workspace).await?;
+        share.resize(response.out.len())?;
+        Ok(CommandResponse { share: Some(share), ..response })
     }))
 }

@@ -19,13 +19,13 @@ use crate::api::resp::request::{HandlerContext, Request};
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("client", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("connection", "2.4.0", "Depends on the subcommand", "Commands about connections"),
-    Spec::new("client|getname", 2, "", NO_KEY, |_, _| Ok(Request::question(name)))
+    Spec::new("client|getname", 2, "", NO_KEY, |_, _| Ok(Request::server_query(name)))
         .about("connection", "2.6.9", O_1, "This connection's name"),
     Spec::new("client|help", 2, "", NO_KEY, |_, _| Ok(help("client")))
         .about("connection", "5.0.0", O_1, "The subcommands of CLIENT"),
-    Spec::new("client|id", 2, "", NO_KEY, |_, _| Ok(Request::question(|handler_context, reply| reply.integer(handler_context.session.id))))
+    Spec::new("client|id", 2, "", NO_KEY, |_, _| Ok(Request::server_query(|handler_context, reply| reply.integer(handler_context.session.id))))
         .about("connection", "5.0.0", O_1, "This connection's number"),
-    Spec::new("client|info", 2, "", NO_KEY, |_, _| Ok(Request::question(info)))
+    Spec::new("client|info", 2, "", NO_KEY, |_, _| Ok(Request::server_query(info)))
         .about("connection", "6.2.0", O_1, "What CLIENT LIST tells, of this connection alone"),
     Spec::new("client|kill", -3, "admin", NO_KEY, kill)
         .about("connection", "2.4.0", O_CLIENTS, "Ends connections")
@@ -127,19 +127,19 @@ fn kind(name: &[u8]) -> Result<ClientKind, Refusal> {
 }
 
 fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
-    let mut which = ClientFilter::default();
+    let mut filter = ClientFilter::default();
     if args.len() == 4 && args.is(2, "TYPE") {
-        which.kind = Some(kind(args.at(3))?);
+        filter.kind = Some(kind(args.at(3))?);
     } else if args.len() > 3 && args.is(2, "ID") {
         let id = |id| integer(id).map_err(|_| Refusal::new("ERR Invalid client ID"));
-        which.ids = Some(args.from(3).map(id).collect::<Result<_, _>>()?);
+        filter.ids = Some(args.from(3).map(id).collect::<Result<_, _>>()?);
     } else if args.len() > 2 {
         return Err(syntax());
     }
-    Ok(Request::question(move |handler_context, reply| {
+    Ok(Request::server_query(move |handler_context, reply| {
         let is_blocked = |id| handler_context.shared.executor.blocked.is_blocked(id);
         reply.verbatim(&handler_context.shared.clients.list(
-            &which,
+            &filter,
             handler_context.client,
             handler_context.caller,
             is_blocked,
@@ -150,31 +150,31 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     // The short form is `CLIENT KILL address`. The long one takes pairs of a filter's name and value, and replies with a count.
     if args.len() == 3 {
-        let which = ClientFilter { address: Some(copy(args.at(2))), ..ClientFilter::default() };
-        return Ok(Request::action(move |handler_context, reply| match end(&which, handler_context) {
+        let filter = ClientFilter { address: Some(copy(args.at(2))), ..ClientFilter::default() };
+        return Ok(Request::action(move |handler_context, reply| match end(&filter, handler_context) {
             0 => reply.error("ERR No such client"),
             _ => reply.ok(),
         }));
     }
-    let mut which = ClientFilter { but_me: true, ..ClientFilter::default() };
+    let mut filter = ClientFilter { skip_me: true, ..ClientFilter::default() };
     let mut rest = args.from(2);
     while let Some(name) = rest.next() {
         let value = rest.next().ok_or_else(syntax)?;
         match &*name.to_ascii_lowercase() {
             b"id" => {
                 let id = integer(value).ok().filter(|id| *id > 0);
-                which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
+                filter.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
             }
-            b"type" => which.kind = Some(kind(value)?),
-            b"addr" => which.address = Some(copy(value)),
-            b"laddr" => which.local_address = Some(copy(value)),
-            b"user" => which.user = Some(copy(value)),
-            b"skipme" if value.eq_ignore_ascii_case(b"yes") => which.but_me = true,
-            b"skipme" if value.eq_ignore_ascii_case(b"no") => which.but_me = false,
+            b"type" => filter.kind = Some(kind(value)?),
+            b"addr" => filter.address = Some(copy(value)),
+            b"laddr" => filter.local_address = Some(copy(value)),
+            b"user" => filter.user = Some(copy(value)),
+            b"skipme" if value.eq_ignore_ascii_case(b"yes") => filter.skip_me = true,
+            b"skipme" if value.eq_ignore_ascii_case(b"no") => filter.skip_me = false,
             _ => return Err(syntax()),
         }
     }
-    Ok(Request::action(move |handler_context, reply| reply.count(end(&which, handler_context))))
+    Ok(Request::action(move |handler_context, reply| reply.count(end(&filter, handler_context))))
 }
 
 fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -189,8 +189,8 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// Kills the matching connections, and returns their number.
-fn end(which: &ClientFilter, handler_context: &mut HandlerContext<'_>) -> usize {
-    let (count, is_me) = handler_context.shared.clients.kill(which, handler_context.client, handler_context.caller);
+fn end(filter: &ClientFilter, handler_context: &mut HandlerContext<'_>) -> usize {
+    let (count, is_me) = handler_context.shared.clients.kill(filter, handler_context.client, handler_context.caller);
     handler_context.session.ended |= is_me;
     count
 }

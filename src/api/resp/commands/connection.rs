@@ -80,7 +80,7 @@ fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let not_a_number = |_| Refusal::new("ERR Protocol version is not an integer or out of range");
     let version = match args.len() {
-        1 => return Ok(Request::question(|handler_context, reply| greet(handler_context.session, reply))),
+        1 => return Ok(Request::server_query(|handler_context, reply| greet(handler_context.session, reply))),
         _ => match integer(args.at(1)).map_err(not_a_number)? {
             2 => Version::Resp2,
             3 => Version::Resp3,
@@ -88,13 +88,13 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         },
     };
     let (mut options, mut login, mut name) = (OptionReader::new(args, 2), None, None);
-    while options.left() > 0 {
-        if options.takes("AUTH", 2) {
-            login = Some(self::login(options.word(), options.word())?);
-        } else if options.takes("SETNAME", 1) {
-            name = Some(client_name(options.word())?);
+    while options.remaining() > 0 {
+        if options.take_with_operands("AUTH", 2) {
+            login = Some(self::login(options.next_arg(), options.next_arg())?);
+        } else if options.take_with_operands("SETNAME", 1) {
+            name = Some(client_name(options.next_arg())?);
         } else {
-            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(options.word()))));
+            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(options.next_arg()))));
         }
     }
     Ok(Request::after_login(login, move |handler_context, reply| {

@@ -10,9 +10,10 @@ use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer};
-use crate::api::resp::operation::{Answer, Workspace};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
+use crate::api::resp::views::OutcomeReply;
+use crate::api::resp::workspace::Workspace;
 use crate::store::update::{Change, Update};
 use crate::types::{Key, Value};
 
@@ -38,8 +39,8 @@ pub(super) static COMMANDS: &[Spec] = &[
 const FLOAT_BYTES: usize = 40;
 
 /// Replies with the key's value after the update, as an integer.
-const INTEGER_AFTER: &Answer =
-    &Answer::of(|outcome, reply| match outcome.after.as_ref().and_then(|row| parse_i64(row.value.as_bytes())) {
+const INTEGER_AFTER: &OutcomeReply =
+    &OutcomeReply::of(|outcome, reply| match outcome.after.as_ref().and_then(|row| parse_i64(row.value.as_bytes())) {
         Some(number) => reply.integer(number),
         None => reply.error("ERR the replicas answered with something that is not an integer"),
     });
@@ -54,18 +55,18 @@ fn decrby(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let more = Float::parse(args.at(2)).ok_or_else(not_a_float)?;
-    Ok(Request::edit(limits.key(args.at(1))?, FLOAT_BYTES, move |key, work, reply| {
-        if reply.refuses_collection(work.buffer.get(key).as_ref()) {
+    let increment = Float::parse(args.at(2)).ok_or_else(not_a_float)?;
+    Ok(Request::edit(limits.key(args.at(1))?, FLOAT_BYTES, move |key, workspace, reply| {
+        if reply.wrong_type_if_collection(workspace.buffer.get(key).as_ref()) {
             return Ok(());
         }
         // A sum of small numbers is cheap. Any other may have thousands of digits.
-        let is_modest = more.is_modest() && Float::looks_modest(work.buffer.peek(key));
-        work.budget.pay(if is_modest { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
-        match float_sum(key, more, work) {
+        let is_small = increment.is_small() && Float::looks_small(workspace.buffer.peek(key));
+        workspace.budget.pay(if is_small { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
+        match float_sum(key, increment, workspace) {
             Ok(sum) => {
                 reply.bulk(&sum);
-                work.buffer.replace(key, Value::from(sum));
+                workspace.buffer.replace(key, Value::from(sum));
             }
             Err(why) => reply.failure(&why),
         }
@@ -73,11 +74,11 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-fn float_sum(key: &Key, more: Float, work: &mut Workspace<'_>) -> Result<Bytes, ApiError> {
-    let number = work.buffer.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
-    let sum = number.ok_or_else(not_a_float)?.plus(more);
+fn float_sum(key: &Key, increment: Float, workspace: &mut Workspace<'_>) -> Result<Bytes, ApiError> {
+    let number = workspace.buffer.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
+    let sum = number.ok_or_else(not_a_float)?.plus(increment);
     let sum = sum.ok_or_else(|| ApiError::Invalid("increment would produce NaN or Infinity".to_owned()))?.to_string();
-    work.check_length(sum.len())?;
+    workspace.check_length(sum.len())?;
     Ok(sum.into())
 }
 

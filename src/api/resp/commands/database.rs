@@ -15,7 +15,7 @@ use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::glob::{Glob, literal_prefix};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, until_nul};
-use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::key_encoding::bytes_of;
 use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
@@ -40,7 +40,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .in_scripts(true),
 ];
 
-async fn size(mut context: Context) -> Result<Answered, ApiError> {
+async fn size(mut context: Context) -> Result<CommandResponse, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let count = context.caller.count(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
@@ -64,7 +64,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
     Ok(job.into())
 }
 
-async fn random_key(mut context: Context) -> Result<Answered, ApiError> {
+async fn random_key(mut context: Context) -> Result<CommandResponse, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let key = context.caller.any_key(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
@@ -84,12 +84,12 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn keys_in_script(pattern: Bytes) -> KeySearch {
-    Box::new(move |copy, work, reply| {
+    Box::new(move |copy, workspace, reply| {
         let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
-        work.budget.pay(LARGE_ITEM_STEPS)?;
-        copy.each_key(prefix_in(copy, work.keyspace, &pattern)?, work.buffer, |key| {
-            work.budget.pay(ITEM_STEPS)?;
-            if glob.matches(&bytes_of(&key), work.budget)? {
+        workspace.budget.pay(LARGE_ITEM_STEPS)?;
+        copy.each_key(prefix_in(copy, workspace.keyspace, &pattern)?, workspace.buffer, |key| {
+            workspace.budget.pay(ITEM_STEPS)?;
+            if glob.matches(&bytes_of(&key), workspace.budget)? {
                 bytes += size_of::<Key>() + key.as_str().len();
                 keys.push(key);
             }
@@ -122,14 +122,14 @@ impl Scan {
     /// `takes_type` says whether the command has the option `TYPE`.
     pub(super) fn parse(mut options: OptionReader<'_>, limits: Limits<'_>, takes_type: bool) -> Result<Self, Refusal> {
         let mut scan = Self { pattern: None, count: 10, is_type_known: true, only: None };
-        while options.left() > 0 {
-            if options.takes("MATCH", 1) {
-                scan.pattern = Some(limits.pattern(options.word())?);
-            } else if options.takes("COUNT", 1) {
-                let count = usize::try_from(integer(options.word())?).ok();
+        while options.remaining() > 0 {
+            if options.take_with_operands("MATCH", 1) {
+                scan.pattern = Some(limits.pattern(options.next_arg())?);
+            } else if options.take_with_operands("COUNT", 1) {
+                let count = usize::try_from(integer(options.next_arg())?).ok();
                 scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
-            } else if takes_type && options.takes("TYPE", 1) {
-                scan.only = ValueType::named(options.word());
+            } else if takes_type && options.take_with_operands("TYPE", 1) {
+                scan.only = ValueType::named(options.next_arg());
                 scan.is_type_known = scan.only.is_some();
             } else {
                 return Err(syntax());
@@ -156,7 +156,7 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
     cursor.ok_or_else(|| Refusal::new("ERR invalid cursor"))
 }
 
-async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
+async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<CommandResponse, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
     // A scan has to return the keys that exist from its first page on, so a new scan catches up first. A scan is new here unless its
@@ -175,13 +175,16 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answ
 }
 
 fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
-    Box::new(move |copy, work, reply| {
+    Box::new(move |copy, workspace, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
-        prefix_in(copy, work.keyspace, pattern)?;
-        work.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.page(scan.only, cursor, limit, work.buffer)?;
-        let keys =
-            if scan.is_type_known { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
+        prefix_in(copy, workspace.keyspace, pattern)?;
+        workspace.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
+        let walked = copy.page(scan.only, cursor, limit, workspace.buffer)?;
+        let keys = if scan.is_type_known {
+            matching(&walked.keys, &Glob::new(pattern), workspace.budget)?
+        } else {
+            Vec::new()
+        };
         reply.array(2);
         reply.bulk(walked.cursor.to_string().as_bytes());
         reply.array(keys.len());
@@ -196,7 +199,7 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
 }
 
 /// Appends the keys as an array to `out`, the start of the reply. Yields to other tasks in between.
-async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<Answered, ApiError> {
+async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
     // Reserve the reply's memory. The reply carries the reservation with it.
     let mut share = context.caller.answer_share(&context.keyspace.shard.org);
     share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
@@ -206,5 +209,5 @@ async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Re
         reply.bulk(&bytes_of(&key));
         slice.pause(ITEM_STEPS).await;
     }
-    Ok(Answered { out, share: Some(share), ..Answered::default() })
+    Ok(CommandResponse { out, share: Some(share), ..CommandResponse::default() })
 }

@@ -3,6 +3,9 @@
 //! ```text
 //!   type │ object │ version of the format, 2 bytes │ CRC-64 of all before it, 8 bytes
 //! ```
+//!
+//! A small collection is *flat*: one value. A large one is *paged*: its key holds a *head*, and its elements are in further rows. CPU work
+//! is charged to a budget, in *steps* of about a nanosecond.
 
 use super::collections::HELD_ELEMENT_BYTES;
 use super::expiry::{Since, Unit, expiry};
@@ -11,10 +14,11 @@ use crate::api::admission::budget::{ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
-use crate::api::resp::faulty::{BUSY_KEY, Unless};
-use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
+use crate::api::resp::invalid_arguments::BUSY_KEY;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::api::resp::views::{OutcomeReply, PagedView, View};
+use crate::api::resp::workspace::Workspace;
 use crate::collections::Form;
 use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
@@ -23,6 +27,8 @@ use crate::memory::MemoryBounds;
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Expiry, InvalidInput, Key, Value};
 
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, Dump)))
@@ -40,15 +46,16 @@ const FRAME_BYTES_MAX: usize = 16;
 const STRING_TYPE: u8 = 0;
 
 /// The reply of a `RESTORE` without `REPLACE`, whose condition is that the key is absent.
-const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
+const OK_OR_BUSY_KEY: &OutcomeReply = &OutcomeReply::of(|outcome, reply| match outcome.verdict {
     Verdict::ConditionFailed => reply.error(BUSY_KEY),
     _ => reply.ok(),
 });
 
-/// A dump expands to at most this multiple of its length.
-const UNPACKED_TIMES_MAX: usize = 88;
+/// The highest compression ratio of LZF, which Redis uses: 3 bytes can stand for 264. A dump expands to at most this multiple of its
+/// length, unless it is that of a stream.
+const EXPANSION_FACTOR_MAX: usize = 88;
 /// If its elements are short, unpacked data takes this multiple of its size in memory until it is split into pages.
-const UNPACKED_COPIES: usize = 6;
+const MEMORY_FACTOR: usize = 6;
 
 /// The cost, in steps of the work budget, of decoding a dump of this size. It is high because a dump may be compressed.
 pub(super) fn restore_steps(bytes: usize) -> usize {
@@ -67,7 +74,7 @@ impl View for Dump {
         reply.bulk_or_nil(value.map(dump).as_deref());
     }
 
-    fn of_pages(&self) -> Option<&dyn PagedView> {
+    fn as_paged(&self) -> Option<&dyn PagedView> {
         Some(self)
     }
 }
@@ -77,8 +84,8 @@ impl PagedView for Dump {
         Form::without_pages(head).map_or(0, |form| form.weight())
     }
 
-    fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        let flat = work.flattened(head, REPLY_BYTES_MAX)?;
+    fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        let flat = workspace.flattened(head, REPLY_BYTES_MAX)?;
         reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.value_type())));
         Ok(())
     }
@@ -92,70 +99,88 @@ fn dump(value: &Value) -> Vec<u8> {
     dumped
 }
 
-fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let key = limits.key(args.at(1))?;
-    let (mut condition, mut answer, mut since) = (Condition::Absent, OK_OR_BUSY_KEY, Since::Now);
+/// The options of `RESTORE`.
+struct RestoreOptions {
+    replaces: bool,
+    /// What the time to live counts from.
+    since: Since,
+}
+
+fn parse_restore_options(args: Args<'_>) -> Result<RestoreOptions, Refusal> {
+    let (mut replaces, mut since) = (false, Since::Now);
     let mut options = OptionReader::new(args, 4);
     // These options give the usage statistics of a value in Redis, which are of no use here.
     let (mut has_idle_time, mut has_frequency) = (false, false);
-    while options.left() > 0 {
-        if options.takes("REPLACE", 0) {
-            (condition, answer) = (Condition::Always, Answer::OK_OR_NIL);
-        } else if options.takes("ABSTTL", 0) {
+    while options.remaining() > 0 {
+        if options.take_flag("REPLACE") {
+            replaces = true;
+        } else if options.take_flag("ABSTTL") {
             since = Since::Epoch;
-        } else if !has_frequency && options.takes("IDLETIME", 1) {
+        } else if !has_frequency && options.take_with_operands("IDLETIME", 1) {
             has_idle_time = true;
-            if integer(options.word())? < 0 {
+            if integer(options.next_arg())? < 0 {
                 return Err(Refusal::new("ERR Invalid IDLETIME value, must be >= 0"));
             }
-        } else if !has_idle_time && options.takes("FREQ", 1) {
+        } else if !has_idle_time && options.take_with_operands("FREQ", 1) {
             has_frequency = true;
-            if !(0..=255).contains(&integer(options.word())?) {
+            if !(0..=255).contains(&integer(options.next_arg())?) {
                 return Err(Refusal::new("ERR Invalid FREQ value, must be >= 0 and <= 255"));
             }
         } else {
             return Err(syntax());
         }
     }
-    // The outer result is that of parsing the time to live, and the inner one that of decoding the dump.
-    let value = |expires| Ok((undump(args.at(3), limits.value_bytes_max), expires));
-    let refusal = match expiry_of(args, since, limits).and_then(value) {
-        Ok((Ok(value), expires)) => {
-            return Ok(Request::write(key, Update { condition, change: Change::Put(value.expiring(expires)) }, answer));
-        }
-        Ok((Err(Unreadable::TooLarge { .. }), expires)) if args.at(3).first() != Some(&STRING_TYPE) => {
-            return Ok(restore_large(key, args.at(3).to_vec(), expires, condition == Condition::Always));
-        }
-        Ok((Err(why), _)) => refusal_of(why, limits.value_bytes_max),
-        Err(refusal) => refusal,
-    };
+    Ok(RestoreOptions { replaces, since })
+}
+
+/// `RESTORE key ttl dump [options]`
+fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (key, dumped) = (limits.key(args.at(1))?, args.at(3));
+    let RestoreOptions { replaces, since } = parse_restore_options(args)?;
     // Without `REPLACE`, Redis reports an existing key before a bad time to live or a bad dump, so the key has to be read first.
-    if condition == Condition::Always { Err(refusal) } else { Ok(Request::faulty(key, refusal, Unless::Present)) }
+    let refuse = |key, refusal| if replaces { Err(refusal) } else { Ok(Request::error_if_key_absent(key, refusal)) };
+    let expires = match expiry_of(args, since, limits) {
+        Ok(expires) => expires,
+        Err(refusal) => return refuse(key, refusal),
+    };
+    match decode_dump(dumped, limits.value_bytes_max) {
+        Ok(value) => {
+            let (condition, answer) = if replaces {
+                (Condition::Always, OutcomeReply::OK_OR_NIL)
+            } else {
+                (Condition::Absent, OK_OR_BUSY_KEY)
+            };
+            Ok(Request::write(key, Update { condition, change: Change::Put(value.expiring(expires)) }, answer))
+        }
+        Err(Unreadable::TooLarge { .. }) if dumped.first() != Some(&STRING_TYPE) => {
+            Ok(restore_large(key, dumped.to_vec(), expires, replaces))
+        }
+        Err(why) => refuse(key, refusal_of(why, limits.value_bytes_max)),
+    }
 }
 
 /// Restores a collection that is too large for one value. This is a `Request::atomic` and not a `Request::edit`, which states its growth
 /// in advance, because a quota has to count the dump's expanded size.
 fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
-    Request::atomic(vec![key.clone()], move |work, reply| {
+    Request::atomic(vec![key.clone()], move |workspace, reply| {
         let key = &key;
-        if !replaces && work.buffer.get(key).is_some() {
+        if !replaces && workspace.buffer.get(key).is_some() {
             reply.error(BUSY_KEY);
             return Ok(());
         }
-        // Have the command run again with the longer timeout of a large transaction, unless it has that already.
-        work.take_time_for_many()?;
-        work.budget.pay(restore_steps(dumped.len()))?;
-        let MemoryBounds { transaction: max, held, .. } = *work.supply.memory_bounds();
-        // Reserve memory for the worst case. A stream can expand beyond `UNPACKED_TIMES_MAX`, because its dump names a field only once
+        workspace.require_long_timeout()?;
+        workspace.budget.pay(restore_steps(dumped.len()))?;
+        let MemoryBounds { transaction: max, held: elements_memory_max, .. } = *workspace.supply.memory_bounds();
+        // Reserve memory for the worst case. A stream can expand beyond `EXPANSION_FACTOR_MAX`, because its dump names a field only once
         // for a hundred entries.
-        let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(UNPACKED_TIMES_MAX * dumped.len()) };
-        work.hold(MemoryUse::Copies, UNPACKED_COPIES * unpacked)?;
-        let names_max = held / HELD_ELEMENT_BYTES;
-        let flat = match undump_within(&dumped, max, names_max) {
+        let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(EXPANSION_FACTOR_MAX * dumped.len()) };
+        workspace.hold(MemoryUse::Copies, MEMORY_FACTOR * unpacked)?;
+        let members_max = elements_memory_max / HELD_ELEMENT_BYTES;
+        let flat = match decode_dump_within(&dumped, max, members_max) {
             Ok(flat) => flat,
             Err(Unreadable::TooLarge { .. }) => {
                 let why = format!(
-                    "RESTORE takes a collection of at most {max} bytes, and {names_max} fields or members ([node] memory_max); nothing was written"
+                    "RESTORE takes a collection of at most {max} bytes, and {members_max} fields or members ([node] memory_max); nothing was written"
                 );
                 return Err(ApiError::TooLarge(why).into());
             }
@@ -165,11 +190,12 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             }
         };
         let form = Form::flat(&flat).unwrap_or_default();
-        work.check_element(form.longest(flat.value_type()))?;
-        // Split the collection into pages, which are written when the command ends, and get its head. `note` names the keyspace event.
-        let value = work.value_of(&form, flat.value_type(), true)?;
-        work.buffer.put(key, Some(value.expiring(expires)));
-        work.buffer.note(key, "restore");
+        workspace.check_element(form.longest(flat.value_type()))?;
+        // Split the collection into pages, which are written when the command ends, and get its head.
+        let is_first_change = true;
+        let head = workspace.encode_collection(&form, flat.value_type(), is_first_change)?;
+        workspace.buffer.put(key, Some(head.expiring(expires)));
+        workspace.buffer.note(key, "restore");
         reply.ok();
         Ok(())
     })
@@ -184,18 +210,21 @@ fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<
 }
 
 /// Decodes the output of `DUMP`, from here or from Redis. `bytes_max` bounds the time that this takes.
-fn undump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
-    undump_within(dumped, bytes_max, usize::MAX)
+fn decode_dump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
+    decode_dump_within(dumped, bytes_max, usize::MAX)
 }
 
-/// Like `undump`, and also bounds the number of fields or members, which have to be sorted in memory.
-fn undump_within(dumped: &[u8], bytes_max: usize, names_max: usize) -> Result<Value, Unreadable> {
+/// Like `decode_dump`, and also bounds the number of fields or members, which have to be sorted in memory.
+fn decode_dump_within(dumped: &[u8], bytes_max: usize, members_max: usize) -> Result<Value, Unreadable> {
     if dumped.len() > bytes_max.saturating_add(FRAME_BYTES_MAX) {
         return Err(Unreadable::TooLarge { bytes: dumped.len() });
     }
-    let whole = dumped.split_last_chunk::<8>().filter(|(all, sum)| CHECKSUM.checksum(all) == u64::from_le_bytes(**sum));
-    let (object, _) = whole.and_then(|(all, _)| all.split_last_chunk::<2>()).ok_or(Unreadable::WrongChecksum)?;
-    rdb::read_within(object, bytes_max, names_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
+    let (checked, checksum) = dumped.split_last_chunk::<8>().ok_or(Unreadable::WrongChecksum)?;
+    if CHECKSUM.checksum(checked) != u64::from_le_bytes(*checksum) {
+        return Err(Unreadable::WrongChecksum);
+    }
+    let (object, _version) = checked.split_last_chunk::<2>().ok_or(Unreadable::WrongChecksum)?;
+    rdb::read_within(object, bytes_max, members_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
 }
 
 fn refusal_of(why: Unreadable, max: usize) -> Refusal {
@@ -222,7 +251,7 @@ mod tests {
     const MAX: usize = 1 << 20;
 
     /// Makes a dump of an object by appending the version and a valid checksum.
-    fn sealed(object: &[u8]) -> Vec<u8> {
+    fn with_trailer(object: &[u8]) -> Vec<u8> {
         let mut dumped = [object, &VERSION.to_le_bytes()].concat();
         dumped.extend(CHECKSUM.checksum(&dumped).to_le_bytes());
         dumped
@@ -231,9 +260,9 @@ mod tests {
     /// The first dump is from Redis 2.6, the others from 7.0.
     #[test]
     fn what_redis_dumped_is_read() {
-        let of_old = b"\x00\x01v\x06\x00\x07\xe5\xa62\xecm\xb6]";
+        let from_redis_2_6 = b"\x00\x01v\x06\x00\x07\xe5\xa62\xecm\xb6]";
         let dumps: &[(&[u8], &str)] = &[
-            (of_old, "v"),
+            (from_redis_2_6, "v"),
             (b"\x00\x01v\n\x00\x91\x08\xce\xb2\x198\x8a\xce", "v"),
             (b"\x00\xc0\x0c\n\x00<*\xf8Q\\\x04\xbc\xd5", "12"),
             (b"\x00\xc1\xd4\xfe\n\x00\xc6\xc4\x86#\xfe\xbe\xde.", "-300"),
@@ -241,26 +270,26 @@ mod tests {
             (b"\x00\xc3\n@P\x02aba\xe0B\x01\x01ab\n\x00\x94\x9d_\x0e\xb1\xde\xa4E", &"ab".repeat(40)),
         ];
         for (dumped, value) in dumps {
-            assert_eq!(undump(dumped, MAX).unwrap().as_bytes(), value.as_bytes());
+            assert_eq!(decode_dump(dumped, MAX).unwrap().as_bytes(), value.as_bytes());
         }
-        assert_eq!(dump(&"v".into()), of_old);
+        assert_eq!(dump(&"v".into()), from_redis_2_6);
     }
 
     #[test]
     fn malformed_dumps_are_refused() {
-        let line = |dumped: &[u8]| refusal_of(undump(dumped, 100).unwrap_err(), 100).line;
+        let line = |dumped: &[u8]| refusal_of(decode_dump(dumped, 100).unwrap_err(), 100).line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
         // Type 7 is a module's.
-        assert_eq!(line(&sealed(b"\x07\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
+        assert_eq!(line(&with_trailer(b"\x07\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
         // Strings: no length, too few bytes, an unknown encoding, a back-reference before the start, and a cut-off compressed literal.
         for object in [&b"\x00"[..], b"\x00\x02v", b"\x00\xc4v", b"\x00\xc3\x02\x03\x20\x00", b"\x00\xc3\x01\x01\x05"] {
-            assert_eq!(line(&sealed(object)), "ERR Bad data format", "{object:?}");
+            assert_eq!(line(&with_trailer(object)), "ERR Bad data format", "{object:?}");
         }
         // A compressed string that claims to expand to 4 GiB is refused before any memory is allocated for it.
         assert!(
-            line(&sealed(b"\x00\xc3\x02\x80\xff\xff\xff\xff\x20\x00")).contains("more than value_size_max"),
-            "no room is made for it"
+            line(&with_trailer(b"\x00\xc3\x02\x80\xff\xff\xff\xff\x20\x00")).contains("more than value_size_max"),
+            "the claimed size must be refused"
         );
     }
 
@@ -268,25 +297,25 @@ mod tests {
     #[test]
     fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
         // A list (type 1) or a set (type 2) of 256 elements, each the integer 1.
-        let of_ones = |form: u8| sealed(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());
+        let of_ones = |form: u8| with_trailer(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());
         // Each element counts 5 bytes. Reading stops at the first one over the limit: the 201st here, and the set's 11th below.
-        assert_eq!(undump(&of_ones(1), 1_000), Err(Unreadable::TooLarge { bytes: 1_005 }));
-        assert!(undump_within(&of_ones(1), MAX, 10).is_ok(), "a list has no names to sort");
-        assert_eq!(undump_within(&of_ones(2), MAX, 10), Err(Unreadable::TooLarge { bytes: 55 }));
+        assert_eq!(decode_dump(&of_ones(1), 1_000), Err(Unreadable::TooLarge { bytes: 1_005 }));
+        assert!(decode_dump_within(&of_ones(1), MAX, 10).is_ok(), "a list has no names to sort");
+        assert_eq!(decode_dump_within(&of_ones(2), MAX, 10), Err(Unreadable::TooLarge { bytes: 55 }));
     }
 
     proptest! {
         #[test]
-        fn a_value_survives(value in proptest::collection::vec(any::<u8>(), 0..20_000)) {
+        fn a_value_survives_dump_and_restore(value in proptest::collection::vec(any::<u8>(), 0..20_000)) {
             let value = Value::from(bytes::Bytes::from(value));
-            prop_assert_eq!(undump(&dump(&value), MAX).unwrap(), value);
+            prop_assert_eq!(decode_dump(&dump(&value), MAX).unwrap(), value);
         }
 
         /// A client can put a right checksum on anything.
         #[test]
-        fn nonsense_does_no_harm(object in proptest::collection::vec(any::<u8>(), 0..40), is_packed: bool) {
-            let head: &[u8] = if is_packed { b"\x00\xc3" } else { b"\x00" };
-            let _ = undump(&sealed(&[head, &object].concat()), MAX);
+        fn arbitrary_bytes_cause_no_panic(object in proptest::collection::vec(any::<u8>(), 0..40), is_compressed: bool) {
+            let head: &[u8] = if is_compressed { b"\x00\xc3" } else { b"\x00" };
+            let _ = decode_dump(&with_trailer(&[head, &object].concat()), MAX);
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
-use crate::api::resp::operation::Answer;
 use crate::api::resp::request::Request;
+use crate::api::resp::views::OutcomeReply;
 use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
 use crate::types::Expiry;
 
@@ -21,13 +21,13 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "2.6.0", O_1, "Has a value expire at a Unix time in milliseconds"),
     Spec::new("persist", 2, "write", ONE_KEY, persist)
         .about("generic", "2.2.0", O_1, "Has a value never expire"),
-    Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Seconds, Since::Now))
+    Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, Since::Now))
         .about("generic", "1.0.0", O_1, "How long a value has left, in seconds"),
-    Spec::new("pttl", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Millis, Since::Now))
+    Spec::new("pttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, Since::Now))
         .about("generic", "2.6.0", O_1, "How long a value has left, in milliseconds"),
-    Spec::new("expiretime", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Seconds, Since::Epoch))
+    Spec::new("expiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, Since::Epoch))
         .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in seconds"),
-    Spec::new("pexpiretime", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Millis, Since::Epoch))
+    Spec::new("pexpiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, Since::Epoch))
         .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in milliseconds"),
 ];
 
@@ -46,7 +46,7 @@ pub(super) enum Since {
 }
 
 /// Replies 1 if there was a value and the condition held, whether or not anything had to be written.
-const ONE_IF_MET: &Answer = &Answer::of(|outcome, reply| {
+const ONE_IF_MET: &OutcomeReply = &OutcomeReply::of(|outcome, reply| {
     reply.count(usize::from(outcome.verdict != Verdict::ConditionFailed && outcome.before.is_some()));
 });
 
@@ -58,18 +58,18 @@ const OPTIONS: [(&str, Unit, Since); 4] = [
     ("PXAT", Unit::Millis, Since::Epoch),
 ];
 
-/// Parses the expiry option of `command` at index `place`. `None` if there is no such option with an argument.
+/// Parses the expiry option of `command` at index `index`. `None` if there is no such option with an argument.
 pub(super) fn option(
     command: &str,
     args: Args<'_>,
-    place: usize,
+    index: usize,
     limits: Limits<'_>,
 ) -> Result<Option<Expiry>, Refusal> {
-    let Some((_, unit, since)) = OPTIONS.iter().find(|(name, ..)| args.is(place, name)) else { return Ok(None) };
-    if place + 1 >= args.len() {
+    let Some((_, unit, since)) = OPTIONS.iter().find(|(name, ..)| args.is(index, name)) else { return Ok(None) };
+    if index + 1 >= args.len() {
         return Err(syntax());
     }
-    positive(command, integer(args.at(place + 1))?, *unit, *since, limits).map(Some)
+    positive(command, integer(args.at(index + 1))?, *unit, *since, limits).map(Some)
 }
 
 /// Like `expiry`, for the commands that refuse a time of zero or less.
@@ -115,8 +115,8 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
     let key = limits.key(args.at(1))?;
     let mut options = OptionReader::new(args, 3);
     let [nx, xx, gt, lt] = options.flags(["NX", "XX", "GT", "LT"]);
-    if options.left() > 0 {
-        return Err(Refusal::new(format!("ERR Unsupported option {}", shown(options.word()))));
+    if options.remaining() > 0 {
+        return Err(Refusal::new(format!("ERR Unsupported option {}", shown(options.next_arg()))));
     }
     if nx && (xx || gt || lt) {
         return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));
@@ -138,7 +138,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
 }
 
 /// `TTL` and its relatives. The reply is -2 if the key has no value, and -1 if the value never expires.
-fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
     // The moment that the reply counts from, in the cluster's time: now, or the Unix epoch.
     let since = if since == Since::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {

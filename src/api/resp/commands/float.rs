@@ -12,7 +12,7 @@ const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// More digits than the largest number has.
 const DIGITS_MAX: usize = 5_000;
 /// 10 to the power of 17, the number of decimals that are printed.
-const UNIT: u128 = 100_000_000_000_000_000;
+const DECIMAL_SCALE: u128 = 100_000_000_000_000_000;
 
 /// A finite or infinite number, never NaN.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -34,12 +34,12 @@ impl Float {
     }
 
     /// Whether the number is *modest*: below 2^128 in magnitude, at most 39 digits before the point, so that it is quick to format.
-    pub(super) fn is_modest(self) -> bool {
+    pub(super) fn is_small(self) -> bool {
         self.0.ilogb() < 128
     }
 
     /// Estimates without parsing whether a text is a modest number: it is short, and has no letter, so no exponent.
-    pub(super) fn looks_modest(text: &[u8]) -> bool {
+    pub(super) fn looks_small(text: &[u8]) -> bool {
         text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
     }
 
@@ -85,14 +85,14 @@ impl fmt::Display for Float {
             128.. => (0, 0),
             shift => {
                 // Scale the bits after the point to 17 decimals, and round half to even.
-                let below = (1_u128 << shift) - 1;
-                let scaled = (significand & below) * UNIT;
-                let (floor, rest, half) = (scaled >> shift, scaled & below, 1_u128 << (shift - 1));
+                let fraction_mask = (1_u128 << shift) - 1;
+                let scaled = (significand & fraction_mask) * DECIMAL_SCALE;
+                let (floor, rest, half) = (scaled >> shift, scaled & fraction_mask, 1_u128 << (shift - 1));
                 let is_up = rest > half || rest == half && floor % 2 == 1;
                 (significand >> shift, floor + u128::from(is_up))
             }
         };
-        let (whole, fraction) = (whole + fraction / UNIT, fraction % UNIT);
+        let (whole, fraction) = (whole + fraction / DECIMAL_SCALE, fraction % DECIMAL_SCALE);
         let sign = if self.0.is_negative() && (whole, fraction) != (0, 0) { "-" } else { "" };
         match format!("{fraction:017}").trim_end_matches('0') {
             "" => write!(f, "{sign}{whole}"),

@@ -1,42 +1,43 @@
 //! `COMMAND` and `HELP`: report the command tables, with the fields of Redis 7. Pure.
 //!
-//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
-//! *Movable* keys are those whose positions depend on other arguments. A `place` is an index into the arguments.
+//! A `Spec` is a row of those tables. *Movable* keys are those whose positions depend on other arguments.
 
 use bytes::Bytes;
 
 use super::spec::{MovableKeys, NO_KEY, O_1, O_KEYS, O_NAMES, Spec, TABLE_STEPS};
 use super::{commands, spec_of, specs, subcommands};
-use crate::api::resp::args::{Args, Refusal, topics};
-use crate::api::resp::inline::LineWords;
+use crate::api::resp::args::{Args, Refusal, queried_names};
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("command", -1, "", NO_KEY, |_, _| Ok(Request::constant(all)))
+    Spec::new("command", -1, "", NO_KEY, |_, _| Ok(Request::constant(describe_all)))
         .about("server", "2.8.13", O_NAMES, "Describes every command")
         .costs(|_| TABLE_STEPS),
     Spec::new("command|count", 2, "", NO_KEY, |_, _| Ok(Request::constant(|reply| reply.count(commands().count()))))
         .about("server", "2.8.13", O_1, "How many commands there are"),
-    Spec::new("command|docs", -2, "", NO_KEY, |a, _| of_names(a, docs))
+    Spec::new("command|docs", -2, "", NO_KEY, |a, _| with_command_names(a, docs))
         .about("server", "7.0.0", O_NAMES, "What commands do")
         .costs(|_| TABLE_STEPS),
     Spec::new("command|getkeys", -3, "", NO_KEY, |a, _| get_keys(a))
         .about("server", "2.8.13", O_KEYS, "The keys that a command names"),
     Spec::new("command|help", 2, "", NO_KEY, |_, _| Ok(help("command")))
         .about("server", "5.0.0", O_1, "The subcommands of COMMAND"),
-    Spec::new("command|info", -2, "", NO_KEY, |a, _| of_names(a, some))
+    Spec::new("command|info", -2, "", NO_KEY, |a, _| with_command_names(a, info))
         .about("server", "2.8.13", O_NAMES, "Describes commands")
         .costs(|_| TABLE_STEPS),
-    Spec::new("command|list", 2, "", NO_KEY, |_, _| Ok(Request::constant(names)))
+    Spec::new("command|list", 2, "", NO_KEY, |_, _| Ok(Request::constant(list_names)))
         .about("server", "7.0.0", O_NAMES, "The names of all commands"),
 ];
 
 /// A request that `answer` replies to, given the command names that follow the subcommand.
-fn of_names(args: Args<'_>, answer: fn(&[Bytes], &mut Reply<'_>)) -> Result<Request, Refusal> {
-    let names = topics(args, 2)?;
+fn with_command_names(args: Args<'_>, answer: fn(&[Bytes], &mut Reply<'_>)) -> Result<Request, Refusal> {
+    let names = queried_names(args, 2)?;
     Ok(Request::constant(move |reply| answer(&names, reply)))
 }
 
@@ -46,15 +47,15 @@ fn find(name: &[u8]) -> Option<&'static Spec> {
 }
 
 /// `COMMAND`
-fn all(reply: &mut Reply<'_>) {
+fn describe_all(reply: &mut Reply<'_>) {
     reply.array(commands().count());
     commands().for_each(|spec| describe(spec, reply));
 }
 
 /// `COMMAND INFO`
-fn some(names: &[Bytes], reply: &mut Reply<'_>) {
+fn info(names: &[Bytes], reply: &mut Reply<'_>) {
     if names.is_empty() {
-        return all(reply);
+        return describe_all(reply);
     }
     reply.array(names.len());
     for name in names {
@@ -66,7 +67,7 @@ fn some(names: &[Bytes], reply: &mut Reply<'_>) {
 }
 
 /// `COMMAND LIST`
-fn names(reply: &mut Reply<'_>) {
+fn list_names(reply: &mut Reply<'_>) {
     reply.array(commands().count());
     commands().for_each(|spec| reply.bulk(spec.name.as_bytes()));
 }
@@ -78,9 +79,9 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(spec.name.as_bytes());
     reply.integer(spec.arity);
-    let (blocking, of_blocking) = if spec.may_block { ("blocking", "@blocking") } else { ("", "") };
+    let (blocking, blocking_category) = if spec.may_block { ("blocking", "@blocking") } else { ("", "") };
     let fast = if is_fast && spec.flag != "fast" { "fast" } else { "" };
-    words(reply, &[spec.flag, blocking, fast, spec.movable.map_or("", |_| "movablekeys")]);
+    write_flags(reply, &[spec.flag, blocking, fast, spec.movable.map_or("", |_| "movablekeys")]);
     reply.integer(first);
     reply.integer(last);
     reply.integer(step);
@@ -89,7 +90,7 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
         "write" => "@write",
         _ => "",
     };
-    let of_group = match spec.about.group {
+    let group_category = match spec.about.group {
         "generic" => "@keyspace",
         "string" => "@string",
         "hash" => "@hash",
@@ -105,108 +106,160 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
         "connection" | "cluster" => "@connection",
         _ => "",
     };
-    words(reply, &[category, of_group, if is_fast { "@fast" } else { "@slow" }, of_blocking]);
+    write_flags(reply, &[category, group_category, if is_fast { "@fast" } else { "@slow" }, blocking_category]);
+    // No tips.
     reply.array(0);
-    key_specs(spec, reply);
+    write_key_specs(spec, reply);
     reply.array(subcommands(spec.name).count());
     subcommands(spec.name).for_each(|sub| describe(sub, reply));
 }
 
-/// Writes the positions of the keys, in the format of Redis 7.
-fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
-    let (first, last, step) = spec.keys;
-    reply.array(usize::from(first > 0) + usize::from(spec.movable.is_some()));
-    // Writes one key spec. Its two parts say where the search for keys begins, and how to find them from there. Each is a type with named
-    // numbers.
-    let mut tell = |searches: [(&str, &[(&str, i64)]); 2]| {
-        reply.map(3);
-        reply.bulk(b"flags");
-        words(reply, &[if spec.flag == "write" || spec.flag.is_empty() { "RW" } else { "RO" }]);
-        for (stage, (kind, numbers)) in ["begin_search", "find_keys"].into_iter().zip(searches) {
-            reply.bulk(stage.as_bytes());
-            reply.map(2);
-            ["type", kind, "spec"].iter().for_each(|word| reply.bulk(word.as_bytes()));
-            reply.map(numbers.len() + usize::from(kind == "keyword"));
-            if kind == "keyword" {
-                ["keyword", "STREAMS"].iter().for_each(|word| reply.bulk(word.as_bytes()));
-            }
-            for (name, number) in numbers {
-                reply.bulk(name.as_bytes());
-                reply.integer(*number);
-            }
+/// One of the two parts of a key spec: where the search for keys begins, or how to find them from there.
+#[derive(Clone, Copy)]
+struct KeySpecPart<'a> {
+    kind: &'a str,
+    /// The argument to search for, if the kind is `keyword`.
+    keyword: Option<&'a str>,
+    numbers: &'a [(&'a str, i64)],
+}
+
+impl<'a> KeySpecPart<'a> {
+    fn new(kind: &'a str, numbers: &'a [(&'a str, i64)]) -> Self {
+        Self { kind, keyword: None, numbers }
+    }
+
+    fn write(self, reply: &mut Reply<'_>) {
+        reply.map(2);
+        reply.bulk(b"type");
+        reply.bulk(self.kind.as_bytes());
+        reply.bulk(b"spec");
+        reply.map(self.numbers.len() + usize::from(self.keyword.is_some()));
+        if let Some(keyword) = self.keyword {
+            reply.bulk(b"keyword");
+            reply.bulk(keyword.as_bytes());
         }
-    };
-    if first > 0 {
+        for (name, number) in self.numbers {
+            reply.bulk(name.as_bytes());
+            reply.integer(*number);
+        }
+    }
+}
+
+fn write_key_spec(spec: &Spec, begin_search: KeySpecPart<'_>, find_keys: KeySpecPart<'_>, reply: &mut Reply<'_>) {
+    reply.map(3);
+    reply.bulk(b"flags");
+    write_flags(reply, &[if spec.flag == "write" || spec.flag.is_empty() { "RW" } else { "RO" }]);
+    reply.bulk(b"begin_search");
+    begin_search.write(reply);
+    reply.bulk(b"find_keys");
+    find_keys.write(reply);
+}
+
+/// Writes the *key specs*, Redis 7's format for the positions of a command's keys: one for the fixed keys, and one for the movable keys.
+fn write_key_specs(spec: &Spec, reply: &mut Reply<'_>) {
+    let (first, last, step) = spec.keys;
+    let has_fixed_keys = first > 0;
+    reply.array(usize::from(has_fixed_keys) + usize::from(spec.movable.is_some()));
+    if has_fixed_keys {
         // Redis counts `lastkey` from the first key or, if it is negative, from the end of the arguments.
         let last = if last < 0 { last } else { last - first };
-        tell([("index", &[("index", first)]), ("range", &[("lastkey", last), ("keystep", step), ("limit", 0)])]);
+        write_key_spec(
+            spec,
+            KeySpecPart::new("index", &[("index", first)]),
+            KeySpecPart::new("range", &[("lastkey", last), ("keystep", step), ("limit", 0)]),
+            reply,
+        );
     }
     match spec.movable {
-        Some(MovableKeys::Counted(place)) => {
-            tell([
-                ("index", &[("index", place as i64)]),
-                ("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
-            ]);
+        Some(MovableKeys::Counted(count_index)) => write_key_spec(
+            spec,
+            KeySpecPart::new("index", &[("index", count_index as i64)]),
+            KeySpecPart::new("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
+            reply,
+        ),
+        Some(MovableKeys::Streams(from)) => write_key_spec(
+            spec,
+            KeySpecPart { kind: "keyword", keyword: Some("STREAMS"), numbers: &[("startfrom", from as i64)] },
+            KeySpecPart::new("range", &[("lastkey", -1), ("keystep", 1), ("limit", 2)]),
+            reply,
+        ),
+        Some(MovableKeys::Stored(_)) => {
+            let unknown = KeySpecPart::new("unknown", &[]);
+            write_key_spec(spec, unknown, unknown, reply);
         }
-        Some(MovableKeys::Streams(from)) => tell([
-            ("keyword", &[("startfrom", from as i64)]),
-            ("range", &[("lastkey", -1), ("keystep", 1), ("limit", 2)]),
-        ]),
-        Some(MovableKeys::Stored(_)) => tell([("unknown", &[]); 2]),
         None => {}
     }
 }
 
 /// `COMMAND GETKEYS`
 fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
-    let mut command = LineWords::default();
+    let mut command = OwnedArgs::default();
     args.from(2).for_each(|word| command.push(word));
-    let places = match spec_of(command.args()) {
+    let indexes = match spec_of(command.args()) {
         Ok(spec) if spec.keys == NO_KEY && spec.movable.is_none() => Err("ERR The command has no key arguments"),
         Ok(spec) => key_positions(spec, command.args()).ok_or("ERR Invalid arguments specified for command"),
         Err(_) if find(args.at(2)).is_some() => Err("ERR Invalid number of arguments specified for command"),
         Err(_) => Err("ERR Invalid command specified"),
     };
-    let places = places.map_err(Refusal::new)?;
+    let indexes = indexes.map_err(Refusal::new)?;
     Ok(Request::constant(move |reply| {
-        reply.array(places.len());
-        places.into_iter().for_each(|place| reply.bulk(command.args().at(place)));
+        reply.array(indexes.len());
+        indexes.into_iter().for_each(|index| reply.bulk(command.args().at(index)));
     }))
 }
 
 /// The indexes of the arguments that are keys. `None` if the arguments do not fit the command.
 fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
-    let [first, last, step] = <[i64; 3]>::from(spec.keys).map(|number| number.unsigned_abs() as usize);
-    let last = if spec.keys.1 < 0 { args.len().checked_sub(last)? } else { last };
-    let mut places: Vec<_> = (first.max(1)..=last).step_by(step.max(1)).collect();
+    let mut indexes = fixed_key_positions(spec, args)?;
     match spec.movable {
-        Some(MovableKeys::Counted(place)) => {
-            let count = usize::try_from(parse_i64(args.at(place))?).ok()?;
-            places.extend((count < args.len() - place).then(|| place + 1..=place + count)?);
+        Some(MovableKeys::Counted(count_index)) => {
+            let count = usize::try_from(parse_i64(args.at(count_index))?).ok()?;
+            if count >= args.len() - count_index {
+                return None;
+            }
+            indexes.extend(count_index + 1..=count_index + count);
         }
-        Some(MovableKeys::Stored(from)) => {
-            // Walk through the options, skipping their operands. The key is the operand of the last `STORE` or `STOREDIST`.
-            let stores = |place: &usize| args.is(*place, "STORE") || args.is(*place, "STOREDIST");
-            let has_operand = |place: &usize| stores(place) || args.is(*place, "BY") || args.is(*place, "GET");
-            let options = std::iter::successors(Some(from), |place| Some(place + 1 + usize::from(has_operand(place))));
-            places.extend(
-                options.take_while(|place| place + 1 < args.len()).filter(stores).last().map(|place| place + 1),
-            );
-        }
+        Some(MovableKeys::Stored(from)) => indexes.extend(store_key_position(args, from)),
         Some(MovableKeys::Streams(from)) => {
-            let first = (from..args.len() - 2).find(|place| args.is(*place, "STREAMS"))? + 1;
-            places.extend(first..first + (args.len() - first) / 2);
+            let first = (from..args.len() - 2).find(|index| args.is(*index, "STREAMS"))? + 1;
+            indexes.extend(first..first + (args.len() - first) / 2);
         }
         None => {}
     }
-    Some(places)
+    Some(indexes)
 }
 
-/// Writes the words that are not empty, as a set.
-fn words(reply: &mut Reply<'_>, words: &[&str]) {
-    let words = words.iter().filter(|word| !word.is_empty());
-    reply.set(words.clone().count());
-    words.for_each(|word| reply.simple(word));
+/// The indexes of the keys that are not movable.
+fn fixed_key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
+    if spec.keys == NO_KEY {
+        return Some(Vec::new());
+    }
+    let (first, last, step) = spec.keys;
+    // A negative `last` counts from the end.
+    let last = if last < 0 { args.len().checked_sub(last.unsigned_abs() as usize)? } else { last as usize };
+    Some((first as usize..=last).step_by(step.max(1) as usize).collect())
+}
+
+/// The index of the operand of the last `STORE` or `STOREDIST`, among the options that begin at `index`.
+fn store_key_position(args: Args<'_>, mut index: usize) -> Option<usize> {
+    let mut found = None;
+    while index + 1 < args.len() {
+        let is_store = args.is(index, "STORE") || args.is(index, "STOREDIST");
+        if is_store {
+            found = Some(index + 1);
+        }
+        // Skip an operand, which might itself be the word `STORE`.
+        let has_operand = is_store || args.is(index, "BY") || args.is(index, "GET");
+        index += if has_operand { 2 } else { 1 };
+    }
+    found
+}
+
+/// Writes the flags that are not empty, as a set.
+fn write_flags(reply: &mut Reply<'_>, flags: &[&str]) {
+    let flags = flags.iter().filter(|flag| !flag.is_empty());
+    reply.set(flags.clone().count());
+    flags.for_each(|flag| reply.simple(flag));
 }
 
 /// `COMMAND DOCS`
@@ -215,10 +268,10 @@ fn docs(names: &[Bytes], reply: &mut Reply<'_>) {
         [] => commands().collect(),
         _ => names.iter().filter_map(|name| find(name)).collect(),
     };
-    docs_of(found.into_iter(), reply);
+    write_docs(found.into_iter(), reply);
 }
 
-fn docs_of<'a>(specs: impl Iterator<Item = &'a Spec> + Clone, reply: &mut Reply<'_>) {
+fn write_docs<'a>(specs: impl Iterator<Item = &'a Spec> + Clone, reply: &mut Reply<'_>) {
     reply.map(specs.clone().count());
     for spec in specs {
         reply.bulk(spec.name.as_bytes());
@@ -233,7 +286,7 @@ fn docs_of<'a>(specs: impl Iterator<Item = &'a Spec> + Clone, reply: &mut Reply<
         fields.iter().flat_map(|(name, text)| [name, text]).for_each(|text| reply.bulk(text.as_bytes()));
         if has_subcommands {
             reply.bulk(b"subcommands");
-            docs_of(subcommands(spec.name), reply);
+            write_docs(subcommands(spec.name), reply);
         }
     }
 }
@@ -244,7 +297,7 @@ pub(super) fn help(command: &'static str) -> Request {
         reply.array(1 + 2 * subcommands(command).count());
         reply.simple(&format!("{} <subcommand> [<arg> ...]. Subcommands are:", command.to_uppercase()));
         for spec in subcommands(command) {
-            reply.simple(&spec.word_after(command).unwrap_or_default().to_uppercase());
+            reply.simple(&spec.subcommand_of(command).unwrap_or_default().to_uppercase());
             reply.simple(&format!("    {}.", spec.about.summary));
         }
     })

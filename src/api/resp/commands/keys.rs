@@ -4,10 +4,11 @@ use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, SECOND_KEY, Spec, TWO_KEYS};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, database, integer, syntax};
 use crate::api::resp::keyspace::one_database;
-use crate::api::resp::operation::{Answer, Several, Tally};
+use crate::api::resp::operation::{MultiReadReply, Several};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::views::OutcomeReply;
 use crate::collections::{redis_encoding, stored_bytes};
 use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::store::update::Update;
@@ -60,7 +61,7 @@ const NO_IDLE_TIME: &str = "ERR idle time not tracked: reads leave no trace on k
 
 fn del(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
-        return Ok(Request::write(limits.key(args.at(1))?, Update::del(), Answer::ONE_IF_WRITTEN));
+        return Ok(Request::write(limits.key(args.at(1))?, Update::del(), OutcomeReply::ONE_IF_WRITTEN));
     }
     Ok(Several::DeleteEach(limits.keys(args.from(1))?).into())
 }
@@ -69,7 +70,7 @@ fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.count(usize::from(value.is_some()))));
     }
-    Ok(Several::ReadEach(limits.keys(args.from(1))?, Tally::Count).into())
+    Ok(Several::ReadEach(limits.keys(args.from(1))?, MultiReadReply::Count).into())
 }
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -80,18 +81,18 @@ fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
-        let Some(value) = work.buffer.get(&from) else {
+    Ok(Request::atomic(vec![from.clone(), to.clone()], move |workspace, reply| {
+        let Some(value) = workspace.buffer.get(&from) else {
             reply.error("ERR no such key");
             return Ok(());
         };
-        let is_free = from != to && work.buffer.get(&to).is_none();
+        let is_free = from != to && workspace.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
             // A rename only moves data, so a full quota allows it. `note` names the event for keyspace notifications.
-            work.buffer.set_freeing(true);
-            work.buffer.put(&from, None);
-            work.buffer.put(&to, Some(value));
-            work.buffer.note(&to, "rename_to");
+            workspace.buffer.set_freeing(true);
+            workspace.buffer.put(&from, None);
+            workspace.buffer.put(&to, Some(value));
+            workspace.buffer.note(&to, "rename_to");
         }
         if replaces {
             reply.ok();
@@ -103,20 +104,20 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
 }
 
 fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    // The options begin at argument 3. The number in `takes` is how many operands an option needs.
+    // The options begin at argument 3.
     let (mut options, mut replaces, mut target) = (OptionReader::new(args, 3), false, None);
-    while options.left() > 0 {
-        if options.takes("REPLACE", 0) {
+    while options.remaining() > 0 {
+        if options.take_flag("REPLACE") {
             replaces = true;
-        } else if options.takes("DB", 1) {
-            target = Some(database(options.word())?);
+        } else if options.take_with_operands("DB", 1) {
+            target = Some(database(options.next_arg())?);
         } else {
             return Err(syntax());
         }
     }
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
-        if target.is_some_and(|target| target != work.keyspace.database()) {
+    Ok(Request::atomic(vec![from.clone(), to.clone()], move |workspace, reply| {
+        if target.is_some_and(|target| target != workspace.keyspace.database()) {
             reply.failure(&one_database("COPY"));
             return Ok(());
         }
@@ -124,18 +125,22 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             reply.refusal(&Refusal::new("ERR source and destination objects are the same"));
             return Ok(());
         }
-        let value = work.buffer.get(&from).filter(|_| replaces || work.buffer.get(&to).is_none());
+        let value = workspace.buffer.get(&from).filter(|_| replaces || workspace.buffer.get(&to).is_none());
         reply.count(usize::from(value.is_some()));
         match value {
             // Pages belong to one key, so the collection has to be copied.
             Some(head) if head.is_paged() => {
-                let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.value_type(), true)?;
-                work.buffer.put(&to, Some(copy.expiring(head.expires())));
+                let copy = workspace.encode_collection(
+                    &workspace.flattened(&head, TRANSACTION_BYTES_MAX)?,
+                    head.value_type(),
+                    true,
+                )?;
+                workspace.buffer.put(&to, Some(copy.expiring(head.expires())));
             }
-            Some(value) => work.buffer.put(&to, Some(value)),
+            Some(value) => workspace.buffer.put(&to, Some(value)),
             None => return Ok(()),
         }
-        work.buffer.note(&to, "copy_to");
+        workspace.buffer.note(&to, "copy_to");
         Ok(())
     }))
 }
@@ -150,8 +155,8 @@ fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&Value, &mut Reply<'_>)
 
 /// `SAMPLES` makes no difference: nothing is sampled.
 fn memory_usage(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    for place in (3..args.len()).step_by(2) {
-        if !args.is(place, "SAMPLES") || place + 1 == args.len() || integer(args.at(place + 1))? < 0 {
+    for index in (3..args.len()).step_by(2) {
+        if !args.is(index, "SAMPLES") || index + 1 == args.len() || integer(args.at(index + 1))? < 0 {
             return Err(syntax());
         }
     }

@@ -24,7 +24,7 @@ enum LcsForm {
     Text,
     Length,
     /// The positions of the matches in both values.
-    Places {
+    Indexes {
         /// Leaves out shorter runs.
         run_min: usize,
         with_lengths: bool,
@@ -46,37 +46,37 @@ struct Common {
 
 fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let keys = [limits.key(args.at(1))?, limits.key(args.at(2))?];
-    let (mut is_length, mut are_places, mut run_min, mut with_lengths) = (false, false, 0, false);
+    let (mut is_length, mut wants_indexes, mut run_min, mut with_lengths) = (false, false, 0, false);
     let mut options = OptionReader::new(args, 3);
-    while options.left() > 0 {
-        if options.takes("IDX", 0) {
-            are_places = true;
-        } else if options.takes("LEN", 0) {
+    while options.remaining() > 0 {
+        if options.take_flag("IDX") {
+            wants_indexes = true;
+        } else if options.take_flag("LEN") {
             is_length = true;
-        } else if options.takes("WITHMATCHLEN", 0) {
+        } else if options.take_flag("WITHMATCHLEN") {
             with_lengths = true;
-        } else if options.takes("MINMATCHLEN", 1) {
-            run_min = usize::try_from(integer(options.word())?).unwrap_or(0);
+        } else if options.take_with_operands("MINMATCHLEN", 1) {
+            run_min = usize::try_from(integer(options.next_arg())?).unwrap_or(0);
         } else {
             return Err(syntax());
         }
     }
-    let form = match (is_length, are_places) {
+    let form = match (is_length, wants_indexes) {
         (true, true) => {
             let why = "ERR If you want both the length and indexes, please just use IDX.";
             return Err(Refusal::new(why));
         }
         (true, _) => LcsForm::Length,
-        (_, true) => LcsForm::Places { run_min, with_lengths },
+        (_, true) => LcsForm::Indexes { run_min, with_lengths },
         _ => LcsForm::Text,
     };
-    Ok(Request::query(keys.clone(), move |work, reply| {
-        let [one, other] = keys.each_ref().map(|key| work.buffer.get(key).unwrap_or_default());
+    Ok(Request::query(keys.clone(), move |workspace, reply| {
+        let [one, other] = keys.each_ref().map(|key| workspace.buffer.get(key).unwrap_or_default());
         match check(one.as_bytes(), other.as_bytes()) {
             _ if one.is_collection() || other.is_collection() => {
                 reply.error("ERR The specified keys must contain string values");
             }
-            Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, work.budget)?.answer(form, reply),
+            Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, workspace.budget)?.answer(form, reply),
             Err(why) => reply.failure(&why),
         }
         Ok(())
@@ -108,6 +108,7 @@ impl Common {
         // For each prefix of `other`, the length of its longest common subsequence with the current prefix of `one`.
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
+            // Charge each row again: a budget of time checks its deadline only when it is charged.
             budget.pay(steps(&[], other))?;
             // `diagonal`, `left` and `above` are the neighbours of the current cell in the usual dynamic-programming table.
             let (mut diagonal, mut left) = (0, 0);
@@ -157,7 +158,7 @@ impl Common {
         let (run_min, with_lengths) = match form {
             LcsForm::Text => return reply.bulk(&self.text),
             LcsForm::Length => return reply.count(self.length),
-            LcsForm::Places { run_min, with_lengths } => (run_min, with_lengths),
+            LcsForm::Indexes { run_min, with_lengths } => (run_min, with_lengths),
         };
         let length = |run: &RangeInclusive<usize>| run.end() - run.start() + 1;
         let runs = self.runs.iter().filter(|(run, _)| length(run) >= run_min);
@@ -186,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: LcsForm = LcsForm::Places { run_min: 0, with_lengths: false };
+    const ALL: LcsForm = LcsForm::Indexes { run_min: 0, with_lengths: false };
 
     fn of(one: &[u8], other: &[u8], form: LcsForm) -> Common {
         Common::of(one, other, form, &Budget::of_steps(usize::MAX)).unwrap()
@@ -225,8 +226,8 @@ mod tests {
             prop_assert_eq!(of(one, other, LcsForm::Length).length, common.length);
             for (value, which) in [(one, 0), (other, 1)] {
                 let runs = common.runs.iter().rev().map(|run| if which == 0 { &run.0 } else { &run.1 });
-                let told: Vec<u8> = runs.flat_map(|run| value[run.clone()].iter().copied()).collect();
-                prop_assert_eq!(&told, &common.text);
+                let from_runs: Vec<u8> = runs.flat_map(|run| value[run.clone()].iter().copied()).collect();
+                prop_assert_eq!(&from_runs, &common.text);
             }
             prop_assert_eq!(common.text.len(), common.length);
         }

@@ -105,7 +105,7 @@ fn commands() -> impl Iterator<Item = &'static Spec> + Clone {
 }
 
 fn subcommands(command: &'static str) -> impl Iterator<Item = &'static Spec> + Clone {
-    specs().filter(move |spec| spec.word_after(command).is_some())
+    specs().filter(move |spec| spec.subcommand_of(command).is_some())
 }
 
 /// A command's spec, and its parsed request.
@@ -145,14 +145,14 @@ pub(super) fn spec_named(args: Args<'_>) -> Result<&'static Spec, Refusal> {
 }
 
 fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {
-    specs().find(|sub| sub.word_after(spec.name).is_some_and(|word| args.is(1, word))).ok_or_else(|| {
+    specs().find(|sub| sub.subcommand_of(spec.name).is_some_and(|word| args.is(1, word))).ok_or_else(|| {
         let what = shown(args.at(1));
         let line = format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
         Refusal::new(explained(line, &format!("{}|{what}", spec.name)))
     })
 }
 
-/// Redis' error for an unknown command, which quotes the first arguments. If Redis has the command, `explained` adds why it is missing
+/// Redis' error for an unknown command, which quotes the first arguments. If Redis has the command, it also says why it is missing
 /// here.
 fn unknown(args: Args<'_>) -> Refusal {
     let mut beginning = String::new();

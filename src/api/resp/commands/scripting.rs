@@ -11,7 +11,7 @@ use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_STEPS};
 use crate::api::access::Want;
 use crate::api::admission::budget::Budget;
-use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowered, syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowercase_args, syntax};
 use crate::api::resp::request::{Alone, Job, Request};
 use crate::api::resp::script::{self, ScriptCall, no_script};
 
@@ -31,7 +31,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .counts_keys(2).in_scripts(false),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
-    Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(exist(lowered(a, 2))))
+    Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(exist(lowercase_args(a, 2))))
         .about("scripting", "2.6.0", O_NAMES, "Which of these scripts the node knows"),
     Spec::new("script|flush", -2, "", NO_KEY, flush)
         .about("scripting", "2.6.0", O_NAMES, "Forgets all scripts of the connection's org")
@@ -67,7 +67,7 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {
-    Request::question(move |handler_context, reply| {
+    Request::server_query(move |handler_context, reply| {
         reply.array(digests.len());
         let has = |digest: &Bytes| {
             handler_context.shared.scripts.find(&handler_context.session.keyspace.shard.org, digest).is_some()

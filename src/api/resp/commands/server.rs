@@ -10,7 +10,7 @@ use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
-use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
+use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, queried_names, syntax};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Handler, HandlerContext, Job, Request};
@@ -38,7 +38,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 /// `INFO`. Replies at once, unless the keyspace section is included: counting keys may have to wait, so that takes a `Job`.
 fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
-    let sections = topics(args, 1)?;
+    let sections = queried_names(args, 1)?;
     let names = |words: &[&str]| {
         sections.iter().any(|section| words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(section)))
     };
@@ -57,21 +57,21 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         }
     };
     if !is_exact && !is_default {
-        return Ok(Request::question(without_keyspace));
+        return Ok(Request::server_query(without_keyspace));
     }
     let job = Job::reading(move |context| async move {
         let others = report(&sections, &context.keyspace, &context.caller, &context.shared);
         let lines = if is_exact {
             keyspace_info::exact(context.clone()).await?
         } else {
-            keyspace_info::at_hand(&context).await
+            keyspace_info::best_effort(&context).await
         };
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
     // If the job cannot wait, as in a transaction, a plain `INFO` replies without the keyspace section.
-    let at_once: Handler = Box::new(move |handler_context, reply| without_keyspace(handler_context, reply));
-    Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
+    let fallback: Handler = Box::new(move |handler_context, reply| without_keyspace(handler_context, reply));
+    Ok(Job { fallback: (!is_exact).then_some(fallback), ..job }.into())
 }
 
 /// The reply of `INFO` for these sections, or for the default ones if none is named. Leaves out the keyspace section, whose keys have to
@@ -191,8 +191,8 @@ fn cluster(cluster: &ClusterStatus) -> Vec<String> {
 }
 
 fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
-    let patterns = topics(args, 2)?;
-    Ok(Request::question(move |handler_context, reply| settings(&patterns, handler_context, reply)))
+    let patterns = queried_names(args, 2)?;
+    Ok(Request::server_query(move |handler_context, reply| settings(&patterns, handler_context, reply)))
 }
 
 /// The reply of `CONFIG GET`: the names and values of the settings that match any of the glob `patterns`.

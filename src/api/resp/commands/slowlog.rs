@@ -17,29 +17,29 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("slowlog|get", -2, "admin", NO_KEY, get)
         .about("server", "2.2.12", O_ENTRIES, "The last commands that took long")
         .costs(|_| TABLE_STEPS),
-    Spec::new("slowlog|len", 2, "admin", NO_KEY, |_, _| Ok(Request::question(length)))
+    Spec::new("slowlog|len", 2, "admin", NO_KEY, |_, _| Ok(Request::server_query(length)))
         .about("server", "2.2.12", O_ENTRIES, "How many commands the log has")
         .costs(|_| TABLE_STEPS),
-    Spec::new("slowlog|reset", 2, "admin", NO_KEY, |_, _| Ok(Request::question(reset)))
+    Spec::new("slowlog|reset", 2, "admin", NO_KEY, |_, _| Ok(Request::server_query(reset)))
         .about("server", "2.2.12", O_ENTRIES, "Empties the log")
         .costs(|_| TABLE_STEPS),
     Spec::new("slowlog|help", 2, "", NO_KEY, |_, _| Ok(help("slowlog")))
         .about("server", "6.2.0", O_1, "The subcommands of SLOWLOG"),
 ];
 
-/// Up to `most` entries that the caller may see, each with its id.
-fn visible(handler_context: &HandlerContext<'_>, most: usize) -> Vec<(i64, SlowCommand)> {
+/// Up to `limit` entries that the caller may see, each with its id.
+fn visible(handler_context: &HandlerContext<'_>, limit: usize) -> Vec<(i64, SlowCommand)> {
     let log = handler_context.shared.slow_log.lock();
     log.entries()
         .filter(|(_, command)| handler_context.caller.may(Want::Read(&command.shard)))
-        .take(most)
+        .take(limit)
         .cloned()
         .collect()
 }
 
 fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     // Without a count, ten entries are returned. A count of -1 means all.
-    let most = match args.len() {
+    let limit = match args.len() {
         2 => 10,
         3 => match integer(args.at(2)) {
             Ok(count @ -1..) => usize::try_from(count).unwrap_or(usize::MAX),
@@ -47,8 +47,8 @@ fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         },
         _ => return Err(wrong_arity("slowlog|get")),
     };
-    Ok(Request::question(move |handler_context, reply| {
-        let entries = visible(handler_context, most);
+    Ok(Request::server_query(move |handler_context, reply| {
+        let entries = visible(handler_context, limit);
         reply.array(entries.len());
         for (number, command) in entries {
             reply.array(6);

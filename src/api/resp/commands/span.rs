@@ -16,17 +16,17 @@ impl Span {
     }
 
     /// The positions that the span covers in a value of this `length`. `None` if there are none.
-    pub(super) fn of(self, length: usize) -> Option<RangeInclusive<usize>> {
-        if self.is_backward() { None } else { self.cut(length) }
+    pub(super) fn resolve(self, length: usize) -> Option<RangeInclusive<usize>> {
+        if self.is_backward() { None } else { self.clamp(length) }
     }
 
-    /// Like [`Span::of`], except for a backward span with both ends before the first position: that yields the first position, as in
+    /// Like [`Span::resolve`], except for a backward span with both ends before the first position: that yields the first position, as in
     /// `BITPOS`.
-    pub(super) fn cut(self, length: usize) -> Option<RangeInclusive<usize>> {
+    pub(super) fn clamp(self, length: usize) -> Option<RangeInclusive<usize>> {
         let Self { first, last } = self;
         let count = i64::try_from(length).unwrap_or(i64::MAX);
-        let place = |place: i64| if place < 0 { count.saturating_add(place).max(0) } else { place };
-        let (first, last) = (place(first), place(last).min(count - 1));
+        let position = |position: i64| if position < 0 { count.saturating_add(position).max(0) } else { position };
+        let (first, last) = (position(first), position(last).min(count - 1));
         Some(usize::try_from(first).ok()?..=usize::try_from(last).ok()?).filter(|span| !span.is_empty())
     }
 }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_counted_from_either_end_and_cut_to_what_is_there() {
+    fn positions_count_from_either_end_and_are_clamped_to_the_value() {
         for (first, last, length, expected) in [
             (0, -1, 5, Some(0..=4)),
             (1, 2, 5, Some(1..=2)),
@@ -51,8 +51,8 @@ mod tests {
             (0, 0, 0, None),
             (i64::MIN, i64::MAX, 5, Some(0..=4)),
         ] {
-            assert_eq!(Span { first, last }.of(length), expected, "{first} to {last} of {length}");
+            assert_eq!(Span { first, last }.resolve(length), expected, "{first} to {last} of {length}");
         }
-        assert_eq!(Span { first: -50, last: -100 }.cut(5), Some(0..=0));
+        assert_eq!(Span { first: -50, last: -100 }.clamp(5), Some(0..=0));
     }
 }

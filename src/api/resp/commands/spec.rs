@@ -32,7 +32,7 @@ pub(super) enum MovableKeys {
 /// Redis calls commands of this complexity fast.
 pub(super) const O_1: &str = "O(1)";
 pub(super) const O_LOG: &str = "O(log N) where N is the number of elements";
-pub(super) const O_ANSWERED: &str = "O(N) where N is the number of elements in the reply";
+pub(super) const O_REPLY_LENGTH: &str = "O(N) where N is the number of elements in the reply";
 pub(super) const O_KEYS: &str = "O(N) where N is the number of keys";
 pub(super) const O_LENGTH: &str = "O(N) where N is the length of the value";
 pub(super) const O_NAMES: &str = "O(N) where N is the number of names";
@@ -109,9 +109,9 @@ impl Spec {
         Self { steps, ..self }
     }
 
-    /// The argument at `place` gives the number of keys, which follow it.
-    pub(super) const fn counts_keys(self, place: usize) -> Self {
-        Self { movable: Some(MovableKeys::Counted(place)), is_for_scripts: true, ..self }
+    /// The argument at `index` gives the number of keys, which follow it.
+    pub(super) const fn counts_keys(self, index: usize) -> Self {
+        Self { movable: Some(MovableKeys::Counted(index)), is_for_scripts: true, ..self }
     }
 
     /// The options, which begin at this index, may include `STORE` with a key.
@@ -133,7 +133,7 @@ impl Spec {
     }
 
     /// If this row is a subcommand of `command`, its second word: `id` for `client|id`.
-    pub(super) fn word_after(&self, command: &str) -> Option<&'static str> {
+    pub(super) fn subcommand_of(&self, command: &str) -> Option<&'static str> {
         self.name.strip_prefix(command)?.strip_prefix('|')
     }
 }

@@ -1,21 +1,26 @@
 //! Commands on values as strings of bytes. Pure.
 //!
-//! Each function parses a command into a `Request`. `view` and `read` answer from one value. `write` is one `Update`, with an `Answer` that
-//! turns its outcome into the reply. `edit` and `atomic` run a closure on the transaction buffer, for one key and for several.
+//! Each function parses a command into a `Request`:
+//!
+//! - `view` and `read` answer from one value.
+//! - `write` is one `Update`, with an `OutcomeReply` that turns its outcome into the reply.
+//! - `edit` and `atomic` run a closure on the transaction buffer, for one key and for several.
 
 use super::expiry::{self, Since, Unit};
 use super::span::Span;
 use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong_arity};
-use crate::api::resp::faulty::Unless;
-use crate::api::resp::operation::{Answer, Needs, Several, Tally, WholeValue};
+use crate::api::resp::operation::{MultiReadReply, Several};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::views::{Needs, OutcomeReply, WholeValue};
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Key, Value};
 
-/// `Spec::new` takes the name, the arity (negative: at least that many), the flag, the key positions (first, last, step) and the parser.
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
+/// `costs` replaces the default estimate of the CPU work of parsing.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("get", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, WholeValue)))
@@ -24,9 +29,9 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("set", -3, "write", ONE_KEY, set)
         .about("string", "1.0.0", O_1, "Sets the value of a key")
         .costs(|bytes| ITEM_STEPS + copy_steps(bytes)),
-    Spec::new("setnx", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Absent, Answer::ONE_IF_WRITTEN))
-        .about("string", "1.0.0", O_1, "Sets the value of a key that there is not"),
-    Spec::new("getset", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Always, Answer::BEFORE))
+    Spec::new("setnx", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Absent, OutcomeReply::ONE_IF_WRITTEN))
+        .about("string", "1.0.0", O_1, "Sets the value of a key, unless it has one"),
+    Spec::new("getset", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Always, OutcomeReply::BEFORE))
         .about("string", "1.0.0", O_1, "Sets the value of a key, and returns the one before"),
     Spec::new("setex", 4, "write", ONE_KEY, |a, l| set_expiring("setex", a, l, Unit::Seconds))
         .about("string", "2.0.0", O_1, "Sets a value that expires, in seconds"),
@@ -43,31 +48,38 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("getrange", 4, "readonly", ONE_KEY, get_range)
         .about("string", "2.4.0", O_LENGTH, "Part of the value of a key"),
     Spec::new("substr", 4, "readonly", ONE_KEY, get_range)
-        .about("string", "1.0.0", O_LENGTH, "Part of the value of a key, as GETRANGE tells it"),
+        .about("string", "1.0.0", O_LENGTH, "Part of the value of a key, the same as GETRANGE"),
     Spec::new("setrange", 4, "write", ONE_KEY, set_range)
         .about("string", "2.2.0", O_LENGTH, "Replaces part of the value of a key"),
-    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(l.keys(a.from(1))?, Tally::Values).into()))
+    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(l.keys(a.from(1))?, MultiReadReply::Values).into()))
         .about("string", "1.0.0", O_KEYS, "The values of keys"),
     Spec::new("mset", -3, "write", (1, -1, 2), |a, l| Ok(Several::PutEach(pairs("mset", a, l)?).into()))
-        .about("string", "1.0.1", O_KEYS, "Sets the values of keys: at once, if they are no more than a transaction has"),
+        .about("string", "1.0.1", O_KEYS, "Sets the values of keys, atomically if they fit into one transaction"),
     Spec::new("msetnx", -3, "write", (1, -1, 2), set_all_if_absent)
-        .about("string", "1.0.1", O_KEYS, "Sets the values of keys at once, where none of them has one"),
+        .about("string", "1.0.1", O_KEYS, "Sets the values of keys atomically, if none of them has one"),
 ];
 
 /// Redis' limit on the length of a string. A string within this limit but too long for this node is refused when it is created.
 pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// The index of the option that gives a value's lifetime. The option may be repeated, and then the last one counts.
+/// The option of `SET` or `GETEX` that decides the value's expiry.
 #[derive(Default)]
-struct SetLifetime(Option<usize>);
+struct ExpiryOption {
+    /// Its index among the arguments. The same option may be repeated, and then the last one counts.
+    index: Option<usize>,
+}
 
-impl SetLifetime {
-    /// Consumes the option at `place`, which is either a time or the keyword `word`. Returns the number of arguments consumed.
-    fn take(&mut self, args: Args<'_>, place: usize, word: &str) -> Result<usize, Refusal> {
-        let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(place, name)) && place + 1 < args.len();
-        // No different option has given a lifetime before.
-        let is_alone = self.0.replace(place).is_none_or(|before| args.at(before).eq_ignore_ascii_case(args.at(place)));
-        if is_alone && (is_time || args.is(place, word)) { Ok(1 + usize::from(is_time)) } else { Err(syntax()) }
+impl ExpiryOption {
+    /// Parses the option at `index`. It has to be a time with its operand, or `keyword`: the command's one expiry option that has no
+    /// operand. Returns the number of arguments consumed.
+    fn parse(&mut self, args: Args<'_>, index: usize, keyword: &str) -> Result<usize, Refusal> {
+        let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(index, name)) && index + 1 < args.len();
+        let conflicts = self.index.is_some_and(|earlier| !args.at(earlier).eq_ignore_ascii_case(args.at(index)));
+        if conflicts || !(is_time || args.is(index, keyword)) {
+            return Err(syntax());
+        }
+        self.index = Some(index);
+        Ok(if is_time { 2 } else { 1 })
     }
 }
 
@@ -75,62 +87,63 @@ impl SetLifetime {
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let value = limits.value(args.at(2))?;
-    let (mut condition, mut answer, mut life) = (Condition::Always, Answer::OK_OR_NIL, SetLifetime::default());
-    let mut place = 3;
-    while place < args.len() {
-        place += if let Some((asked, taken)) = condition_at(args, place, limits)? {
+    let (mut condition, mut answer, mut expiry_option) =
+        (Condition::Always, OutcomeReply::OK_OR_NIL, ExpiryOption::default());
+    let mut index = 3;
+    while index < args.len() {
+        index += if let Some((given, arg_count)) = condition_at(args, index, limits)? {
             // Repeating the same condition is allowed.
-            if condition != Condition::Always && condition != asked {
+            if condition != Condition::Always && condition != given {
                 return Err(syntax());
             }
-            condition = asked;
-            taken
-        } else if args.is(place, "GET") {
-            answer = Answer::BEFORE;
+            condition = given;
+            arg_count
+        } else if args.is(index, "GET") {
+            answer = OutcomeReply::BEFORE;
             1
         } else {
-            life.take(args, place, "KEEPTTL")?
+            expiry_option.parse(args, index, "KEEPTTL")?
         };
     }
     // `IFEQ` and `IFNE` compare strings, so their reply is an error for a collection. With `GET` that is so already.
     if matches!(condition, Condition::ValueIs(_) | Condition::ValueIsNot(_)) && answer.needs != Needs::ValueBefore {
-        answer = Answer::OK_IF_COMPARED;
+        answer = OutcomeReply::OK_IF_COMPARED;
     }
-    let change = match life.0 {
+    let change = match expiry_option.index {
         None => Change::Put(value),
-        Some(place) if args.is(place, "KEEPTTL") => Change::PutKeepingExpiry(value),
-        Some(place) => Change::Put(value.expiring(expiry::option("set", args, place, limits)?)),
+        Some(index) if args.is(index, "KEEPTTL") => Change::PutKeepingExpiry(value),
+        Some(index) => Change::Put(value.expiring(expiry::option("set", args, index, limits)?)),
     };
     Ok(Request::write(key, Update { condition, change }, answer))
 }
 
-/// The condition at `place`, if there is one, and how many arguments it has.
-fn condition_at(args: Args<'_>, place: usize, limits: Limits<'_>) -> Result<Option<(Condition, usize)>, Refusal> {
-    let has_value = place + 1 < args.len();
-    Ok(if args.is(place, "NX") {
+/// The condition at `index`, if there is one, and how many arguments it has.
+fn condition_at(args: Args<'_>, index: usize, limits: Limits<'_>) -> Result<Option<(Condition, usize)>, Refusal> {
+    let has_value = index + 1 < args.len();
+    Ok(if args.is(index, "NX") {
         Some((Condition::Absent, 1))
-    } else if args.is(place, "XX") {
+    } else if args.is(index, "XX") {
         Some((Condition::Present, 1))
-    } else if args.is(place, "IFEQ") && has_value {
-        Some((Condition::ValueIs(limits.value(args.at(place + 1))?), 2))
-    } else if args.is(place, "IFNE") && has_value {
-        Some((Condition::ValueIsNot(limits.value(args.at(place + 1))?), 2))
+    } else if args.is(index, "IFEQ") && has_value {
+        Some((Condition::ValueIs(limits.value(args.at(index + 1))?), 2))
+    } else if args.is(index, "IFNE") && has_value {
+        Some((Condition::ValueIsNot(limits.value(args.at(index + 1))?), 2))
     } else {
         None
     })
 }
 
-/// `GETEX`. An invalid time is an error only if the key has a value, and otherwise the reply is nil (`Request::faulty`).
+/// `GETEX`. An invalid time is an error only if the key has a value, and otherwise the reply is nil.
 fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let (mut life, mut place) = (SetLifetime::default(), 2);
-    while place < args.len() {
-        place += life.take(args, place, "PERSIST")?;
+    let (mut expiry_option, mut index) = (ExpiryOption::default(), 2);
+    while index < args.len() {
+        index += expiry_option.parse(args, index, "PERSIST")?;
     }
-    Ok(match life.0.map(|place| expiry::option("getex", args, place, limits)) {
+    Ok(match expiry_option.index.map(|index| expiry::option("getex", args, index, limits)) {
         None => Request::view(key, WholeValue),
-        Some(Ok(to)) => Request::write(key, Update::always(Change::Expire(to)), Answer::BEFORE),
-        Some(Err(refusal)) => Request::faulty(key, refusal, Unless::Absent(None)),
+        Some(Ok(expires)) => Request::write(key, Update::always(Change::Expire(expires)), OutcomeReply::BEFORE),
+        Some(Err(refusal)) => Request::error_if_key_exists(key, refusal, None),
     })
 }
 
@@ -138,17 +151,22 @@ fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
 fn set_expiring(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit) -> Result<Request, Refusal> {
     let expires = expiry::positive(command, integer(args.at(2))?, unit, Since::Now, limits)?;
     let value = limits.value(args.at(3))?.expiring(Some(expires));
-    Ok(Request::write(limits.key(args.at(1))?, Update::put(value), Answer::OK_OR_NIL))
+    Ok(Request::write(limits.key(args.at(1))?, Update::put(value), OutcomeReply::OK_OR_NIL))
 }
 
 /// `SETNX` and `GETSET`.
-fn put(args: Args<'_>, limits: Limits<'_>, condition: Condition, answer: &'static Answer) -> Result<Request, Refusal> {
+fn put(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    condition: Condition,
+    answer: &'static OutcomeReply,
+) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     Ok(Request::write(key, Update { condition, change: Change::Put(limits.value(args.at(2))?) }, answer))
 }
 
 fn get_and_delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::write(limits.key(args.at(1))?, Update::del(), Answer::BEFORE))
+    Ok(Request::write(limits.key(args.at(1))?, Update::del(), OutcomeReply::BEFORE))
 }
 
 fn length(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -156,13 +174,13 @@ fn length(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn answer_length(value: Option<&Value>, reply: &mut Reply<'_>) {
-    if !reply.refuses_collection(value) {
+    if !reply.wrong_type_if_collection(value) {
         reply.count(value.map_or(0, |value| value.as_bytes().len()));
     }
 }
 
 fn append(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    const LENGTH_AFTER: &Answer = &Answer::of(|outcome, reply| {
+    const LENGTH_AFTER: &OutcomeReply = &OutcomeReply::of(|outcome, reply| {
         reply.count(outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len()));
     });
     let key = limits.key(args.at(1))?;
@@ -173,11 +191,11 @@ fn append(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn get_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
-        if reply.refuses_collection(value) {
+        if reply.wrong_type_if_collection(value) {
             return;
         }
         let bytes = value.map(Value::as_bytes).unwrap_or_default();
-        reply.bulk(span.of(bytes.len()).and_then(|span| bytes.get(span)).unwrap_or_default());
+        reply.bulk(span.resolve(bytes.len()).and_then(|span| bytes.get(span)).unwrap_or_default());
     }))
 }
 
@@ -187,14 +205,14 @@ fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if !bytes.is_empty() && offset.saturating_add(bytes.len()) > STRING_BYTES_MAX {
         return Err(Refusal::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    // `end` is also the growth that counts against the quota. `patch` pads the value with zeros to that length.
+    // `end` is also the growth that counts against the quota.
     let end = if bytes.is_empty() { 0 } else { offset + bytes.len() };
-    Ok(Request::edit(limits.key(args.at(1))?, end, move |key, work, reply| {
+    Ok(Request::edit(limits.key(args.at(1))?, end, move |key, workspace, reply| {
         if bytes.is_empty() {
-            answer_length(work.buffer.get(key).as_ref(), reply);
+            answer_length(workspace.buffer.get(key).as_ref(), reply);
             return Ok(());
         }
-        work.patch(key, end, reply, |value, reply| {
+        workspace.patch(key, end, reply, |value, reply| {
             if let Some(part) = value.get_mut(offset..end) {
                 part.copy_from_slice(&bytes);
             }
@@ -208,19 +226,19 @@ fn pairs(command: &str, args: Args<'_>, limits: Limits<'_>) -> Result<Vec<(Key, 
     if args.len().is_multiple_of(2) {
         return Err(wrong_arity(command));
     }
-    let pair = |place| Ok((limits.key(args.at(place))?, limits.value(args.at(place + 1))?));
+    let pair = |index| Ok((limits.key(args.at(index))?, limits.value(args.at(index + 1))?));
     (1..args.len()).step_by(2).map(pair).collect()
 }
 
 fn set_all_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pairs = pairs("msetnx", args, limits)?;
-    Ok(Request::atomic(pairs.iter().map(|(key, _)| key.clone()).collect(), move |work, reply| {
+    Ok(Request::atomic(pairs.iter().map(|(key, _)| key.clone()).collect(), move |workspace, reply| {
         // Every key is read, because the reply depends on each.
-        let is_free = pairs.iter().filter(|(key, _)| work.buffer.get(key).is_some()).count() == 0;
-        if is_free {
-            pairs.iter().for_each(|(key, value)| work.buffer.put(key, Some(value.clone())));
+        let are_all_absent = pairs.iter().filter(|(key, _)| workspace.buffer.get(key).is_some()).count() == 0;
+        if are_all_absent {
+            pairs.iter().for_each(|(key, value)| workspace.buffer.put(key, Some(value.clone())));
         }
-        reply.count(usize::from(is_free));
+        reply.count(usize::from(are_all_absent));
         Ok(())
     }))
 }

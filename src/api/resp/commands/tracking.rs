@@ -16,12 +16,12 @@ use crate::api::resp::tracking::{Tracking, TrackingMode};
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("client|caching", 3, "", NO_KEY, |a, _| Ok(caching(a)))
         .about("connection", "6.0.0", O_1, "Whether the keys of the next command are tracked"),
-    Spec::new("client|getredir", 2, "", NO_KEY, |_, _| Ok(Request::question(|handler_context, reply| reply.integer(handler_context.client.redirect()))))
+    Spec::new("client|getredir", 2, "", NO_KEY, |_, _| Ok(Request::server_query(|handler_context, reply| reply.integer(handler_context.client.redirect()))))
         .about("connection", "6.0.0", O_1, "The connection that gets this one's invalidations"),
     Spec::new("client|tracking", -3, "", NO_KEY, tracking)
         .about("connection", "6.0.0", O_1, "Has this connection told when keys that it has read change")
         .costs(|_| TABLE_STEPS),
-    Spec::new("client|trackinginfo", 2, "", NO_KEY, |_, _| Ok(Request::question(info)))
+    Spec::new("client|trackinginfo", 2, "", NO_KEY, |_, _| Ok(Request::server_query(info)))
         .about("connection", "6.2.0", O_1, "How this connection tracks keys"),
 ];
 

@@ -1,7 +1,7 @@
 //! Runs transactions with explicit conditions and changes, such as those of `/v1/txn`, as commands of a batch. Pure.
 //!
 //! Their results include row versions, but a row that the batch writes has no version until the batch is agreed on. So such a row is
-//! *sealed* when a result reports it: no later command of the batch may write its key. The version is filled in afterwards.
+//! *frozen* when a result reports it: no later command of the batch may write its key. The version is filled in afterwards.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,12 +13,22 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
+/// The approximate memory that an outcome takes, apart from its value.
+const OUTCOME_OVERHEAD_BYTES: usize = 64;
+
+/// The error that makes `transactions.rs` take a transaction out of the executor, and hand it to the Paxos proposer instead. That evaluates
+/// it inside a round, on the current rows, so no other write can come between its read and its write.
+pub(super) fn leave_to_proposer() -> ApiError {
+    crowded_out().into()
+}
+
 /// The result of a transaction in one attempt of a batch. Each outcome keeps only `after`, and for a write omits the value's bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::api::resp) struct EvaluatedTransaction {
     pub(super) transacted: Transacted,
     /// The indexes of the outcomes whose rows the batch writes.
-    sealed: Vec<usize>,
+    #[serde(rename = "sealed")]
+    frozen: Vec<usize>,
 }
 
 impl EvaluatedTransaction {
@@ -34,21 +44,22 @@ impl EvaluatedTransaction {
         let branch = if succeeded { then } else { otherwise };
         // Gets run first, so that they see the rows as they were before the transaction.
         let (gets, writes): (Vec<_>, Vec<_>) = branch.iter().enumerate().partition(|(_, (_, change))| is_get(change));
-        let (mut outcomes, mut sealed) = (Vec::with_capacity(branch.len()), Vec::new());
+        let (mut outcomes, mut frozen) = (Vec::with_capacity(branch.len()), Vec::new());
         for (index, (key, change)) in gets.into_iter().chain(writes) {
-            // The transaction buffer keeps no expired value, so this value would get no version. The error `crowded_out` makes the
-            // caller hand the transaction to the Paxos proposer instead.
+            // The transaction buffer keeps no expired value, so this value would get no version.
             if matches!(change, Change::Put(value) if value.has_expired(buffer.time())) {
-                return Err(ApiError::from(crowded_out()).into());
+                return Err(leave_to_proposer().into());
             }
-            // `false`: the earlier value is not asked for, so a put does not make the batch depend on it.
-            let Outcome { verdict, mut after, .. } = buffer.update(key, &Update::always(change.clone()), false);
+            // A put then does not make the batch depend on the key's earlier value.
+            let needs_earlier_value = false;
+            let Outcome { verdict, mut after, .. } =
+                buffer.update(key, &Update::always(change.clone()), needs_earlier_value);
             if let Verdict::Invalid(why) = verdict {
                 return Err(ApiError::Invalid(why.to_string()).into());
             }
             if after.is_some() && buffer.is_written(key) {
                 buffer.seal(key);
-                sealed.push(index);
+                frozen.push(index);
             }
             if !is_get(change) {
                 after = after.map(|row| Row { value: Value::default(), ..row });
@@ -57,12 +68,12 @@ impl EvaluatedTransaction {
         }
         outcomes.sort_unstable_by_key(|(index, _)| *index);
         let outcomes = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
-        Ok(Self { transacted: Transacted { succeeded, outcomes }, sealed })
+        Ok(Self { transacted: Transacted { succeeded, outcomes }, frozen })
     }
 
-    /// Fills in the version of the sealed rows, once the batch is agreed on.
+    /// Fills in the version of the frozen rows, once the batch is agreed on.
     pub(super) fn set_version(&mut self, version: Ballot) {
-        for index in self.sealed.drain(..) {
+        for index in self.frozen.drain(..) {
             if let Some(Outcome { after: Some(row), .. }) = self.transacted.outcomes.get_mut(index) {
                 row.upd = version;
             }
@@ -72,7 +83,7 @@ impl EvaluatedTransaction {
     /// The approximate size in bytes: the values, plus a fixed overhead for each outcome.
     pub(super) fn weight(&self) -> usize {
         let bytes = |outcome: &Outcome| outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len());
-        self.transacted.outcomes.iter().map(|outcome| 64 + bytes(outcome)).sum()
+        self.transacted.outcomes.iter().map(|outcome| OUTCOME_OVERHEAD_BYTES + bytes(outcome)).sum()
     }
 }
 
@@ -86,7 +97,8 @@ fn holds(key: &Key, condition: &Condition, buffer: &mut TransactionBuffer) -> bo
         return buffer.has_version(key, Some(*version));
     }
     let update = Update { condition: condition.clone(), change: Change::Read };
-    buffer.update(key, &update, true).verdict != Verdict::ConditionFailed
+    let needs_earlier_value = true;
+    buffer.update(key, &update, needs_earlier_value).verdict != Verdict::ConditionFailed
 }
 
 #[cfg(test)]
@@ -99,6 +111,8 @@ mod tests {
     use super::*;
     use crate::clock::ClockOffset;
     use crate::types::Expiry;
+
+    const VALUE_BYTES_MAX: usize = 100;
 
     fn key() -> impl Strategy<Value = Key> {
         "[abc]".prop_map(|name| Key::parse(&name).unwrap())
@@ -122,16 +136,17 @@ mod tests {
             .prop_filter("a key is written twice", |transaction| transaction.check().is_ok())
     }
 
-    /// Executes the waiting transactions as a batch does, up to the first that fails or writes a sealed key. Commits the result to `rows`
+    /// Executes the waiting transactions as a batch does, up to the first that fails or writes a frozen key. Commits the result to `rows`
     /// with this version.
-    fn batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
-        let (mut buffer, mut all) = (TransactionBuffer::new(&*rows, version.0, ClockOffset::NONE, 100), Vec::new());
+    fn run_batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
+        let (mut buffer, mut results) =
+            (TransactionBuffer::new(&*rows, version.0, ClockOffset::NONE, VALUE_BYTES_MAX), Vec::new());
         for transaction in waiting {
             buffer.begin_command();
             match EvaluatedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
                 Ok(mut evaluated) if !buffer.breaks_seal() => {
                     evaluated.set_version(version);
-                    all.push(evaluated.transacted);
+                    results.push(evaluated.transacted);
                 }
                 _ => {
                     buffer.undo_command();
@@ -145,7 +160,7 @@ mod tests {
                 _ => rows.remove(&key),
             };
         }
-        all
+        results
     }
 
     /// The buffer's time is 10, so a value that expires at 11 is evaluated, and one that expires at 10 is refused.
@@ -155,9 +170,47 @@ mod tests {
         for (expires, is_evaluated) in [(11, true), (10, false)] {
             let put = Change::Put(Value::from("v").expiring(Some(Expiry(expires))));
             let transaction = Transaction { then: vec![(key.clone(), put)], ..Transaction::default() };
-            let mut buffer = TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, ClockOffset::NONE, 100);
+            let mut buffer =
+                TransactionBuffer::new(&BTreeMap::<Key, Row>::new(), 10, ClockOffset::NONE, VALUE_BYTES_MAX);
             let evaluated = EvaluatedTransaction::run(&transaction, &mut buffer, &Budget::of_steps(usize::MAX));
             assert_eq!((evaluated.is_ok(), buffer.transaction().when.len()), (is_evaluated, 0));
+        }
+    }
+
+    /// Evaluates one transaction directly on `reference`, and applies its writes with this version.
+    fn run_alone(reference: &mut BTreeMap<Key, Row>, transaction: &Transaction, version: Ballot) -> Transacted {
+        // No client can know the batch's version yet, so no condition may match it. The transaction sees zero instead.
+        let mask_version = |(key, row): (&Key, &Row)| {
+            let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
+            (key.clone(), (Some(Row { upd, ..row.clone() }), upd))
+        };
+        let result = transaction.evaluate(&reference.iter().map(mask_version).collect(), version, VALUE_BYTES_MAX);
+        for (key, op) in transaction.writes(&result) {
+            match op.value() {
+                Some(value) => reference.insert(key.clone(), Row { value: value.clone(), upd: version }),
+                None => reference.remove(key),
+            };
+        }
+        result
+    }
+
+    /// Checks a batched transaction's result against the expected one. `stored_row` finds the row that was stored with a given version.
+    fn assert_same_result<'a>(
+        transaction: &Transaction,
+        actual: &Transacted,
+        expected: &Transacted,
+        stored_row: impl Fn(&Key, Ballot) -> Option<&'a Row>,
+    ) {
+        assert_eq!(actual.succeeded, expected.succeeded);
+        let branch = if actual.succeeded { &transaction.then } else { &transaction.otherwise };
+        for ((key, change), (outcome, expected_outcome)) in
+            branch.iter().zip(actual.outcomes.iter().zip(&expected.outcomes))
+        {
+            assert_eq!(outcome.after.is_some(), expected_outcome.after.is_some());
+            let (Some(row), Some(expected_row)) = (&outcome.after, &expected_outcome.after) else { continue };
+            // Each reported version must be that of a row that was really stored.
+            assert_eq!(stored_row(key, row.upd), Some(&Row { upd: row.upd, value: expected_row.value.clone() }));
+            assert!(!is_get(change) || row.value == expected_row.value);
         }
     }
 
@@ -165,39 +218,21 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(47), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_batch_answers_as_one_transaction_after_the_other_and_tells_only_versions_that_were_stored(
+        fn a_batch_equals_its_transactions_run_one_by_one_and_reports_only_stored_versions(
             transactions in prop::collection::vec(transaction(), 1..24),
         ) {
-            // `rows` is written by batches. `plain` is the reference, written by one transaction at a time.
-            let (mut rows, mut plain, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
+            // `rows` is written by batches, and `reference` by one transaction at a time.
+            let (mut rows, mut reference, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
             for version in (1..).map(Ballot) {
-                let (before, results) = (rows.clone(), batch(&mut rows, waiting, version));
+                let rows_before = rows.clone();
+                let results = run_batch(&mut rows, waiting, version);
                 prop_assert_eq!(results.is_empty(), waiting.is_empty());
-                for (transaction, results) in waiting.iter().zip(&results) {
-                    // No client can know this batch's version yet, so no condition may match it. The reference sees zero instead.
-                    let hidden = |(key, row): (&Key, &Row)| {
-                        let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
-                        (key.clone(), (Some(Row { upd, ..row.clone() }), upd))
-                    };
-                    let expected = transaction.evaluate(&plain.iter().map(hidden).collect(), version, 100);
-                    prop_assert_eq!(results.succeeded, expected.succeeded);
-                    let branch = if results.succeeded { &transaction.then } else { &transaction.otherwise };
-                    for (((key, change), results), expected) in branch.iter().zip(&results.outcomes).zip(&expected.outcomes) {
-                        prop_assert_eq!(results.after.is_some(), expected.after.is_some());
-                        let (Some(results), Some(expected)) = (&results.after, &expected.after) else { continue };
-                        // Each reported version must be that of a row that was really stored, by this batch or before it.
-                        let stored = if results.upd == version { rows.get(key) } else { before.get(key) };
-                        prop_assert_eq!(stored, Some(&Row { upd: results.upd, value: expected.value.clone() }));
-                        prop_assert!(!is_get(change) || results.value == expected.value);
-                    }
-                    for (key, op) in transaction.writes(&expected) {
-                        match op.value() {
-                            Some(value) => plain.insert(key.clone(), Row { value: value.clone(), upd: version }),
-                            None => plain.remove(key),
-                        };
-                    }
+                let stored_row = |key: &Key, upd: Ballot| if upd == version { rows.get(key) } else { rows_before.get(key) };
+                for (transaction, actual) in waiting.iter().zip(&results) {
+                    let expected = run_alone(&mut reference, transaction, version);
+                    assert_same_result(transaction, actual, &expected, stored_row);
                 }
-                prop_assert_eq!(&rows, &plain);
+                prop_assert_eq!(&rows, &reference);
                 waiting = &waiting[results.len()..];
                 if waiting.is_empty() {
                     break;

@@ -5,7 +5,7 @@
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
 //! readers of streams wait in the same queues, and are served by that task.
 //!
-//! `executor.blocked`, here often `table`, holds all waiters of this node (`waiters.rs`).
+//! `executor.blocked` holds all waiters of this node (`waiters.rs`). A stopping node first pauses all pops, and later ends all waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,9 +23,11 @@ use crate::api::access::Want;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::listening::presence::client_hung_up;
-use crate::api::resp::context::{Answered, Context};
-use crate::api::resp::operation::{Awaited, BlockingPop, Program, WAITED_KEYS_MAX};
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::operation::WAITED_KEYS_MAX;
+use crate::api::resp::wait::{Awaited, BlockingPop};
 use crate::api::resp::workers::is_outage;
+use crate::api::resp::workspace::Program;
 use crate::collections::stream::Stream;
 use crate::collections::{Collection as _, Form};
 use crate::replication::register::OnLoss;
@@ -41,81 +43,96 @@ const FRUITLESS_CHECKS_MAX: u32 = 8;
 
 impl Context {
     /// Carries out a blocking pop of the connection numbered `client`.
-    pub(in crate::api::resp) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
+    pub(in crate::api::resp) async fn pop(
+        self,
+        pop: Arc<BlockingPop>,
+        client: i64,
+    ) -> Result<CommandResponse, ApiError> {
         // If the client has left by the time an element is taken, the command `put_back` returns the element to its key.
         let put_back = pop.wait.put_back;
-        let answered = self.take_or_wait(pop, client).await?;
-        let Some(command) = put_back.filter(|_| answered.error.is_none() && self.caller.presence().has_left()) else {
-            return Ok(answered);
+        let response = self.take_or_wait(pop, client).await?;
+        let Some(command) = put_back.filter(|_| response.error.is_none() && self.caller.presence().has_left()) else {
+            return Ok(response);
         };
-        if let Err(why) = Box::pin(self.give_back(command, &answered.out)).await {
+        if let Err(why) = Box::pin(self.give_back(command, &response.out)).await {
             tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
-            // Reply with the element: a TCP client that has only closed its sending side would still receive it.
-            return if why.row().written == Written::No { Ok(answered) } else { Err(why) };
+            // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
+            let is_still_popped = why.row().written == Written::No;
+            return if is_still_popped { Ok(response) } else { Err(why) };
         }
-        Ok(Answered { has_blocked: true, is_last: true, ..self.answer(|reply| reply.failure(&client_hung_up())) })
+        Ok(CommandResponse {
+            has_blocked: true,
+            is_last: true,
+            ..self.answer(|reply| reply.failure(&client_hung_up()))
+        })
     }
 
     /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
-    async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
-        let table = &self.shared.executor.blocked;
-        // `begun` registers the pop: it has its ticket for the queues, and the handle by which the client can be unblocked.
-        let (began, begun) = (self.caller.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
+    async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<CommandResponse, ApiError> {
+        let blocked_clients = &self.shared.executor.blocked;
+        let started_at = self.caller.monotonic();
+        // Gives the pop its ticket for the queues, and the handle by which `CLIENT UNBLOCK` can end it.
+        let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
             sources.iter().try_for_each(|at| self.caller.check(Want::Read(&at.shard)))?;
-            Box::pin(self.begin_read(&pop)).await?;
+            Box::pin(self.prepare_xread(&pop)).await?;
         } else {
             sources.iter().try_for_each(|at| self.check_edit(at))?;
         }
         // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
         match self.try_in_order(&pop, &sources).await {
-            Ok(Some(answered)) => return Ok(answered),
+            Ok(Some(response)) => return Ok(response),
             Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
         // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
         let watch = |at: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(at.clone(), notifier));
-        let (guard, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
-        let time_over = async {
+        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.ticket, watch)?;
+        let timed_out = async {
             match pop.wait.timeout {
                 Some(timeout) => {
-                    tokio::time::sleep(timeout.saturating_sub(self.caller.monotonic().saturating_sub(began))).await;
+                    let elapsed = self.caller.monotonic().saturating_sub(started_at);
+                    tokio::time::sleep(timeout.saturating_sub(elapsed)).await;
                 }
                 None => std::future::pending().await,
             }
         };
-        // Step 4: wait. Giving up also goes through the `answer` channel, and only once no try is in progress. So exactly one result
+        // Step 4: wait. Giving up also goes through the `result_rx` channel, and only once no try is in progress. So exactly one result
         // arrives, and an element that a try has taken is never dropped.
         let give_up = async {
-            let ended = tokio::select! {
-                () = time_over => Ok(None),
+            let result = tokio::select! {
+                () = timed_out => Ok(None),
                 () = self.caller.presence().hung_up() => Err(client_hung_up()),
-                () = table.dismissed() => Ok(Some(no_answer())),
-                answered = begun.unblocker.unblocked(self) => Ok(answered),
+                () = blocked_clients.all_waits_ended() => Ok(Some(close_without_reply())),
+                response = registration.unblocker.unblocked(self) => Ok(response),
             };
-            guard.waiter.withdraw(ended).await;
+            guard.waiter.end_wait(result).await;
         };
-        let ended = tokio::select! {
-            ended = &mut answer => ended,
-            () = give_up => answer.await,
+        let result = tokio::select! {
+            result = &mut result_rx => result,
+            () = give_up => result_rx.await,
         };
-        let ended = ended.unwrap_or_else(|_| Err(ended_early()));
-        // If the client has hung up, end the connection (`is_last`). Otherwise a pop pipelined after this one would take an element.
-        let is_last = matches!(&ended, Err(why) if *why == client_hung_up());
-        let answered = match ended {
-            Ok(Some(answered)) => answered,
+        Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(ended_early()))))
+    }
+
+    /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
+    fn response_after_wait(&self, result: CommandResult) -> CommandResponse {
+        // If the client has hung up, end the connection. Otherwise a pop pipelined after this one would take an element.
+        let has_hung_up = matches!(&result, Err(why) if *why == client_hung_up());
+        let response = match result {
+            Ok(Some(response)) => response,
             Ok(None) => self.answer(|reply| reply.nil_array()),
             Err(why) => self.answer(|reply| reply.failure(&why)),
         };
-        Ok(Answered { has_blocked: true, is_last: is_last || answered.is_last, ..answered })
+        CommandResponse { has_blocked: true, is_last: has_hung_up || response.is_last, ..response }
     }
 
     /// Reads the streams of an `XREAD` at its connection's consistency, and resolves each `$` to the stream's current last id. The read
     /// brings this node's copy up to date, so later tries read only that copy. They need no majority, and so none of them outlasts the
     /// command's timeout.
-    async fn begin_read(&self, pop: &BlockingPop) -> Result<(), ApiError> {
+    async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
         let mut consistency = self.consistency;
         for (key, id) in pop.wait.keys.iter().zip(&**ids) {
@@ -156,44 +173,52 @@ impl Context {
     /// Tries a blocking read of streams, which writes nothing and so needs no latch. `None` if there is no new entry.
     async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
         let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
-        let noted = Arc::clone(&has_found);
-        let program: Program =
-            Box::new(move |work, reply| (pop.program)(work, reply).map(|found| noted.store(found, Ordering::Relaxed)));
-        let answered = self.query(keys, program).await?;
-        Ok(has_found.load(Ordering::Relaxed).then_some(answered))
+        let has_found_in_program = Arc::clone(&has_found);
+        let program: Program = Box::new(move |workspace, reply| {
+            (pop.program)(workspace, reply).map(|found| has_found_in_program.store(found, Ordering::Relaxed))
+        });
+        let response = self.query(keys, program).await?;
+        Ok(has_found.load(Ordering::Relaxed).then_some(response))
     }
 
     /// Tries each key once, until one has an element.
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
-        let (executor, service) = (&self.shared.executor, self.caller.service());
-        // The key is empty in the local copy, and no batch is using it.
-        let is_quiet = |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
         // A single try covers all the streams.
         let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
-        let mut rest = sources;
-        // Pops are withheld, and take nothing, once the node is about to stop.
-        while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
-            // `quiet` counts the next keys that are empty in the local copy and not in use. One quorum read can rule them all out.
-            let many = rest.iter().take(if sources.len() > TRIED_KEYS_MAX { SMALL_KEYS_MAX } else { 0 });
-            let quiet = many.take_while(|at| at.shard == first.shard && is_quiet(at)).count();
-            let (run, behind) = rest.split_at(quiet.max(1));
-            rest = behind;
-            if quiet > 1 && self.has_no_values(&first.shard, run).await? {
+        let has_many_keys = sources.len() > TRIED_KEYS_MAX;
+        let mut remaining = sources;
+        while let Some(first) = remaining.first()
+            && !self.shared.executor.blocked.are_pops_paused()
+        {
+            // Take the next key, or all the next keys that seem empty. One quorum read can rule those out together.
+            let empty_count = if has_many_keys { self.count_leading_empty(&first.shard, remaining) } else { 0 };
+            let (keys, rest) = remaining.split_at(empty_count.max(1));
+            remaining = rest;
+            if empty_count > 1 && self.has_no_values(&first.shard, keys).await? {
                 continue;
             }
-            for at in run {
-                if let Some(answered) = self.try_at(at.clone(), pop, false).await? {
-                    return Ok(Some(answered));
+            for at in keys {
+                if let Some(response) = self.try_at(at.clone(), pop, false).await? {
+                    return Ok(Some(response));
                 }
             }
         }
         Ok(None)
     }
 
+    /// How many of the first `keys` are in `shard`, empty in the local copy, and not used by any batch. At most as many as one small
+    /// transaction can read.
+    fn count_leading_empty(&self, shard: &ShardId, keys: &[Address]) -> usize {
+        let (executor, service) = (&self.shared.executor, self.caller.service());
+        let seems_empty = |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
+        keys.iter().take(SMALL_KEYS_MAX).take_while(|at| at.shard == *shard && seems_empty(at)).count()
+    }
+
     /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
         let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
         let service = self.caller.admit_transaction(shard, &read).await?;
+        // If the round loses to that of another node, it is not retried.
         match Box::pin(service.transact_on_loss(shard, read, None, OnLoss::Return)).await {
             Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
             Err(why) if is_outage(&why) => Err(why),
@@ -210,8 +235,7 @@ impl Context {
             return Err(ApiError::TooLarge(why));
         }
         if pop.wait.target.is_some() || pop.wait.awaited.is_of_streams() {
-            // Refuses keys of several shards.
-            self.gather(keys.iter().chain(&pop.wait.target).collect(), false)?;
+            self.check_same_shard(keys.iter().chain(&pop.wait.target).collect())?;
         }
         let mut seen = BTreeSet::new();
         keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
@@ -223,7 +247,7 @@ impl Context {
         let mut fruitless = 0;
         while let Some(waiters) = self.shared.executor.blocked.waiters_or_close(&at) {
             if self.caller.is_draining() {
-                self.shared.executor.blocked.dismiss();
+                self.shared.executor.blocked.end_all_waits();
             }
             match self.serve(&at, &waiters).await {
                 KeyCheck::Idle => {
@@ -244,26 +268,31 @@ impl Context {
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
         // Counts what the key has to offer, so that no more tries are queued than are likely to succeed.
         let mut ready = Readiness::new(self.caller.service(), at, value.as_ref(), waits);
-        let (table, mut tries) = (&self.shared.executor.blocked, Vec::new());
+        let (blocked_clients, mut tries) = (&self.shared.executor.blocked, Vec::new());
         for waiter in waiters {
-            if !ready.serves(&waiter.pop.wait, &at.key) || !table.is_free(waiter) {
+            if !ready.can_serve(&waiter.pop.wait, &at.key) || !blocked_clients.is_free(waiter) {
                 continue;
             }
             let source = self.first_source(waiter, at).await;
-            let queued = table.reserve_and(waiter, || waiter.context.try_at(source, &waiter.pop, true));
+            let queued = blocked_clients.reserve_and(waiter, || waiter.context.try_at(source, &waiter.pop, true));
             let Some((reserved, result)) = queued else { continue };
             ready.take(&waiter.pop.wait);
             tries.push(async move {
                 let result = result.await;
-                (result.is_err(), reserved.end_try(result))
+                let has_failed = result.is_err();
+                let has_replied = reserved.end_try(result);
+                match (has_replied, has_failed) {
+                    (true, _) => KeyCheck::Served,
+                    // The waiter stays blocked after a transient error.
+                    (false, true) => KeyCheck::Failed,
+                    (false, false) => KeyCheck::Fruitless,
+                }
             });
         }
-        // Each try yields whether it has failed, and whether its waiter got a reply.
         match join_all(tries).await {
-            ended if ended.is_empty() => KeyCheck::Idle,
-            // A try has failed and left its waiter blocked: a transient error.
-            ended if ended.contains(&(true, false)) => KeyCheck::Failed,
-            ended if ended.iter().any(|(_, is_answered)| *is_answered) => KeyCheck::Served,
+            outcomes if outcomes.is_empty() => KeyCheck::Idle,
+            outcomes if outcomes.contains(&KeyCheck::Failed) => KeyCheck::Failed,
+            outcomes if outcomes.contains(&KeyCheck::Served) => KeyCheck::Served,
             _ => KeyCheck::Fruitless,
         }
     }
@@ -286,11 +315,12 @@ impl Context {
 }
 
 /// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.
-fn no_answer() -> Answered {
-    Answered { is_last: true, ..Answered::default() }
+fn close_without_reply() -> CommandResponse {
+    CommandResponse { is_last: true, ..CommandResponse::default() }
 }
 
-/// The outcome of one check of a key.
+/// The outcome of one check of a key, or of one of its tries.
+#[derive(PartialEq, Eq)]
 enum KeyCheck {
     /// The key has no element that a waiter could take.
     Idle,

@@ -1,18 +1,15 @@
-//! The executor's representation of a command, from the moment it is queued until its reply.
+//! A command as the executor sees it: what to run, and the checks of its client's rights and its org's limits.
 //!
-//! - `QueuedCommand` is what to run, with the checks of its client's rights and its org's limits. It may run many times, because a batch
-//!   (commands that share one conditional write) is executed again after a conflict. It is charged only once.
-//! - `QueueEntry` is its position in the schedule, with the channel for its result. An entry waits for the *latches* (locks) of its keys.
-//! - `ArrivedBatch` holds commands that another node, their *origin*, has forwarded to this one, the shard's *home*.
+//! The executor runs commands in *batches*, which share one conditional write. After a conflict a batch is executed again, so a command may
+//! run many times. It is charged to its org only once.
 //!
-//! An *edit* is a read-modify-write command on one key, such as `HSET`. A *step* is a unit of processor work.
+//! A command that is *forwarded* runs on another node, for a client of its *origin*. A *step* is a unit of CPU work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
-use std::time::Duration;
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::access::Want;
@@ -24,13 +21,14 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::PageSupply;
 use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, TransactionBuffer};
 use crate::api::listening::presence::{client_hung_up, client_left};
-use crate::api::resp::atomic::{BatchItem, CommandBatch};
-use crate::api::resp::context::{Answered, Context};
-use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
+use crate::api::resp::atomic::{AtomicGroup, AtomicItem};
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::operation::Single;
+use crate::api::resp::reply::Reply;
 use crate::api::resp::script::ScriptCall;
-use crate::api::resp::sequence::SequenceTag;
+use crate::api::resp::wait::BlockingPop;
+use crate::api::resp::workspace::{Fetch, Workspace};
 use crate::store::transaction::Transaction;
-use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};
 
 /// The most steps that a command may compute on an async task. The limit for edits is low, because many may run concurrently.
@@ -38,7 +36,7 @@ const EDIT_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 const ATOMIC_STEPS_MAX: usize = 2 * SLICE_STEPS;
 
 /// The result of a command. `None` if a pop has found nothing.
-pub(super) type CommandResult = Result<Option<Answered>, ApiError>;
+pub(super) type CommandResult = Result<Option<CommandResponse>, ApiError>;
 
 /// A command with all that is needed to run it, as often as its batch is attempted.
 pub(super) struct QueuedCommand {
@@ -54,18 +52,29 @@ pub(super) struct QueuedCommand {
 }
 
 pub(super) enum CommandWork {
-    /// A read-modify-write command on one key. It makes the value longer by at most `growth` bytes.
+    /// A read-modify-write command on one key, such as `HSET`. It makes the value longer by at most `growth` bytes.
     Edit { single: Single, growth: usize },
     /// One try of a blocking pop, on one of its keys or on all of its streams. `has_blocked` is true if the client is already waiting.
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
-    /// Commands that run atomically. The reply is nil unless the `watched` keys still have these versions.
-    Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
-    /// A transaction over HTTP, already charged to its org's limits. If it loses to other writers (it is *crowded out*), it leaves the
-    /// executor, and the Paxos proposer evaluates it instead.
+    /// A `MULTI`, a script, or a command such as `RENAME`. The reply is nil unless the `watched` keys still have these versions.
+    Atomic { group: AtomicGroup, watched: BTreeMap<Key, RowVersion> },
+    /// A transaction of `/v1/txn`, already charged to its org's limits. If it keeps losing to other writers, it leaves the executor, and
+    /// the Paxos proposer evaluates it instead.
     Transaction { transaction: Transaction, permit: Arc<StartPermit> },
-    /// Runs nothing, and only holds latches on behalf of a batch on another node. `granted` is notified once it has them. They are held
-    /// until the receiver of the reply is dropped.
+    /// Runs nothing, and only holds latches (key locks) on behalf of a batch on another node. `granted` is notified once it has them. They
+    /// are held until the receiver of the reply is dropped.
     Lease { granted: Arc<Notify> },
+}
+
+/// What a run of a command yields besides its reply.
+#[derive(Default)]
+struct RunOutput {
+    /// A pop has found no element, so there is no reply.
+    is_empty_pop: bool,
+    /// The database that a `MULTI` selects.
+    selects: Option<u8>,
+    /// The result of an HTTP transaction.
+    transaction: Option<Box<EvaluatedTransaction>>,
 }
 
 /// Decides the race between a command's first run and its client's timeout.
@@ -100,10 +109,9 @@ impl QueuedCommand {
         work: CommandWork,
         may_write: bool,
     ) -> Arc<Self> {
-        // A blocked pop was charged for its first try, and a transaction before it was queued.
-        let charged = AtomicUsize::new(
-            matches!(work, CommandWork::Pop { has_blocked: true, .. } | CommandWork::Transaction { .. }).into(),
-        );
+        // A blocked pop was charged for its first try, and an HTTP transaction before it was queued.
+        let is_prepaid = matches!(work, CommandWork::Pop { has_blocked: true, .. } | CommandWork::Transaction { .. });
+        let charged = AtomicUsize::new(usize::from(is_prepaid));
         Arc::new(Self { context, shard, keys, work, charged, may_write })
     }
 
@@ -112,8 +120,8 @@ impl QueuedCommand {
     }
 
     pub(super) fn scripts(&self) -> impl Iterator<Item = &ScriptCall> {
-        let items = if let CommandWork::Atomic { batch, .. } = &self.work { &*batch.items } else { &[] };
-        items.iter().filter_map(|item| if let BatchItem::Script(call) = item { Some(call) } else { None })
+        let items = if let CommandWork::Atomic { group, .. } = &self.work { &*group.items } else { &[] };
+        items.iter().filter_map(|item| if let AtomicItem::Script(call) = item { Some(call) } else { None })
     }
 
     /// One try of a blocking pop on the key `from`. A move also names its target, and a read of streams names all its streams.
@@ -135,7 +143,7 @@ impl QueuedCommand {
     /// The command's name in error messages.
     pub(super) fn name(&self) -> &'static str {
         match &self.work {
-            CommandWork::Atomic { batch, .. } => batch.name(),
+            CommandWork::Atomic { group, .. } => group.name(),
             CommandWork::Transaction { .. } => "the transaction",
             _ => "the command",
         }
@@ -152,18 +160,18 @@ impl QueuedCommand {
     }
 
     /// The bytes that the command has added, if they were not known before it ran.
-    pub(super) fn growth_by(&self, effect: CommandEffect) -> Option<u64> {
+    pub(super) fn actual_growth(&self, effect: CommandEffect) -> Option<u64> {
         effect.growth.filter(|_| matches!(self.work, CommandWork::Atomic { .. } | CommandWork::Pop { .. }))
     }
 
-    /// Whether the command is charged by what it has done, as scripts and transactions are. An edit is charged as one write of its
-    /// growth, however large the value is.
-    pub(super) fn is_charged_by_effect(&self) -> bool {
+    /// Whether this is `Atomic` work, such as a script or a `MULTI`. Only its run shows what it reads and writes, so it is charged to its
+    /// org afterwards. Other work is charged beforehand, as one write.
+    pub(super) fn is_atomic(&self) -> bool {
         matches!(self.work, CommandWork::Atomic { .. })
     }
 
     /// Whether the command is skipped once no client waits for its reply. Edits and pops are not skipped.
-    fn ends_with_its_client(&self) -> bool {
+    pub(super) fn ends_with_its_client(&self) -> bool {
         !matches!(self.work, CommandWork::Edit { .. } | CommandWork::Pop { .. })
     }
 
@@ -185,7 +193,8 @@ impl QueuedCommand {
         }
     }
 
-    /// Refuses a blocking pop whose client is no longer there to receive the element.
+    /// Refuses a blocking pop whose client is no longer there to receive the element. A client has *left* if no reply can reach it. It has
+    /// *hung up* already if it has only closed its sending side, which ends a wait but does not cancel the first try.
     pub(super) fn check_pop_client(&self) -> Result<(), ApiError> {
         let presence = self.context.caller.presence();
         match &self.work {
@@ -197,23 +206,19 @@ impl QueuedCommand {
 
     /// Checks rights and limits before the command is forwarded to another node.
     pub(super) async fn admit_to_forward(&self) -> Result<(), ApiError> {
-        // A command that is charged by its effect will run elsewhere, so it is also charged here, one operation for each key it names.
         self.admit().await?;
-        if self.is_charged_by_effect() {
-            self.charge(Want::Read(&self.shard), self.keys.len(), None).await
-        } else {
-            Ok(())
-        }
+        // `Atomic` work is charged after it has run, but it will run elsewhere. So charge one operation for each key that it names.
+        if self.is_atomic() { self.charge(Want::Read(&self.shard), self.keys.len(), None).await } else { Ok(()) }
     }
 
     /// Checks rights and limits after the command has run. Each key counts as one operation, as it would in a command of its own.
     pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
-        if self.is_charged_by_effect() && effect.keys > 0 {
+        if self.is_atomic() && effect.keys > 0 {
             let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
             self.charge(want, effect.keys.max(self.keys.len()), None).await?;
         }
-        match self.growth_by(effect) {
-            Some(more) => self.context.caller.reserve_bytes(&self.shard, more, effect.only_moves).await,
+        match self.actual_growth(effect) {
+            Some(growth) => self.context.caller.reserve_bytes(&self.shard, growth, effect.only_moves).await,
             None => Ok(()),
         }
     }
@@ -237,171 +242,65 @@ impl QueuedCommand {
         copy: &LocalCopy,
         pages: &Arc<PageSupply>,
         budget: &Budget,
-    ) -> Result<Option<Answered>, Stop> {
+    ) -> Result<Option<CommandResponse>, Stop> {
         budget.pay(ITEM_STEPS)?;
         let Context { caller, keyspace, version, .. } = &self.context;
-        // Loads a key that a script or `MULTI` uses without having named it.
         let fetch: Fetch<'_> = &|key, buffer| copy.load(key, caller, buffer, budget);
-        let mut work = Workspace::new(buffer, budget, keyspace, pages, None);
-        // Set below: whether a pop has found anything, the database that a `MULTI` selects, and the result of a transaction.
-        let (mut has_answer, mut selects, mut transaction) = (true, None, None);
-        let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
-            (CommandWork::Atomic { batch, watched }, _) => {
-                // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
-                if !watched.iter().all(|(key, version)| work.buffer.has_version(key, *version)) {
-                    reply.nil_array();
-                    return Ok(());
-                }
-                (work.unnamed, selects) = (Some((&copy.shard, fetch)), batch.selects);
-                batch.run(&mut work, copy, caller, reply)
-            }
-            (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
-            (CommandWork::Pop { pop, .. }, source) => {
-                work.source = source;
-                // A pop only removes or moves data, which is allowed even at the quota.
-                work.buffer.set_freeing(true);
-                work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
-            }
-            (CommandWork::Transaction { transaction: asked, .. }, _) => {
-                EvaluatedTransaction::run(asked, work.buffer, budget)
-                    .map(|evaluated| transaction = Some(Box::new(evaluated)))
-            }
-            (CommandWork::Edit { .. }, None) | (CommandWork::Lease { .. }, _) => Ok(()),
+        let mut workspace = Workspace::new(buffer, budget, keyspace, pages, None);
+        let mut output = RunOutput::default();
+        let mut response = CommandResponse::unless_stopped(*version, |reply| {
+            output = self.run_in(&mut workspace, copy, fetch, reply)?;
+            Ok(())
         })?;
-        // An error among the replies of a transaction is not an error of `EXEC` itself.
-        answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
+        // An error among the replies of a `MULTI` is not an error of `EXEC` itself.
+        response.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { group, .. } if group.is_multi));
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * buffer.bytes())?;
-        let mut share = caller.answer_share(&self.shard.org);
-        share.resize(answered.out.len())?;
-        Ok(has_answer.then_some(Answered { share: Some(share), selects, transaction, ..answered }))
+        let mut reply_memory = caller.answer_share(&self.shard.org);
+        reply_memory.resize(response.out.len())?;
+        let RunOutput { is_empty_pop, selects, transaction } = output;
+        Ok((!is_empty_pop).then_some(CommandResponse { share: Some(reply_memory), selects, transaction, ..response }))
     }
-}
 
-/// The name of a latch. The schedule runs commands that need the same latch in order.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum LatchName {
-    Key(Address),
-    /// Orders one connection's *sequence*: its scripts, transactions and moves in flight. The number identifies the connection. Every latch
-    /// belongs to one shard, so that every batch does too.
-    Connection(ShardId, i64),
-}
-
-impl LatchName {
-    pub(super) fn of(shard: &ShardId, key: &Key) -> Self {
-        Self::Key(Address { shard: shard.clone(), key: key.clone() })
-    }
-}
-
-/// An entry of the schedule: one command of a local client, or a batch that another node has forwarded.
-pub(super) struct QueueEntry {
-    pub(super) source: EntrySource,
-    /// When the entry was queued, by the monotonic clock.
-    pub(super) since: Duration,
-    /// Set if the command is part of its connection's sequence.
-    pub(super) sequence: Option<Arc<SequenceTag>>,
-    /// The size of an edit's value in bytes, if its connection has just read it.
-    pub(super) found: Option<usize>,
-    /// The trace span of the wait. It ends when a batch starts to run the entry.
-    pub(super) waiting: Option<TraceSpan>,
-    /// The entry gets a batch of its own: it is a lease, or it was in a refused batch and may have caused the refusal.
-    pub(super) is_alone: bool,
-    /// The entry cannot be forwarded.
-    pub(super) is_local_only: bool,
-    /// How often the entry was queued again to wait for a key that it had not named.
-    pub(super) requeues: u8,
-}
-
-/// Who waits for an entry, with the channel for its result: a client of this node, or another node that has forwarded commands.
-pub(super) enum EntrySource {
-    Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
-    Origin(Box<ArrivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
-}
-
-/// The commands that another node has forwarded for its clients.
-pub(super) struct ArrivedBatch {
-    /// The key of the receipt, the row in which the home records the replies.
-    pub(super) receipt: Key,
-    /// The batch's number among those that use this receipt.
-    pub(super) number: u64,
-    /// The hot keys that are the reason for forwarding.
-    pub(super) hot: Vec<Key>,
-    /// The bytes that remain of the org's quota on the origin.
-    pub(super) bytes_left: Option<u64>,
-    pub(super) commands: Vec<Arc<QueuedCommand>>,
-}
-
-/// Why a forwarded batch has left no receipt, as far as the home knows.
-pub(super) enum ForwardError {
-    /// The first command failed, and none has run.
-    Failed(ApiError),
-    /// The origin has to run the first command itself.
-    Returned,
-    /// The receipt's row does not allow the forwarded batch to run.
-    Closed,
-    /// The batch was not agreed on.
-    Batch(ApiError),
-}
-
-impl QueueEntry {
-    pub(super) fn new(source: EntrySource, since: Duration) -> Self {
-        Self {
-            source,
-            since,
-            sequence: None,
-            found: None,
-            waiting: None,
-            is_alone: false,
-            is_local_only: false,
-            requeues: 0,
+    /// Does the command's work, and writes its reply. `fetch` loads a key that a script or `MULTI` uses without having named it.
+    fn run_in<'a>(
+        &'a self,
+        workspace: &mut Workspace<'a>,
+        copy: &'a LocalCopy,
+        fetch: Fetch<'a>,
+        reply: &mut Reply<'_>,
+    ) -> Result<RunOutput, Stop> {
+        let mut output = RunOutput::default();
+        match &self.work {
+            CommandWork::Atomic { group, watched } => {
+                // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
+                if !watched.iter().all(|(key, version)| workspace.buffer.has_version(key, *version)) {
+                    reply.nil_array();
+                    return Ok(output);
+                }
+                workspace.unnamed = Some((&copy.shard, fetch));
+                group.run(workspace, copy, &self.context.caller, reply)?;
+                output.selects = group.selects;
+            }
+            CommandWork::Edit { single, .. } => {
+                if let Some(key) = self.keys.first() {
+                    workspace.command(|workspace| single.apply(key, workspace, reply))?;
+                }
+            }
+            CommandWork::Pop { pop, .. } => {
+                workspace.source = self.keys.first();
+                // A pop only removes or moves data, which is allowed even at the quota.
+                workspace.buffer.set_freeing(true);
+                let has_found = workspace.command(|workspace| (pop.program)(workspace, reply))?;
+                output.is_empty_pop = !has_found;
+            }
+            CommandWork::Transaction { transaction, .. } => {
+                let evaluated = EvaluatedTransaction::run(transaction, workspace.buffer, workspace.budget)?;
+                output.transaction = Some(Box::new(evaluated));
+            }
+            CommandWork::Lease { .. } => {}
         }
-    }
-
-    pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
-        match &self.source {
-            EntrySource::Client(command, _) => std::slice::from_ref(command),
-            EntrySource::Origin(forwarded_batch, _) => &forwarded_batch.commands,
-        }
-    }
-
-    pub(super) fn is_lease(&self) -> bool {
-        self.commands().first().is_some_and(|command| matches!(command.work, CommandWork::Lease { .. }))
-    }
-
-    /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection.
-    pub(super) fn waits_since(&self) -> Duration {
-        self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
-    }
-
-    /// Whether the entry should no longer run. That holds for a script or transaction whose connection was killed or whose client has
-    /// given up. In a shard with workers, it also holds for any command that has waited beyond the usual timeout and whose client has
-    /// left, because the client library may have sent the command again.
-    pub(super) fn is_abandoned(&self) -> bool {
-        let EntrySource::Client(command, answer) = &self.source else { return false };
-        let Context { caller, shared, .. } = &command.context;
-        (command.ends_with_its_client() && answer.is_closed())
-            || (shared.workers.has_any()
-                && caller.monotonic() >= self.since + caller.timeout(None)
-                && shared.workers.has_any_in(&command.shard)
-                && caller.presence().has_left())
-    }
-
-    /// Fails the entry with an error that none of its commands has caused.
-    pub(super) fn fail(self, why: ApiError) {
-        // A client that has disconnected needs no reply.
-        match self.source {
-            EntrySource::Client(_, answer) => drop(answer.send(Err(why))),
-            EntrySource::Origin(_, answer) => drop(answer.send(Err(ForwardError::Batch(why)))),
-        }
-    }
-
-    /// Waits until the entry's client abandons it, or its origin cancels it.
-    pub(super) async fn abandoned(&mut self) {
-        match &mut self.source {
-            EntrySource::Client(command, answer) if command.ends_with_its_client() => answer.closed().await,
-            EntrySource::Client(..) => std::future::pending().await,
-            EntrySource::Origin(_, answer) => answer.closed().await,
-        }
+        Ok(output)
     }
 }
 

@@ -5,7 +5,7 @@
 //! `HomeAnswer`s. The replies to the commands come another way, in a *receipt*: a replicated row that the home writes together with their
 //! effects.
 //!
-//! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent (its *words*),
+//! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent,
 //! and the home parses them again.
 //!
 //! An origin that runs a batch itself may ask for a *lease* instead: the home then keeps other commands off those keys for a while.
@@ -22,10 +22,10 @@ use crate::api::access::Want;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::api::resp::args::{Limits, Refusal};
-use crate::api::resp::atomic::{BatchItem, CommandBatch};
+use crate::api::resp::atomic::{AtomicGroup, AtomicItem};
 use crate::api::resp::commands::parse;
 use crate::api::resp::context::Context;
-use crate::api::resp::inline::LineWords;
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::operation::{Operation, Several};
 use crate::api::resp::reply::Version;
@@ -37,6 +37,13 @@ use crate::types::{Key, ShardId};
 
 /// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
 pub(in crate::api::resp) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
+
+// Generous estimates of what the encoding adds to a key, to an item of an HTTP transaction, and to a command.
+const KEY_FRAMING_BYTES: usize = 16;
+const ITEM_FRAMING_BYTES: usize = 64;
+const COMMAND_FRAMING_BYTES: usize = 512;
+/// Allows for a key being sent several times, for example as named, as watched and as hot.
+const KEY_COPIES: usize = 4;
 
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
@@ -72,22 +79,25 @@ pub(super) struct ForwardedBatch {
 /// The answers of a call. The replies themselves come with the receipt.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum HomeAnswer {
-    /// A heartbeat: the home is alive, and has the forwarded batch. Any other answer is the last of its call.
+    /// A heartbeat: the home is alive, and still working on the request. No answer follows any of the others.
     Working,
-    /// The lease has begun.
+    /// The lease has begun. The call stays open for as long as the lease lasts.
     Granted,
     /// The outcome of the forwarded batch is in the receipt.
     SeeReceipt,
-    /// The home does not know one of the scripts. After this answer and those below, nothing of the batch has run, and nothing will.
+    /// The home does not know one of the scripts. After this answer and those below, the batch has written nothing, and never will.
     NeedsScripts,
     /// The reply to the first command, which has failed.
     Failed(RecordedReply),
     /// The origin has to run the first command itself.
-    Returned,
-    /// The receipt's row does not allow the batch to run: it has expired, or already has this number or a later one.
-    Closed,
+    #[serde(rename = "Returned")]
+    RunAtOrigin,
+    /// The receipt has expired, or already has this batch's number or a later one.
+    #[serde(rename = "Closed")]
+    ReceiptUnusable,
     /// The node cannot serve as a home at the moment, for example because it is stopping or is no replica of the shard.
-    Unfit,
+    #[serde(rename = "Unfit")]
+    CannotBeHome,
 }
 
 /// One command, with the settings of its connection that the home needs to run it and to encode its reply.
@@ -107,9 +117,9 @@ pub(super) struct ForwardedCommand {
 #[derive(Serialize, Deserialize)]
 enum ForwardedWork {
     /// A read-modify-write command on one key, such as `HSET`.
-    Edit(Arc<LineWords>),
+    Edit(Arc<OwnedArgs>),
     /// One try of a blocking pop. It does not block at the home.
-    Pop(Arc<LineWords>),
+    Pop(Arc<OwnedArgs>),
     /// A `MULTI`, a script or a command on several keys. `watched` has the versions that `WATCH` saw.
     Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
     /// A transaction with explicit conditions and changes, as in `/v1/txn`.
@@ -120,11 +130,13 @@ enum ForwardedWork {
 #[derive(Serialize, Deserialize)]
 enum ForwardedItem {
     /// An ordinary command, as its arguments.
-    Words(Arc<LineWords>),
+    #[serde(rename = "Words")]
+    Args(Arc<OwnedArgs>),
     /// A script, named by its digest. Its text is sent only if the home asks for it.
     Script { digest: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool },
     /// The reply to a command about the connection, which the origin has already computed.
-    Answered(Bytes),
+    #[serde(rename = "Answered")]
+    ReadyReply(Bytes),
 }
 
 /// Why a home cannot run a command.
@@ -145,57 +157,60 @@ impl QueuedCommand {
     /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { caller, keyspace, .. } = &self.context;
-        // `keyspace.home()` is the shard of database 0. It has nothing to do with the home node.
         caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.home()))
     }
 
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
     /// example because its arguments were not kept.
     pub(super) fn forwarded_bytes(&self) -> Option<usize> {
-        // A generous estimate: a key may be sent several times (as named, watched and hot), each time with some framing. The 64 and 512
-        // below allow for the framing of a transaction's item and of the command.
-        let keys = self.keys.iter().map(|key| 4 * (key.as_str().len() + 16)).sum::<usize>();
+        let keys = self.keys.iter().map(|key| KEY_COPIES * (key.as_str().len() + KEY_FRAMING_BYTES)).sum::<usize>();
         let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
-        let words = match &self.work {
+        let raw_args = match &self.work {
             // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
-            CommandWork::Atomic { batch, .. } if batch.selects.is_some() => return None,
-            CommandWork::Atomic { batch, .. } if batch.is_multi => {
-                let answers =
-                    batch.items.iter().map(|item| if let BatchItem::Answered(out) = item { out.len() } else { 0 });
-                batch.words.as_ref()?.iter().map(|words| words.weight()).chain(answers).sum()
+            CommandWork::Atomic { group, .. } if group.selects.is_some() => return None,
+            CommandWork::Atomic { group, .. } if group.is_multi => {
+                let ready_replies =
+                    group.items.iter().map(|item| if let AtomicItem::ReadyReply(out) = item { out.len() } else { 0 });
+                group.raw_args.as_ref()?.iter().map(|raw_args| raw_args.weight()).chain(ready_replies).sum()
             }
             CommandWork::Transaction { transaction: transaction @ Transaction { when, then, otherwise }, .. } => {
-                transaction.weight() + 64 * (when.len() + then.len() + otherwise.len())
+                transaction.weight() + ITEM_FRAMING_BYTES * (when.len() + then.len() + otherwise.len())
             }
-            _ => self.context.words.as_ref()?.weight(),
+            _ => self.context.raw_args.as_ref()?.weight(),
         };
-        Some(512 + keys + scripts + words).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
+        Some(COMMAND_FRAMING_BYTES + keys + scripts + raw_args).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
     }
 }
 
 impl ForwardedCommand {
     /// Packs a command at its origin. `None` for a lease, or if the command's arguments were not kept.
     pub(super) fn of(command: &QueuedCommand) -> Option<Self> {
-        let Context { keyspace, version, words, .. } = &command.context;
+        let Context { keyspace, version, raw_args, .. } = &command.context;
         let work = match &command.work {
-            CommandWork::Edit { .. } => ForwardedWork::Edit(words.clone()?),
-            CommandWork::Pop { .. } => ForwardedWork::Pop(words.clone()?),
+            CommandWork::Edit { .. } => ForwardedWork::Edit(raw_args.clone()?),
+            CommandWork::Pop { .. } => ForwardedWork::Pop(raw_args.clone()?),
             CommandWork::Transaction { transaction, .. } => ForwardedWork::Transaction(transaction.clone()),
             CommandWork::Lease { .. } => return None,
-            CommandWork::Atomic { batch, watched } => {
-                let words = if batch.is_multi { batch.words.as_deref()? } else { words.as_slice() };
+            CommandWork::Atomic { group, watched } => {
+                let raw_args = if group.is_multi { group.raw_args.as_deref()? } else { raw_args.as_slice() };
                 ForwardedWork::Atomic {
-                    items: batch.items.iter().zip(words).map(|(item, words)| ForwardedItem::of(item, words)).collect(),
-                    is_multi: batch.is_multi,
+                    items: group
+                        .items
+                        .iter()
+                        .zip(raw_args)
+                        .map(|(item, raw_args)| ForwardedItem::of(item, raw_args))
+                        .collect(),
+                    is_multi: group.is_multi,
                     watched: watched.iter().map(|(key, version)| (key.clone(), *version)).collect(),
                 }
             }
         };
-        // `is_charged_by_effect` is true for `Atomic` work, of which it is known only afterwards whether it writes.
+        // Unless the work is atomic, the origin has already checked the rights that it needs.
+        let may_write = !command.is_atomic() || command.has_all_rights();
         Some(Self {
             keyspace: keyspace.clone(),
             is_resp3: *version == Version::Resp3,
-            may_write: !command.is_charged_by_effect() || command.has_all_rights(),
+            may_write,
             keys: command.keys.clone(),
             work,
         })
@@ -206,27 +221,29 @@ impl ForwardedCommand {
         !matches!(self.work, ForwardedWork::Transaction(_))
     }
 
-    /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked that the client may read.
+    /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked the client's. Only for `Atomic`
+    /// work could it not know whether the command writes. `may_write` covers that.
     pub(super) fn unpack(self, shard: &ShardId, context: &Context) -> Result<Arc<QueuedCommand>, UnpackError> {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };
         let work = match self.work {
-            ForwardedWork::Edit(words) => match parsed(&words, &context)? {
+            ForwardedWork::Edit(raw_args) => match parsed(&raw_args, &context)? {
                 Request::OnKey(_, single) => CommandWork::Edit { growth: single.growth(), single },
                 _ => return Err(UnpackError::Refused),
             },
-            ForwardedWork::Pop(words) => match (parsed(&words, &context)?, self.keys.into_iter().next()) {
+            ForwardedWork::Pop(raw_args) => match (parsed(&raw_args, &context)?, self.keys.into_iter().next()) {
                 (Request::Alone(Alone::Keys(Several::Blocking(pop))), Some(key)) => {
-                    // `false` is `has_blocked`: the home treats each try as a first one.
-                    return Ok(QueuedCommand::pop(context, Address { shard: shard.clone(), key }, pop, false));
+                    // The home treats each try as a first one.
+                    let has_blocked = false;
+                    return Ok(QueuedCommand::pop(context, Address { shard: shard.clone(), key }, pop, has_blocked));
                 }
                 _ => return Err(UnpackError::Refused),
             },
             ForwardedWork::Transaction(transaction) => CommandWork::Transaction { transaction, permit: Arc::default() },
             ForwardedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
-                let batch = CommandBatch { items, is_multi, ..CommandBatch::default() };
-                CommandWork::Atomic { batch, watched: watched.into_iter().collect() }
+                let group = AtomicGroup { items, is_multi, ..AtomicGroup::default() };
+                CommandWork::Atomic { group, watched: watched.into_iter().collect() }
             }
         };
         Ok(QueuedCommand::with_rights(context, shard.clone(), self.keys, work, self.may_write))
@@ -234,11 +251,13 @@ impl ForwardedCommand {
 }
 
 impl ForwardedItem {
-    fn of(item: &BatchItem, words: &Arc<LineWords>) -> Self {
+    fn of(item: &AtomicItem, raw_args: &Arc<OwnedArgs>) -> Self {
         match item {
-            BatchItem::Operation(_) | BatchItem::Timed(..) | BatchItem::Publish(_) => Self::Words(Arc::clone(words)),
-            BatchItem::Answered(out) => Self::Answered(out.clone().freeze()),
-            BatchItem::Script(call) => Self::Script {
+            AtomicItem::Operation(_) | AtomicItem::TimeDependent(..) | AtomicItem::Publish(_) => {
+                Self::Args(Arc::clone(raw_args))
+            }
+            AtomicItem::ReadyReply(out) => Self::ReadyReply(out.clone().freeze()),
+            AtomicItem::Script(call) => Self::Script {
                 digest: call.digest_text(),
                 keys: call.keys.clone(),
                 arguments: call.arguments.clone(),
@@ -247,17 +266,17 @@ impl ForwardedItem {
         }
     }
 
-    fn unpack(self, context: &Context) -> Result<BatchItem, UnpackError> {
+    fn unpack(self, context: &Context) -> Result<AtomicItem, UnpackError> {
         Ok(match self {
-            Self::Answered(out) => BatchItem::Answered(out.into()),
+            Self::ReadyReply(out) => AtomicItem::ReadyReply(out.into()),
             Self::Script { digest, keys, arguments, is_read_only } => {
                 let call = ScriptCall::of_digest(digest, keys, arguments, is_read_only);
-                BatchItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
+                AtomicItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
-            Self::Words(words) => parse_item(&words, &context.caller, |request| match request {
-                Request::OnKey(key, single) => Ok(BatchItem::Operation(Operation::Single(key, single))),
+            Self::Args(raw_args) => parse_item(&raw_args, &context.caller, |request| match request {
+                Request::OnKey(key, single) => Ok(AtomicItem::Operation(Operation::Single(key, single))),
                 Request::Alone(Alone::Keys(several)) => Ok(several.into()),
-                Request::Publish(publish) => Ok(BatchItem::Publish(publish)),
+                Request::Publish(publish) => Ok(AtomicItem::Publish(publish)),
                 _ => Err(UnpackError::Refused),
             })?,
         })
@@ -265,8 +284,8 @@ impl ForwardedItem {
 }
 
 /// Parses a command's arguments with this node's limits and clock.
-pub(super) fn parsed(words: &LineWords, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
+pub(super) fn parsed(raw_args: &OwnedArgs, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
-    Ok(parse(words.args(), limits)?.1)
+    Ok(parse(raw_args.args(), limits)?.1)
 }

@@ -19,7 +19,7 @@ use metrics::counter;
 
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest};
-use super::outbound::{OutboundBatch, OwnReceipt, SentBatch};
+use super::outbound::{ForwardResult, OriginReceipt, OutboundBatch};
 use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::execution::attempts::is_refused;
@@ -29,7 +29,7 @@ use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::unchanged_since;
 use crate::api::listening::presence::Presence;
 use crate::api::resp::Shared;
-use crate::api::resp::context::Answered;
+use crate::api::resp::context::CommandResponse;
 use crate::api::resp::workers::{is_outage, retry_in_outage};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::update::{Change, Row, Update};
@@ -79,13 +79,16 @@ impl Forwarder {
     /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<Home> {
         let Self { service, shared, shard } = self;
-        // The receipt is an internal row that is read from this node's copy. So there must be a copy, and the cluster must not have
-        // refused internal rows (pages). A home would not see this node's local writes (`has_any_own`), which are not agreed on yet.
-        let is_ready = service.replicator.has_copy(shard)
-            && !service.store().resident(shard).is_some_and(|shard| shard.has_any_own())
-            && !service.is_draining()
-            && service.recent_refusal_of_pages().is_none();
-        let (peers, now) = (service.peers.get().filter(|_| is_ready)?, service.monotonic());
+        // The receipt is read from this node's copy, so there must be one.
+        let has_copy = service.replicator.has_copy(shard);
+        // A home would not see this node's local writes, which are not agreed on yet.
+        let has_local_writes = || service.store().resident(shard).is_some_and(|shard| shard.has_any_own());
+        // A receipt is an internal row, like a collection's page. Those need a protocol level that the cluster may have refused.
+        let allows_internal_rows = || service.recent_refusal_of_pages().is_none();
+        if !has_copy || has_local_writes() || service.is_draining() || !allows_internal_rows() {
+            return None;
+        }
+        let (peers, now) = (service.peers.get()?, service.monotonic());
         peers.home(shard, |node| !shared.executor.outbound.is_avoided(node, now))
     }
 
@@ -106,88 +109,76 @@ impl Forwarder {
             if batches.is_empty() {
                 return;
             }
-            let SentBatch { results, mut is_returned } = self.forward(&batches, &mut receipt).await;
-            // The results cover a prefix of all the commands. Deal them out to the batches. `is_returned` (the command has to run on
-            // this node) is about the first command without a result, so only that command's batch gets it.
+            let ForwardResult { results, mut next_runs_locally } = self.forward(&batches, &mut receipt).await;
+            // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
+            // command without a result, so only that command's batch gets it.
             let mut results = results.into_iter();
             for OutboundBatch { commands, done, .. } in batches {
                 let results: Vec<_> = results.by_ref().take(commands.len()).collect();
-                let is_returned = results.len() < commands.len() && std::mem::take(&mut is_returned);
-                let _ = done.send(SentBatch { results, is_returned });
+                let next_runs_locally = results.len() < commands.len() && std::mem::take(&mut next_runs_locally);
+                let _ = done.send(ForwardResult { results, next_runs_locally });
             }
         }
     }
 
     /// Forwards the batches as one. After an error the receipt's state is not known, so it is not used again.
-    async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OwnReceipt>) -> SentBatch {
+    async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OriginReceipt>) -> ForwardResult {
         let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
         let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
         let forwarded = self.try_to_forward(&commands, hot, receipt).await;
         forwarded.unwrap_or_else(|why| {
             *receipt = None;
-            SentBatch { results: commands.iter().map(|_| Err(why.clone())).collect(), is_returned: false }
+            ForwardResult::of(commands.iter().map(|_| Err(why.clone())).collect())
         })
     }
 
-    /// Sends the commands to the home as one batch, with the receipt `own`, which is created if there is none. An error applies to all the
-    /// commands. An empty `SentBatch` means that none has run, and that they may be forwarded again.
+    /// Sends the commands to the home as one batch, with `current_receipt`, which is created if there is none. An error applies to all the
+    /// commands.
     async fn try_to_forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
         hot: Vec<Key>,
-        own: &mut Option<OwnReceipt>,
-    ) -> Result<SentBatch, ApiError> {
+        current_receipt: &mut Option<OriginReceipt>,
+    ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
-        let _token = self.service.begin_unless_draining()?;
-        // The result that makes the first command run on this node instead.
-        let returned = || Ok(SentBatch { results: Vec::new(), is_returned: true });
+        let _in_flight = self.service.begin_unless_draining()?;
         // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
-        if own.is_none() {
-            *own = match self.create_receipt().await {
+        if current_receipt.is_none() {
+            *current_receipt = match self.create_receipt().await {
                 // A full disk may refuse the receipt and still accept the commands.
-                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return returned(),
+                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
                 // The commands wait for a majority on this node.
-                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return returned(),
+                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
                 created => created?,
             };
         }
-        let (Some(home), Some(receipt), Some(first)) = (self.home(), own.as_mut(), commands.first()) else {
-            return Ok(SentBatch::default());
+        let (Some(home), Some(receipt), Some(first)) = (self.home(), current_receipt.as_mut(), commands.first()) else {
+            return Ok(ForwardResult::try_again());
         };
         let Some(forwarded) = commands.iter().map(|command| ForwardedCommand::of(command)).collect() else {
-            return returned();
+            return Ok(ForwardResult::run_locally());
         };
-        // Step 2: send the commands under the next number. Scripts are named by their hash; the text is sent only if the home asks.
+
+        // Step 2: send the commands under the receipt's next number.
         receipt.number += 1;
         let (key, number) = (&receipt.key.clone(), receipt.number);
-        // What is left of the quota. The home returns a command that would exceed it.
-        let bytes_left = first.context.caller.bytes_left(&self.shard).await?;
-        let (shard, scripts) = (self.shard.clone(), Vec::new());
-        let mut request = PeerRequest::Run(ForwardedBatch {
-            shard,
+        let batch = ForwardedBatch {
+            // What is left of the quota. The home hands back a command that would exceed it.
+            bytes_left: first.context.caller.bytes_left(&self.shard).await?,
+            shard: self.shard.clone(),
             receipt: key.clone(),
             number,
             hot,
-            bytes_left,
-            scripts,
+            scripts: Vec::new(),
             commands: forwarded,
-        });
-        let mut end = self.call(&home, &request, commands, key, number).await;
-        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(forwarded_batch)) = (&end, &mut request) {
-            forwarded_batch.scripts = texts_of(commands);
-            end = self.call(&home, &request, commands, key, number).await;
-        }
-        // Step 3: if the home has failed, do not use it for a while. If it has worked, reset its back-off.
-        let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
-        match end {
-            CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
-                outbound.avoid(&home.node, now);
-            }
-            _ => outbound.on_served(&home.node, now),
-        }
-        // Step 4: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
-        let (ended, version) = match end {
-            CallEnd::Received(receipt, version) => (receipt, version),
+        };
+        let end = self.send(&home, batch, commands, key).await;
+        let now = self.service.monotonic();
+        self.update_back_off(&home, &end, now);
+
+        // Step 3: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
+        let (recorded, version) = match end {
+            CallEnd::Received(recorded, version) => (recorded, version),
             // The outcome is not known here. Cancelling the batch either succeeds, or finds the home's receipt.
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
@@ -196,19 +187,49 @@ impl Forwarder {
                     .map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
             CallEnd::Answered(HomeAnswer::Failed(reply)) => {
-                return Ok(SentBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
+                return Ok(ForwardResult::of(vec![self.deliver(first, reply).await]));
             }
-            CallEnd::Answered(HomeAnswer::Returned | HomeAnswer::NeedsScripts) => return returned(),
-            // That node cannot serve as a home at the moment.
-            CallEnd::Answered(HomeAnswer::Unfit) => return Ok(SentBatch::default()),
-            // The receipt has expired, or already has this number. The next request creates a new one.
-            CallEnd::Answered(HomeAnswer::Closed) => {
-                *own = None;
-                return Ok(SentBatch::default());
+            CallEnd::Answered(HomeAnswer::RunAtOrigin | HomeAnswer::NeedsScripts) => {
+                return Ok(ForwardResult::run_locally());
+            }
+            CallEnd::Answered(HomeAnswer::CannotBeHome) => return Ok(ForwardResult::try_again()),
+            CallEnd::Answered(HomeAnswer::ReceiptUnusable) => {
+                // The next request creates a new receipt.
+                *current_receipt = None;
+                return Ok(ForwardResult::try_again());
             }
         };
         receipt.written = now;
-        Ok(self.receive(commands, ended, version).await)
+        Ok(self.receive(commands, recorded, version).await)
+    }
+
+    /// Sends the batch of these `commands`. Scripts are named by their digests, and their texts are sent only if the home asks for them.
+    async fn send(
+        &self,
+        home: &Home,
+        batch: ForwardedBatch,
+        commands: &[&Arc<QueuedCommand>],
+        receipt_key: &Key,
+    ) -> CallEnd {
+        let number = batch.number;
+        let mut request = PeerRequest::Run(batch);
+        let end = self.call(home, &request, commands, receipt_key, number).await;
+        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(batch)) = (&end, &mut request) {
+            batch.scripts = script_texts(commands);
+            return self.call(home, &request, commands, receipt_key, number).await;
+        }
+        end
+    }
+
+    /// Avoids a home for a while if the call to it has failed, and otherwise resets its back-off.
+    fn update_back_off(&self, home: &Home, end: &CallEnd, now: Duration) {
+        let outbound = &self.shared.executor.outbound;
+        match end {
+            CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) => {
+                outbound.avoid(&home.node, now)
+            }
+            _ => outbound.on_served(&home.node, now),
+        }
     }
 
     /// How long commands may wait for a majority to return. `None` unless job queue workers use the shard.
@@ -222,12 +243,14 @@ impl Forwarder {
         attempt: impl Fn() -> F,
     ) -> Result<T, ApiError> {
         let Some(wait) = self.outage_wait() else { return attempt().await };
-        let again = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
-        Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, again)).await
+        let retry = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
+        // An in-memory client never counts as having left, so the retries go on whatever the commands' clients do.
+        Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, retry)).await
     }
 
     /// Creates a receipt's row. `None` if the cluster's protocol level does not allow internal rows yet.
-    async fn create_receipt(&self) -> Result<Option<OwnReceipt>, ApiError> {
+    async fn create_receipt(&self) -> Result<Option<OriginReceipt>, ApiError> {
+        // Internal rows need the same protocol level as pages, so ask the cluster to raise its level to that.
         self.service.ask_for_pages().await?;
         if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(None);
@@ -235,7 +258,7 @@ impl Forwarder {
         let (key, value) =
             (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
         match self.service.write_own(self.address(&key), Update::put(value)).await {
-            Ok(_) => Ok(Some(OwnReceipt { key, number: 0, written: self.service.monotonic() })),
+            Ok(_) => Ok(Some(OriginReceipt { key, number: 0, written: self.service.monotonic() })),
             // None of the commands has left this node.
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             Err(why) => Err(why),
@@ -251,31 +274,32 @@ impl Forwarder {
         key: &Key,
         number: u64,
     ) -> CallEnd {
-        let (listening, silence_max) =
+        let (receipt_watch, silence_max) =
             (self.shared.executor.outbound.notifiers.listen(key), SILENCE_MAX + 2 * home.round_trip);
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
         let Ok(Ok(mut answers)) = tokio::time::timeout(silence_max, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
         };
         // The home keeps sending heartbeats for as long as it has the batch, so the wait needs a deadline of its own.
-        // `is_ended` is set once the home has reported that the batch is over, and only its receipt is still awaited.
-        let (deadline, mut is_ended) = (self.service.deadline(3 * self.service.config().timeout_max), false);
+        let deadline = self.service.deadline(3 * self.service.config().timeout_max);
+        // Set once the home has reported that the batch is over, and only its receipt is still awaited.
+        let mut is_receipt_due = false;
         while !deadline.left().is_zero() {
             tokio::select! {
                 biased;
-                () = listening.notifier.notified() => {
+                () = receipt_watch.notifier.notified() => {
                     if let Some(row) = self.local_row(key).await
-                        && let ForwardOutcome::Ended(receipt) = Receipt::fate(Some(&row.value), number)
+                        && let ForwardOutcome::Ended(receipt) = Receipt::outcome(Some(&row.value), number)
                     {
                         return CallEnd::Received(receipt, row.upd);
                     }
                 }
-                answer = answers.recv(), if !is_ended => {
+                answer = answers.recv(), if !is_receipt_due => {
                     match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
                         // A heartbeat. Keep waiting, unless the client of a blocking pop has left.
-                        Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_pop_client().is_ok()) => {}
+                        Some(HomeAnswer::Working) if commands.iter().all(|command| command.check_pop_client().is_ok()) => {}
                         // The receipt is on its way to this node's copy.
-                        Some(HomeAnswer::SeeReceipt) => is_ended = true,
+                        Some(HomeAnswer::SeeReceipt) => is_receipt_due = true,
                         Some(answer) => return CallEnd::Answered(answer),
                         None => break,
                     }
@@ -283,30 +307,31 @@ impl Forwarder {
                 () = tokio::time::sleep(silence_max) => break,
             }
         }
-        if is_ended { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
+        if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
     }
 
     /// Cancels a forwarded batch, unless the home has already ended it. The resulting receipt lists exactly what took effect.
     async fn cancel(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
         let mut row = self.local_row(key).await;
         // Whether `row` comes from a majority, and not just from the local copy.
-        let mut is_proved = false;
+        let mut is_from_majority = false;
         loop {
-            // The batch has ended: done. It is still open: cancel it with an empty receipt. Otherwise the row is missing or has moved
-            // on: ask a majority, and if that says the same, the outcome cannot be known.
-            let change = match (Receipt::fate(row.as_ref().map(|row| &row.value), number), &row) {
+            let change = match (Receipt::outcome(row.as_ref().map(|row| &row.value), number), &row) {
                 (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
+                // A receipt without replies cancels the batch.
                 (ForwardOutcome::Open, _) => {
                     Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
                 }
-                _ if is_proved => return Err(ApiError::Timeout(Written::Unknown)),
+                // The row is missing, or has a later number. If a majority says so too, the outcome cannot be known.
+                _ if is_from_majority => return Err(ApiError::Timeout(Written::Unknown)),
                 _ => Change::Read,
             };
             let is_write = change != Change::Read;
             let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
             let outcome = self.service.write_own(self.address(key), update).await?;
             // Go on with the row as it is now: the one just written, or else the one that the majority has.
-            (row, is_proved) = (if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before }, true);
+            row = if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before };
+            is_from_majority = true;
         }
     }
 
@@ -315,9 +340,9 @@ impl Forwarder {
     async fn receive(
         &self,
         commands: &[&Arc<QueuedCommand>],
-        Receipt { replies, keys, shared, .. }: Receipt,
+        Receipt { replies, keys, still_hot, .. }: Receipt,
         version: Ballot,
-    ) -> SentBatch {
+    ) -> ForwardResult {
         let copy = self.service.store().resident(&self.shard);
         // The receipt's version is that of the commands' write. A key whose local row is older, or not in memory, gets a quorum read,
         // which brings the local copy up to date.
@@ -328,8 +353,8 @@ impl Forwarder {
         let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
         // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
         let is_visible = self.with_outage_retry(reads).await.is_ok();
-        // `shared` has the keys that the home still sees other nodes use. They stay hot here.
-        self.shared.executor.mark_hot(&self.service, &self.shard, &shared);
+        // Keys that the home still sees other nodes use stay hot here.
+        self.shared.executor.mark_hot(&self.service, &self.shard, &still_hot);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
@@ -337,7 +362,7 @@ impl Forwarder {
             let result = self.deliver(command, reply).await;
             results.push(if is_visible { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
-        SentBatch { results, is_returned: false }
+        ForwardResult::of(results)
     }
 
     /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.
@@ -348,11 +373,17 @@ impl Forwarder {
             caller.messages().publish_all(reply.messages).await;
         }
         Ok(reply.out.map(|out| {
-            let mut share = caller.answer_share(org);
-            let _ = share.resize(out.len());
+            let mut reply_memory = caller.answer_share(org);
+            let _ = reply_memory.resize(out.len());
             let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
             let transaction = reply.transaction;
-            Answered { out: BytesMut::from(out), error, share: Some(share), transaction, ..Answered::default() }
+            CommandResponse {
+                out: BytesMut::from(out),
+                error,
+                share: Some(reply_memory),
+                transaction,
+                ..CommandResponse::default()
+            }
         }))
     }
 
@@ -366,7 +397,7 @@ impl Forwarder {
 }
 
 /// The texts of the commands' scripts, without duplicates.
-fn texts_of(commands: &[&Arc<QueuedCommand>]) -> Vec<Bytes> {
+fn script_texts(commands: &[&Arc<QueuedCommand>]) -> Vec<Bytes> {
     let mut texts: Vec<_> = commands.iter().flat_map(|command| command.scripts()).map(|call| &call.script).collect();
     texts.sort_unstable();
     texts.dedup();

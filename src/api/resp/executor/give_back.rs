@@ -8,7 +8,7 @@ use super::forwarded_batch::parsed;
 use super::runner::submit;
 use crate::api::error::ApiError;
 use crate::api::resp::context::Context;
-use crate::api::resp::inline::LineWords;
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
 
@@ -16,14 +16,14 @@ impl Context {
     /// Puts back the elements in `reply`, the pop's encoded reply. Does nothing if it has none. `command` is the name and the options of
     /// the command that adds them where they were taken from, such as `LPUSH` or `ZADD NX`.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
-        let Some(words) = reversal(command, reply) else { return Ok(()) };
+        let Some(words) = undo_command(command, reply) else { return Ok(()) };
         let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
         // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
-        let context = Context { caller: self.caller.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
+        let context = Context { caller: self.caller.for_undoing(), raw_args: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
         let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
-        let answered = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;
-        match answered.and_then(|answered| answered.error) {
+        let response = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;
+        match response.and_then(|response| response.error) {
             Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
             None => Ok(()),
         }
@@ -32,7 +32,7 @@ impl Context {
 
 /// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
 /// order, which also puts each score before its member.
-fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
+fn undo_command(command: &str, mut reply: &[u8]) -> Option<OwnedArgs> {
     let mut texts = Vec::new();
     while let Some(end) = reply.windows(2).position(|two| two == b"\r\n") {
         let (kind, line) = reply.get(..end)?.split_first()?;
@@ -50,7 +50,7 @@ fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
         }
     }
     let (key, elements) = texts.split_first()?;
-    let mut words = LineWords::default();
+    let mut words = OwnedArgs::default();
     let mut command = command.split(' ').map(str::as_bytes);
     let head = [command.next()?, key].into_iter().chain(command);
     head.chain(elements.iter().rev().copied()).for_each(|word| words.push(word));
@@ -72,8 +72,8 @@ mod tests {
             ("LPUSH", "*-1 ", None),
             ("LPUSH", "-WRONGTYPE ", None),
         ] {
-            let expected = line.and_then(|line| LineWords::of(line.as_bytes()));
-            assert_eq!(reversal(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
+            let expected = line.and_then(|line| OwnedArgs::of(line.as_bytes()));
+            assert_eq!(undo_command(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
         }
     }
 }

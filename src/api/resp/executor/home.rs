@@ -12,9 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::command::{ArrivedBatch, CommandWork, EntrySource, ForwardError, LatchName, QueueEntry, QueuedCommand};
+use super::command::{CommandWork, QueuedCommand};
 use super::forwarded_batch::{ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest, UnpackError};
 use super::forwarder::SILENCE_MAX;
+use super::queue_entry::{ArrivedBatch, EntrySource, ForwardError, LatchName, QueueEntry};
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::state::Executor;
@@ -43,19 +44,19 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
         // The authorizer allows everything, because the origin has checked the access rules.
         let caller = Caller::new(service, Arc::clone(&authorizer), None, Presence::InMemory);
-        tokio::spawn(answer(Context::without_connection(caller, shared), call));
+        tokio::spawn(serve_call(Context::without_connection(caller, shared), call));
     });
 }
 
-/// Serves one call of an origin. The `Option` only serves to end early.
-async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
+/// Serves one call of an origin. `None` if the call ends without a final answer, which the origin takes as a failure of this home.
+async fn serve_call(context: Context, Call { node, request, answers }: Call) -> Option<()> {
     // Requests other than a batch to run are handled in full here.
     let forwarded_batch = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(forwarded_batch) => forwarded_batch,
         PeerRequest::Lease(shard, keys, period) if can_be_home(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
-        PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::Unfit).await,
+        PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::CannotBeHome).await,
         PeerRequest::Ping => return send_answer(&answers, HomeAnswer::Working).await,
         // The peer's writes of these keys are losing to this node's. It expects no answer.
         PeerRequest::Hot(shard, keys) => {
@@ -65,31 +66,38 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     };
     // The home can format an error reply only for a Redis command.
     let has_resp_reply = forwarded_batch.commands.first().is_some_and(ForwardedCommand::has_resp_reply);
-    // Queue the batch, and send heartbeats until it has run. Then translate its result into the call's last answer.
-    let ended = match queue_forwarded(&context, &node, forwarded_batch) {
-        Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
-        Err(answer) => return send_answer(&answers, answer).await,
+    let result_rx = match queue_forwarded(&context, &node, forwarded_batch) {
+        Ok(result_rx) => result_rx,
+        Err(refusal) => return send_answer(&answers, refusal).await,
+    };
+    let Some(Ok(result)) = with_heartbeat(&context.shared.executor, &answers, result_rx).await else {
+        // The origin has ended the call, this node has no majority, or the batch's task was cancelled.
+        return None;
     };
     // Send the commit at once, because the origin waits to see the receipt in its copy.
     context.caller.service().replicator.flush_to(&node);
-    let answer = match ended {
+    send_answer(&answers, final_answer(&context, result, has_resp_reply)?).await
+}
+
+/// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
+/// Without an answer, the origin cancels the batch and turns to another home.
+fn final_answer(context: &Context, result: Result<(), ForwardError>, has_resp_reply: bool) -> Option<HomeAnswer> {
+    Some(match result {
         Ok(()) => HomeAnswer::SeeReceipt,
-        // The receipt has expired, or already has this batch's number or a later one, so nothing ran.
-        Err(ForwardError::Closed) => HomeAnswer::Closed,
-        // `Returned` makes the origin run the first command itself. The cause is local to this node, and may not apply there.
-        Err(ForwardError::Returned | ForwardError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
-        Err(ForwardError::Failed(_)) if !has_resp_reply => HomeAnswer::Returned,
-        Err(ForwardError::Failed(why)) => {
-            let answered = context.answer(|reply| reply.failure(&why));
-            let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
+        Err(ForwardError::ReceiptUnusable) => HomeAnswer::ReceiptUnusable,
+        // The cause is local to this node, and may not apply at the origin.
+        Err(ForwardError::RunAtOrigin | ForwardError::CommandFailed(ApiError::Busy(_))) => HomeAnswer::RunAtOrigin,
+        Err(ForwardError::CommandFailed(_)) if !has_resp_reply => HomeAnswer::RunAtOrigin,
+        Err(ForwardError::CommandFailed(why)) => {
+            let response = context.answer(|reply| reply.failure(&why));
+            let (out, error) = (Some(response.out.freeze()), response.error.map(str::to_owned));
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
-        // The batch's write failed, and certainly wrote nothing. `Unfit` says that this node cannot be a home at the moment.
-        Err(ForwardError::Batch(why)) if why.row().written == Written::No => HomeAnswer::Unfit,
-        // The write's outcome is unknown. Without an answer, the origin cancels the forwarded batch and turns to another home.
-        Err(ForwardError::Batch(_)) => return None,
-    };
-    send_answer(&answers, answer).await
+        Err(ForwardError::BatchFailed(why)) => {
+            let has_written_nothing = why.row().written == Written::No;
+            return has_written_nothing.then_some(HomeAnswer::CannotBeHome);
+        }
+    })
 }
 
 /// Holds the latches of these keys for at most `period`, while the origin runs a batch on them itself.
@@ -105,17 +113,18 @@ async fn grant_lease(
     keys.dedup();
     let (service, shared) = (Arc::clone(context.caller.service()), Arc::clone(&context.shared));
     let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
-    // The lease is an entry of the schedule that runs nothing. `granted` fires once it has the latches, and it keeps them until
-    // `refused` is dropped, which is when this function returns.
-    let (granted, (answer, mut refused)) = (Arc::<Notify>::default(), oneshot::channel());
+    // The lease is an entry of the schedule that runs nothing. `granted` fires once it has the latches.
+    let granted = Arc::<Notify>::default();
+    // The entry keeps the latches until `lease_guard` is dropped. A result arrives on this channel only if the lease is refused.
+    let (result_tx, mut lease_guard) = oneshot::channel();
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
-    let mut entry = QueueEntry::new(EntrySource::Client(command, answer), service.monotonic());
+    let mut entry = QueueEntry::new(EntrySource::Client(command, result_tx), service.monotonic());
     // It shares no batch with commands, and is never forwarded.
     (entry.is_alone, entry.is_local_only) = (true, true);
     enqueue(&shared.executor, latches, entry);
     tokio::select! {
         biased;
-        _ = &mut refused => return None,
+        _ = &mut lease_guard => return None,
         waited = with_heartbeat(&shared.executor, answers, granted.notified()) => waited?,
     }
     // Send the latest commits first, so that the origin runs its batch on current rows. Then hold the latches until the origin ends
@@ -130,13 +139,17 @@ async fn grant_lease(
     Some(())
 }
 
-/// Returns when the origin is dead or paused. The connection to it would take seconds to report that.
+/// Returns once the origin fails to answer a ping, because it is dead or paused. The connection to it would take seconds to report that.
 async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
     let peers = service.peers.get()?;
     loop {
         tokio::time::sleep(HEARTBEAT).await;
-        let ping = async { peers.call(origin, &PeerRequest::Ping).await.ok()?.recv().await?.ok() };
-        tokio::time::timeout(2 * (SILENCE_MAX + peers.round_trip(origin)?), ping).await.ok()??;
+        let ping = async {
+            let mut answers = peers.call(origin, &PeerRequest::Ping).await.ok()?;
+            answers.recv().await?.ok()
+        };
+        let timeout = 2 * (SILENCE_MAX + peers.round_trip(origin)?);
+        let Ok(Some(_pong)) = tokio::time::timeout(timeout, ping).await else { return None };
     }
 }
 
@@ -145,8 +158,8 @@ async fn send_answer(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Optio
     answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
 }
 
-/// Waits for `work`, and meanwhile sends heartbeats to the origin. Gives up if this node has batches that are overdue for a majority,
-/// because the origin is then better off without this home.
+/// Waits for `work`, and meanwhile sends heartbeats to the origin. `None` if the origin has ended the call. Also gives up if batches on
+/// this node have waited unusually long for a majority, because the origin is then better off without this home.
 async fn with_heartbeat<T>(
     executor: &Executor,
     answers: &mpsc::Sender<Bytes>,
@@ -155,7 +168,7 @@ async fn with_heartbeat<T>(
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(HEARTBEAT, &mut work).await {
-            Ok(ended) => return Some(ended),
+            Ok(output) => return Some(output),
             Err(_) if executor.has_overdue_batches() => return None,
             Err(_) => send_answer(answers, HomeAnswer::Working).await?,
         }
@@ -177,10 +190,10 @@ fn queue_forwarded(
 ) -> Result<oneshot::Receiver<Result<(), ForwardError>>, HomeAnswer> {
     let (service, executor) = (context.caller.service(), &context.shared.executor);
     if !can_be_home(service, &shard) {
-        return Err(HomeAnswer::Unfit);
+        return Err(HomeAnswer::CannotBeHome);
     }
     for text in scripts {
-        context.shared.scripts.keep(&shard.org, text).map_err(|_| HomeAnswer::Returned)?;
+        context.shared.scripts.keep(&shard.org, text).map_err(|_| HomeAnswer::RunAtOrigin)?;
     }
     let mut unpacked = Vec::with_capacity(commands.len());
     for command in commands {
@@ -191,7 +204,7 @@ fn queue_forwarded(
         }
     }
     if unpacked.is_empty() {
-        return Err(HomeAnswer::Returned);
+        return Err(HomeAnswer::RunAtOrigin);
     }
     let now = service.monotonic();
     // Record which node uses the keys. They stay hot for as long as their commands come from different nodes.
@@ -201,8 +214,8 @@ fn queue_forwarded(
     let named = unpacked.iter().flat_map(|command| &command.keys);
     let keys: BTreeSet<_> = named.chain(&hot).chain([&receipt]).collect();
     let latches = keys.into_iter().map(|key| LatchName::of(&shard, key)).collect();
-    let (forwarded_batch, (answer, ended)) =
-        (ArrivedBatch { receipt, number, hot, bytes_left, commands: unpacked }, oneshot::channel());
-    enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(forwarded_batch), answer), now));
-    Ok(ended)
+    let arrived = ArrivedBatch { receipt, number, hot, bytes_left, commands: unpacked };
+    let (result_tx, result_rx) = oneshot::channel();
+    enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(arrived), result_tx), now));
+    Ok(result_rx)
 }

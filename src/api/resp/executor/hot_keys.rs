@@ -17,7 +17,7 @@ pub(super) struct HotKeys {
     /// The time after which no key is hot.
     until: Duration,
     /// The earliest time at which a full table may again be swept for expired marks.
-    clear_from: Duration,
+    next_sweep_at: Duration,
 }
 
 /// What was recently seen of a key. A key can have a mark without being hot.
@@ -66,9 +66,9 @@ impl HotKeys {
 
     /// Renews the key's mark, and makes the key hot if `is_shared` says that another node uses it. Returns whether the key is hot.
     fn mark_hot_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
-        if self.marks.len() >= KEYS_MAX && self.clear_from <= now {
+        if self.marks.len() >= KEYS_MAX && self.next_sweep_at <= now {
             self.marks.retain(|_, mark| now < mark.kept_until);
-            self.clear_from = now + HOT_FOR;
+            self.next_sweep_at = now + HOT_FOR;
         }
         if self.marks.len() >= KEYS_MAX && !self.marks.contains_key(&at) {
             return false;

@@ -13,15 +13,18 @@
 //! A key that other nodes also write becomes *hot*. A batch with a hot key is forwarded from its *origin* (the node of its clients) to
 //! the shard's *home* node, and runs there together with the commands of all other nodes. Safety does not depend on this: if two nodes
 //! act as the home at once, their writes merely conflict. A *receipt*, which is a replicated row, gives the origin the outcome of its
-//! commands even if the home fails (rule 18 of docs/protocol.md). A batch that cannot be forwarded runs at its origin, with a *lease* on the
-//! home's latches (its per-key locks).
+//! commands even if the home fails (rule 18 of docs/protocol.md). A batch that cannot be forwarded runs at its origin, with a *lease* on
+//! the home's latches (its per-key locks).
 
 mod batch;
 mod batch_execution;
 mod batched_transaction;
 mod blocking;
 mod command;
+mod command_execution;
+mod contention;
 mod forwarded_batch;
+mod forwarded_execution;
 mod forwarder;
 mod give_back;
 mod home;
@@ -31,6 +34,7 @@ mod older_nodes;
 mod origin;
 mod outage;
 mod outbound;
+mod queue_entry;
 mod readiness;
 mod receipt;
 mod runner;
@@ -48,8 +52,8 @@ pub(super) use self::forwarded_batch::FORWARDED_BYTES_MAX;
 pub(super) use self::home::serve_origins;
 use self::runner::{submit, submit_with_size};
 pub(super) use self::state::Executor;
-use super::atomic::CommandBatch;
-use super::context::{Answered, Context};
+use super::atomic::AtomicGroup;
+use super::context::{CommandResponse, Context};
 use super::keyspace::several_shards;
 use super::operation::Single;
 use super::sequence::SequenceTag;
@@ -60,16 +64,16 @@ use crate::api::execution::command::Address;
 
 /// These methods queue the command in the schedule before they return, not when the future is first polled.
 impl Context {
-    /// Runs a read-modify-write command on one key. `found` is the size of the key's value, if it is known.
+    /// Runs a read-modify-write command on one key. `stored_bytes` is the size of the key's value, if it is known.
     pub(super) fn edit(
         self,
         at: Address,
-        found: Option<usize>,
+        stored_bytes: Option<usize>,
         single: Single,
-    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let queued = self.check_edit(&at).map(|()| {
             let work = CommandWork::Edit { growth: single.growth(), single };
-            submit_with_size(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
+            submit_with_size(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, stored_bytes)
         });
         // Only a pop can end without a reply.
         async move { Ok(queued?.await?.unwrap_or_default()) }
@@ -79,22 +83,22 @@ impl Context {
     /// connection's pipeline of scripts, transactions and moves.
     pub(super) fn atomically(
         self,
-        batch: CommandBatch,
+        group: AtomicGroup,
         watched: Watched,
         sequence: Option<Arc<SequenceTag>>,
-    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let queued = self.check_quorum_writes().and_then(|()| {
             watched.failed.map_or(Ok(()), Err)?;
-            let named = batch.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
+            let named = group.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
             // All keys must be in one shard. They come back sorted, without duplicates.
-            let (shard, keys) = self.gather(named, batch.is_multi)?;
+            let (shard, keys) = self.shard_and_keys(named, group.is_multi)?;
             // The connection may have logged in to another shard since `WATCH`.
             if watched.keys.keys().any(|at| at.shard != shard) {
                 return Err(several_shards());
             }
             self.caller.check(Want::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
-            Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), sequence))
+            Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { group, watched }), sequence))
         });
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }

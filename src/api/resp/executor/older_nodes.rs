@@ -7,20 +7,20 @@
 use std::time::Duration;
 
 /// The time between two gaps. An older node gets several gaps within the default timeout.
-const RUN: Duration = Duration::from_millis(200);
+const GAP_INTERVAL: Duration = Duration::from_millis(200);
 /// A gap is long enough for the batch in progress, and for an older node's read and write.
 const GAP_ROUND_TRIPS: u32 = 8;
 /// The shortest gap. Longer ones are this times a power of two, up to `GAP_MAX`.
-const GAP: Duration = Duration::from_millis(20);
+const GAP_MIN: Duration = Duration::from_millis(20);
 const GAP_MAX: Duration = Duration::from_millis(320);
 
 /// How long a batch has to wait if it would start at `time`, the cluster's time in nanoseconds.
 pub(super) fn pause(time: i64, round_trip: Duration) -> Duration {
     // Rounded, so that nodes with slightly different round-trip times compute the same gap.
-    let steps = (round_trip * GAP_ROUND_TRIPS).as_millis() / GAP.as_millis() + 1;
-    let gap = GAP.saturating_mul(u32::try_from(steps.next_power_of_two()).unwrap_or(u32::MAX)).min(GAP_MAX);
+    let steps = (round_trip * GAP_ROUND_TRIPS).as_millis() / GAP_MIN.as_millis() + 1;
+    let gap = GAP_MIN.saturating_mul(u32::try_from(steps.next_power_of_two()).unwrap_or(u32::MAX)).min(GAP_MAX);
     // Time is divided into periods that each begin with a gap. Wait for what is left of the current gap, if anything.
-    let period = u64::try_from((RUN + gap).as_nanos()).unwrap_or(u64::MAX);
+    let period = u64::try_from((GAP_INTERVAL + gap).as_nanos()).unwrap_or(u64::MAX);
     gap.saturating_sub(Duration::from_nanos(time.unsigned_abs() % period))
 }
 

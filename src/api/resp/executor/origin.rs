@@ -11,10 +11,11 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::command::{EntrySource, QueueEntry, QueuedCommand, ended_early};
+use super::command::{QueuedCommand, ended_early};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, PeerRequest};
 use super::forwarder::Forwarder;
 use super::outbound::OutboundBatch;
+use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::types::{Key, NodeId};
 
@@ -42,15 +43,24 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     let (mut commands, mut bytes) = (Vec::new(), 0);
     loop {
         let next = batch.entries().nth(commands.len()).and_then(forwardable);
-        let Some((command, more)) = next.filter(|(_, more)| bytes + more <= FORWARDED_BYTES_MAX) else { break };
+        let Some((command, command_bytes)) =
+            next.filter(|(_, command_bytes)| bytes + command_bytes <= FORWARDED_BYTES_MAX)
+        else {
+            break;
+        };
         let command = Arc::clone(command);
         match command.admit_to_forward().await {
             Ok(()) => {
                 commands.push(command);
-                bytes += more;
+                bytes += command_bytes;
             }
             Err(why) => {
-                batch.latched.entries.remove(commands.len()).into_iter().for_each(|one| one.entry.fail(why.clone()));
+                batch
+                    .latched
+                    .entries
+                    .remove(commands.len())
+                    .into_iter()
+                    .for_each(|queued| queued.entry.fail(why.clone()));
             }
         }
     }
@@ -63,25 +73,25 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
         tokio::spawn(forwarder(batch).start());
     }
     let Ok(forwarded) = forwarded.await else {
-        return batch.latched.entries.drain(..count).for_each(|one| one.entry.fail(ended_early()));
+        return batch.latched.entries.drain(..count).for_each(|queued| queued.entry.fail(ended_early()));
     };
     for result in forwarded.results {
-        if let Some(EntrySource::Client(_, answer)) = batch.take_first().map(|entry| entry.source) {
+        if let Some(EntrySource::Client(_, result_tx)) = batch.take_first().map(|entry| entry.source) {
             // A client that has disconnected needs no reply.
-            let _ = answer.send(result);
+            let _ = result_tx.send(result);
         }
     }
     // The home may have handed the next command back without running it. That one must run on this node, and not be forwarded again.
     if let Some(next) = batch.entry_mut(0) {
-        next.is_local_only |= forwarded.is_returned;
+        next.is_local_only |= forwarded.next_runs_locally;
     }
 }
 
-/// Tells rival nodes that keys are hot. Each of `losses` is a node, and a key on which this node's write has lost to that node's.
+/// Tells rival nodes that keys are hot. Each of `conflicts` is a node, and a key on which this node's write has lost to that node's.
 /// Nothing depends on the message arriving.
-pub(super) fn announce(batch: &RunningBatch, losses: Vec<(NodeId, Key)>) {
+pub(super) fn announce(batch: &RunningBatch, conflicts: Vec<(NodeId, Key)>) {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    losses.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));
+    conflicts.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));
     for (node, keys) in by_node {
         let (service, request) = (Arc::clone(&batch.service), PeerRequest::Hot(batch.shard.clone(), keys));
         let call = async move { service.peers.get()?.call(&node, &request).await.ok()?.recv().await };

@@ -6,11 +6,14 @@
 //! - A write that is already proposed may take longer than the usual timeout (`timeout_extension`).
 //! - A batch that has failed without writing, in an outage or on an overloaded node, is *held* (`hold`): its commands keep their positions
 //!   in the schedule, and run again after a pause.
+//!
+//! The *schedule* is the executor's queue of commands, and an *entry* is one item of it. The entries of a *batch* share one write.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandWork, EntrySource, QueueEntry};
+use super::command::CommandWork;
+use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::{Attempts, TimeoutExtension};
@@ -24,13 +27,10 @@ fn wait_max(batch: &RunningBatch) -> Option<Duration> {
 
 /// The extra time that the batch's write gets to find a majority. `None` if the batch does not wait out outages.
 pub(super) fn timeout_extension(batch: &RunningBatch) -> Option<TimeoutExtension> {
-    // A batch that uses the extra time holds a reference to `overdue`, which is how the executor counts such batches.
-    let users = || Arc::downgrade(&batch.executor().overdue);
-    wait_max(batch).map(|wait| TimeoutExtension {
-        deadline: batch.service.deadline(wait),
-        users: users(),
-        is_used: false,
-    })
+    let wait = wait_max(batch)?;
+    // A batch upgrades this reference while it uses the extra time, so that the reference count says how many batches do.
+    let overdue_writes = Arc::downgrade(&batch.executor().batches_awaiting_majority);
+    Some(TimeoutExtension { deadline: batch.service.deadline(wait), users: overdue_writes, is_used: false })
 }
 
 /// Whether a batch that could not be executed, because of this error, should be [held](hold).
@@ -38,10 +38,10 @@ pub(super) fn should_hold(batch: &RunningBatch, why: &ApiError) -> bool {
     is_outage(why) && wait_max(batch).is_some()
 }
 
-/// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold). After `BUSY` only a *light* batch is: one
-/// that has the usual timeout, holds little memory and has not had to wait. Any other would run out of time again, and meanwhile keep the
-/// workers from its keys.
+/// Whether a batch that was executed, but whose write was not agreed on, should be [held](hold).
 pub(super) fn should_hold_write(batch: &RunningBatch, attempts: &Attempts<'_>, why: &ApiError) -> bool {
+    // After `BUSY`, only a *light* batch is held: one that has the usual timeout, holds little memory and has not had to wait. Any other
+    // would run out of time again, and meanwhile keep the workers from its keys.
     let is_overload = matches!(why, ApiError::Busy(_)) && attempts.is_light();
     (is_outage(why) || is_overload) && wait_max(batch).is_some()
 }
@@ -50,12 +50,12 @@ pub(super) fn should_hold_write(batch: &RunningBatch, attempts: &Attempts<'_>, w
 pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     let (now, wait) = (batch.service.monotonic(), wait_max(batch).unwrap_or_default());
     note_wait(batch);
-    end_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
+    fail_entries_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
     if !batch.latched.entries.is_empty() {
         tokio::time::sleep(OUTAGE_BACK_OFF).await;
         // A client that has left may have sent the command again.
-        end_if(batch, &client_left(), |entry| {
-            entry.commands().iter().any(|one| one.context.caller.presence().has_left())
+        fail_entries_if(batch, &client_left(), |entry| {
+            entry.commands().iter().any(|command| command.context.caller.presence().has_left())
         });
     }
 }
@@ -68,16 +68,17 @@ pub(super) fn note_wait(batch: &RunningBatch) {
 /// Only read-modify-write and multi-key atomic commands of this node's clients wait here. A blocking pop has its own way to wait, and
 /// forwarded commands wait at their origin.
 fn may_wait(entry: &QueueEntry) -> bool {
-    matches!(&entry.source, EntrySource::Client(command, _) if matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. }))
+    let EntrySource::Client(command, _) = &entry.source else { return false };
+    matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. })
 }
 
-/// Removes the entries for which `is_ended` holds from the batch, and fails them with `why`.
-fn end_if(batch: &mut RunningBatch, why: &ApiError, is_ended: impl Fn(&QueueEntry) -> bool) {
-    for ticketed in std::mem::take(&mut batch.latched.entries) {
-        if is_ended(&ticketed.entry) {
-            ticketed.entry.fail(why.clone());
+/// Removes the entries for which `must_fail` holds from the batch, and fails them with `why`.
+fn fail_entries_if(batch: &mut RunningBatch, why: &ApiError, must_fail: impl Fn(&QueueEntry) -> bool) {
+    for queued in std::mem::take(&mut batch.latched.entries) {
+        if must_fail(&queued.entry) {
+            queued.entry.fail(why.clone());
         } else {
-            batch.latched.entries.push_back(ticketed);
+            batch.latched.entries.push_back(queued);
         }
     }
 }

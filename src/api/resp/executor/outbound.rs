@@ -25,7 +25,7 @@ const AVOIDED_MAX: Duration = Duration::from_secs(16);
 pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
     /// For each home that is avoided: until when, and the length of that back-off.
-    avoided: Mutex<HashMap<NodeId, (Duration, Duration)>>,
+    back_offs: Mutex<HashMap<NodeId, (Duration, Duration)>>,
     pub(super) notifiers: Arc<ReceiptWatches>,
 }
 
@@ -35,7 +35,7 @@ struct ShardOutbound {
     /// The number of forwarder tasks, which send batches to the home and wait for the results. Each has its own receipt.
     forwarders: usize,
     /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
-    idle: Vec<OwnReceipt>,
+    idle: Vec<OriginReceipt>,
 }
 
 /// Commands to forward. The origin holds their latches until the result is known.
@@ -44,20 +44,36 @@ pub(super) struct OutboundBatch {
     pub(super) bytes: usize,
     /// The hot keys because of which the commands are forwarded.
     pub(super) hot: Vec<Key>,
-    pub(super) done: oneshot::Sender<SentBatch>,
+    pub(super) done: oneshot::Sender<ForwardResult>,
 }
 
 /// The result of an [`OutboundBatch`].
-#[derive(Default)]
-pub(super) struct SentBatch {
+pub(super) struct ForwardResult {
     /// The results of a prefix of its commands. The other commands have not run.
     pub(super) results: Vec<CommandResult>,
     /// The first command without a result has to run on this node.
-    pub(super) is_returned: bool,
+    pub(super) next_runs_locally: bool,
+}
+
+impl ForwardResult {
+    /// The first commands have these results. Any others may be forwarded again.
+    pub(super) fn of(results: Vec<CommandResult>) -> Self {
+        Self { results, next_runs_locally: false }
+    }
+
+    /// No command has run, and they may be forwarded again.
+    pub(super) fn try_again() -> Self {
+        Self::of(Vec::new())
+    }
+
+    /// No command has run, and the first has to run on this node.
+    pub(super) fn run_locally() -> Self {
+        Self { results: Vec::new(), next_runs_locally: true }
+    }
 }
 
 /// A receipt whose row this node has created.
-pub(super) struct OwnReceipt {
+pub(super) struct OriginReceipt {
     pub(super) key: Key,
     /// The number of the last batch that was forwarded with this receipt.
     pub(super) number: u64,
@@ -65,7 +81,7 @@ pub(super) struct OwnReceipt {
     pub(super) written: Duration,
 }
 
-impl OwnReceipt {
+impl OriginReceipt {
     fn is_fresh(&self, now: Duration) -> bool {
         now < self.written + RECEIPT_IDLE_MAX
     }
@@ -88,7 +104,7 @@ impl Outbound {
     pub(super) fn next(
         &self,
         shard: &ShardId,
-        receipt: &mut Option<OwnReceipt>,
+        receipt: &mut Option<OriginReceipt>,
         bytes_max: usize,
         now: Duration,
     ) -> Vec<OutboundBatch> {
@@ -123,25 +139,25 @@ impl Outbound {
     }
 
     pub(super) fn is_avoided(&self, home: &NodeId, now: Duration) -> bool {
-        self.avoided.lock().get(home).is_some_and(|(until, _)| now < *until)
+        self.back_offs.lock().get(home).is_some_and(|(until, _)| now < *until)
     }
 
     /// Avoids this home for a while, because it has failed.
     pub(super) fn avoid(&self, home: &NodeId, now: Duration) {
-        let mut avoided = self.avoided.lock();
-        avoided.retain(|_, (until, _)| now < *until + AVOIDED_MAX);
-        let period = match avoided.get(home) {
+        let mut back_offs = self.back_offs.lock();
+        back_offs.retain(|_, (until, _)| now < *until + AVOIDED_MAX);
+        let period = match back_offs.get(home) {
             // Forwarded batches that fail together count as one failure.
             Some((until, _)) if now < *until => return,
             Some((_, period)) => (*period * 2).min(AVOIDED_MAX),
             None => AVOIDED_MIN,
         };
-        avoided.insert(home.clone(), (now + period, period));
+        back_offs.insert(home.clone(), (now + period, period));
     }
 
     /// Resets the back-off of a home that has served a batch, unless it is still being avoided.
     pub(super) fn on_served(&self, home: &NodeId, now: Duration) {
-        self.avoided.lock().retain(|node, (until, _)| node != home || now < *until);
+        self.back_offs.lock().retain(|node, (until, _)| node != home || now < *until);
     }
 }
 

@@ -9,7 +9,7 @@ use crate::api::admission::budget::{Budget, SLICE_STEPS};
 use crate::api::execution::command::Address;
 use crate::api::execution::pages::{PageReader, WrittenPages};
 use crate::api::execution::service::Service;
-use crate::api::resp::operation::{Awaited, Wait};
+use crate::api::resp::wait::{Awaited, Wait};
 use crate::collections::paged::PageSource;
 use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{self, Collection as _, Form};
@@ -28,7 +28,7 @@ pub(super) struct Readiness<'a> {
 }
 
 impl<'a> Readiness<'a> {
-    /// What the key at `at` offers, given its current `value`. `waits` says what its waiters wait for, and so which parts of a stream to
+    /// What the key offers, given its current `value`. `waits` says what its waiters wait for, and so which parts of a stream to
     /// read.
     pub(super) fn new(
         service: &Arc<Service>,
@@ -39,31 +39,32 @@ impl<'a> Readiness<'a> {
         match value.filter(|value| value.is_collection()) {
             None => Self::default(),
             Some(value) if value.value_type() == ValueType::Stream => Self::of_stream(service, at, value, waits),
-            Some(value) => Self {
-                elements: Some((value.value_type(), collections::len_of(value).unwrap_or(1))),
-                ..Self::default()
-            },
+            Some(value) => {
+                // A malformed collection has no length. Allow one try, which reports the error to its client.
+                let length = collections::len_of(value).unwrap_or(1);
+                Self { elements: Some((value.value_type(), length)), ..Self::default() }
+            }
         }
     }
 
     fn of_stream(service: &Arc<Service>, at: &Address, value: &Value, waits: impl Iterator<Item = &'a Wait>) -> Self {
-        let budget = Budget::of_steps(SLICE_STEPS);
-        let pages = PageReader::new(&service.pages_for_all(&at.shard), WrittenPages::default(), &budget);
-        let stream = Stream::of(Form::open(value, || Rc::clone(&pages) as Rc<dyn PageSource>).unwrap_or_default());
+        let (stream, page_reader) = open_stream(service, at, value);
+        // Look up only what some waiter needs, and that only once. A group's count is `None` if there is no such group.
         let (mut groups, mut last_entry) = (BTreeMap::new(), None);
         for wait in waits {
             match &wait.awaited {
                 Awaited::Undelivered { group, .. } => {
-                    let undelivered = || Some(stream.entries_after(stream.group(group)?.last_delivered_id).len());
-                    groups.entry(group.as_slice()).or_insert_with(undelivered);
+                    let count_undelivered = || Some(stream.entries_after(stream.group(group)?.last_delivered_id).len());
+                    groups.entry(group.as_slice()).or_insert_with(count_undelivered);
                 }
-                Awaited::EntryAfter(_) => _ = last_entry.get_or_insert_with(|| stream.last_entry_id()),
-                Awaited::Element(_) => {}
+                Awaited::EntryAfter(_) if last_entry.is_none() => last_entry = Some(stream.last_entry_id()),
+                Awaited::EntryAfter(_) | Awaited::Element(_) => {}
             }
         }
-        // If a page of the stream could not be read here, the counts are unreliable, and a try will fetch it. So allow one try for each
-        // group, and one for every reader that waits for an entry after an id below the last id in the stream's header.
-        if pages.check().is_err() {
+        let has_missed_pages = page_reader.check().is_err();
+        if has_missed_pages {
+            // What was looked up is unreliable. Assume that each group has one entry, and take the last id from the stream's header. The
+            // tries that this causes fetch the missing pages.
             let undelivered = groups.into_keys().map(|group| (group, 1)).collect();
             return Self { elements: None, last_entry: stream.header().last_id, undelivered };
         }
@@ -72,13 +73,16 @@ impl<'a> Readiness<'a> {
     }
 
     /// Whether a try on `key` is likely to find something.
-    pub(super) fn serves(&self, wait: &Wait, key: &Key) -> bool {
+    pub(super) fn can_serve(&self, wait: &Wait, key: &Key) -> bool {
         match &wait.awaited {
             Awaited::Element(wanted) => self.elements.is_some_and(|(kind, left)| kind == *wanted && left > 0),
-            // `XREAD`: the waiter has one id for each of its keys, and waits for a later entry.
+            // `XREAD`: the waiter has one id for each of its keys, and waits for a later entry. The id for `$` is set before it waits.
             Awaited::EntryAfter(ids) => {
-                let is_passed = |id: &StreamId| *id < self.last_entry;
-                wait.keys.iter().zip(&**ids).any(|(named, id)| named == key && id.get().is_some_and(is_passed))
+                let has_newer_entry = |id: &StreamId| *id < self.last_entry;
+                wait.keys
+                    .iter()
+                    .zip(&**ids)
+                    .any(|(waited_key, id)| waited_key == key && id.get().is_some_and(has_newer_entry))
             }
             Awaited::Undelivered { group, .. } => self.undelivered.get(group.as_slice()) != Some(&0),
         }
@@ -92,6 +96,17 @@ impl<'a> Readiness<'a> {
             Awaited::EntryAfter(_) => return,
             Awaited::Undelivered { group, count } => (self.undelivered.get_mut(group.as_slice()), *count),
         };
-        left.into_iter().for_each(|left| *left = left.saturating_sub(taken));
+        if let Some(left) = left {
+            *left = left.saturating_sub(taken);
+        }
     }
+}
+
+/// Opens a stream in this node's copy. A large stream is stored in several rows, its *pages*. A page that cannot be read is no error at
+/// first: the returned reader records it, and has to be checked after the stream was used.
+fn open_stream(service: &Arc<Service>, at: &Address, value: &Value) -> (Stream, Rc<PageReader>) {
+    let budget = Budget::of_steps(SLICE_STEPS);
+    let reader = PageReader::new(&service.pages_for_all(&at.shard), WrittenPages::default(), &budget);
+    let form = Form::open(value, || Rc::clone(&reader) as Rc<dyn PageSource>).unwrap_or_default();
+    (Stream::of(form), reader)
 }

@@ -25,7 +25,8 @@ pub(super) struct Receipt {
     /// The keys that those commands have read or written.
     pub(super) keys: Vec<Key>,
     /// The hot keys of the batch that another node has used recently.
-    pub(super) shared: Vec<Key>,
+    #[serde(rename = "shared")]
+    pub(super) still_hot: Vec<Key>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +67,7 @@ impl Receipt {
     }
 
     /// What the receipt's `row` says about the forwarded batch with this `number`.
-    pub(super) fn fate(row: Option<&Value>, number: u64) -> ForwardOutcome {
+    pub(super) fn outcome(row: Option<&Value>, number: u64) -> ForwardOutcome {
         match row.and_then(|row| messagepack::decode::<Self>(row.as_bytes()).ok()) {
             Some(receipt) if receipt.number < number => ForwardOutcome::Open,
             Some(receipt) if receipt.number == number => ForwardOutcome::Ended(receipt),
@@ -97,7 +98,7 @@ mod tests {
     #[derive(Debug, Clone, Copy, PartialEq)]
     enum Omission {
         /// The origin treats an open batch as cancelled, without writing the row to cancel it.
-        TakingBack,
+        Cancelling,
         /// The home writes without checking the row's version.
         HomeCondition,
         /// The origin writes without checking the row's version.
@@ -142,8 +143,8 @@ mod tests {
         runs: u8,
     }
 
-    fn fate(row: &StoredReceipt, number: u64) -> ForwardOutcome {
-        Receipt::fate(row.as_ref().map(|(_, value)| value), number)
+    fn outcome(row: &StoredReceipt, number: u64) -> ForwardOutcome {
+        Receipt::outcome(row.as_ref().map(|(_, value)| value), number)
     }
 
     impl ReceiptWorld {
@@ -156,7 +157,7 @@ mod tests {
             let number = index as u64 + 1;
             let creates = self.row.is_none() && omitted == Some(Omission::HomeNeverCreates);
             self.homes[index] = match self.homes[index].clone() {
-                HomeStep::Sent if creates || fate(&self.row, number) == ForwardOutcome::Open => {
+                HomeStep::Sent if creates || outcome(&self.row, number) == ForwardOutcome::Open => {
                     HomeStep::Read(self.row.clone())
                 }
                 HomeStep::Read(row) if row == self.row || omitted == Some(Omission::HomeCondition) => {
@@ -180,10 +181,10 @@ mod tests {
                     self.homes.push(HomeStep::Sent);
                     OriginStep::Waiting
                 }
-                OriginStep::Waiting => match fate(&self.row, number) {
+                OriginStep::Waiting => match outcome(&self.row, number) {
                     ForwardOutcome::Ended(receipt) if receipt.replies.is_empty() => OriginStep::Free,
                     ForwardOutcome::Ended(_) => OriginStep::Answered(true),
-                    ForwardOutcome::Open if omitted == Some(Omission::TakingBack) => OriginStep::Free,
+                    ForwardOutcome::Open if omitted == Some(Omission::Cancelling) => OriginStep::Free,
                     ForwardOutcome::Open => OriginStep::Read(self.row.clone()),
                     ForwardOutcome::Forgotten if omitted == Some(Omission::UnknownIfForgotten) => OriginStep::Free,
                     ForwardOutcome::Forgotten => OriginStep::Answered(false),
@@ -199,7 +200,7 @@ mod tests {
         }
 
         /// The invariant: the command runs at most once, and what the origin believes about it is true.
-        fn is_right(&self) -> bool {
+        fn invariant_holds(&self) -> bool {
             match self.origin {
                 OriginStep::Free => self.runs == 0,
                 OriginStep::Answered(true) => self.runs == 1,
@@ -214,7 +215,7 @@ mod tests {
         first.write(&Receipt::without_replies(0));
         let (mut seen, mut open) = (HashSet::new(), vec![first]);
         while let Some(world) = open.pop() {
-            if !world.is_right() {
+            if !world.invariant_holds() {
                 return None;
             }
             if !seen.insert(world.clone()) {
@@ -244,8 +245,8 @@ mod tests {
 
     #[test]
     fn each_part_of_the_rule_is_needed() {
-        use Omission::{HomeCondition, HomeNeverCreates, OriginCondition, TakingBack, UnknownIfForgotten};
-        for omitted in [TakingBack, HomeCondition, OriginCondition, HomeNeverCreates, UnknownIfForgotten] {
+        use Omission::{Cancelling, HomeCondition, HomeNeverCreates, OriginCondition, UnknownIfForgotten};
+        for omitted in [Cancelling, HomeCondition, OriginCondition, HomeNeverCreates, UnknownIfForgotten] {
             assert_eq!(states(Some(omitted)), None, "{omitted:?}");
         }
     }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::batch::{self, BatchEnd};
-use super::command::{CommandResult, CommandWork, EntrySource, LatchName, QueueEntry, QueuedCommand, ended_early};
+use super::command::{CommandResult, CommandWork, QueuedCommand, ended_early};
+use super::queue_entry::{EntrySource, LatchName, QueueEntry};
 use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
 use super::{older_nodes, origin};
@@ -25,25 +26,25 @@ pub(super) fn submit(
     submit_with_size(command, sequence, None)
 }
 
-/// Like [`submit`], for a caller that may already have `found` how many bytes the command's keys hold.
+/// Like [`submit`], for a caller that may already know how many bytes the command's keys hold.
 pub(super) fn submit_with_size(
     command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
-    found: Option<usize>,
+    stored_bytes: Option<usize>,
 ) -> impl Future<Output = CommandResult> + use<> {
-    let (context, (answer, result)) = (&command.context, oneshot::channel());
+    let (context, (result_tx, result)) = (&command.context, oneshot::channel());
     let keys = command.keys.iter().map(|key| LatchName::of(&command.shard, key));
     // Commands of a sequence, a connection's pipeline, also share a latch for that connection, which keeps them in order.
     let connection =
         sequence.as_ref().map(|sequence| LatchName::Connection(command.shard.clone(), sequence.connection));
     let latches = keys.chain(connection).collect();
-    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), answer), context.caller.monotonic());
+    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), result_tx), context.caller.monotonic());
     entry.sequence = sequence;
     entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
     let ready = context.shared.executor.schedule.lock().push(latches, entry);
     if let Some(mut latched) = ready {
         // The size is only valid for a command that does not have to wait.
-        latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.found = found);
+        latched.entries.iter_mut().for_each(|queued| queued.entry.stored_bytes = stored_bytes);
         start(latched);
     }
     async { result.await.unwrap_or_else(|_| Err(ended_early())) }
@@ -57,7 +58,7 @@ pub(super) fn enqueue(executor: &Executor, latches: Vec<LatchName>, entry: Queue
 
 fn start(latched: LatchedBatch<LatchName, QueueEntry>) {
     if let Some(batch) = RunningBatch::of(latched) {
-        spawn_unless_stopped(BatchTask { batch, is_over: false }.run());
+        spawn_unless_stopped(BatchTask { batch, has_finished_normally: false }.run());
     }
 }
 
@@ -73,7 +74,7 @@ pub(super) fn spawn_unless_stopped(task: impl Future<Output: Send> + Send + 'sta
 struct BatchTask {
     batch: RunningBatch,
     /// The run has ended normally. The entries that remain in the batch have had no effect, and may run in a later batch.
-    is_over: bool,
+    has_finished_normally: bool,
 }
 
 impl BatchTask {
@@ -90,17 +91,17 @@ impl BatchTask {
         refuse_overdue(batch);
         // Run the batch, inside a trace span if any of its commands is traced.
         match end_waits(batch) {
-            None => carry_out(batch).await,
-            span => Box::pin(async { traces::within(span, std::pin::pin!(carry_out(batch))).await }).await,
+            None => run_or_forward(batch).await,
+            span => Box::pin(async { traces::within(span, std::pin::pin!(run_or_forward(batch))).await }).await,
         }
-        self.is_over = true;
+        self.has_finished_normally = true;
     }
 }
 
 impl Drop for BatchTask {
     fn drop(&mut self) {
         let mut latched = std::mem::take(&mut self.batch.latched);
-        if !self.is_over {
+        if !self.has_finished_normally {
             // The task has panicked or was cancelled. Its entries may have taken effect, so they must not run again. Dropping them
             // reports an unknown outcome to their clients.
             latched.entries.clear();
@@ -116,7 +117,7 @@ impl Drop for BatchTask {
 }
 
 /// Runs the batch on this node, or forwards it if it has hot keys or meets contention.
-async fn carry_out(batch: &mut RunningBatch) {
+async fn run_or_forward(batch: &mut RunningBatch) {
     if serve_lease(batch).await {
         return;
     }
@@ -138,13 +139,13 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
     // Requeue the later entries. They have to wait for the lease's keys, and would otherwise hold their other keys all that time.
     let ready = batch.shared.executor.schedule.lock().keep_first(&mut batch.latched);
     ready.into_iter().for_each(start);
-    let Some(EntrySource::Client(command, answer)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
+    let Some(EntrySource::Client(command, result_tx)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
         return false;
     };
     let CommandWork::Lease { granted } = &command.work else { return false };
     granted.notify_one();
-    // The lease ends when its holder drops the receiving end of `answer`.
-    answer.closed().await;
+    // The lease ends when its holder drops the receiving end of `result_tx`.
+    result_tx.closed().await;
     batch.take_first().is_some()
 }
 
@@ -159,6 +160,8 @@ fn refuse_overdue(batch: &mut RunningBatch) {
 /// Ends the wait spans of the traced entries. The batch appears in the trace of each of them.
 fn end_waits(batch: &mut RunningBatch) -> Option<SpanParent> {
     batch.service.tracer.get()?;
-    batch.latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.waiting = None);
-    SpanParent::of_all(batch.entries().flat_map(QueueEntry::commands).filter_map(|one| one.context.span.as_ref()))
+    batch.latched.entries.iter_mut().for_each(|queued| queued.entry.waiting = None);
+    SpanParent::of_all(
+        batch.entries().flat_map(QueueEntry::commands).filter_map(|command| command.context.span.as_ref()),
+    )
 }

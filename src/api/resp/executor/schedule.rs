@@ -33,6 +33,7 @@ struct LatchQueue {
     tickets: VecDeque<u64>,
 }
 
+/// An entry with its ticket.
 pub(super) struct Ticketed<L, E> {
     ticket: u64,
     /// The latches that the entry needs, without duplicates.
@@ -45,6 +46,15 @@ pub(super) struct LatchedBatch<L, E> {
     number: u64,
     held: Vec<L>,
     pub(super) entries: VecDeque<Ticketed<L, E>>,
+}
+
+/// Whether a waiting entry can join a batch.
+enum JoinCheck {
+    Yes,
+    /// Another batch holds one of its latches, or this batch may take no more latches.
+    No,
+    /// Only after the entry with this ticket, which is ahead of it in one of its queues.
+    OnlyAfter(u64),
 }
 
 impl<L, E> Default for LatchedBatch<L, E> {
@@ -73,7 +83,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
             return None;
         }
         let mut batch = self.empty_batch();
-        self.latch(&mut batch, entry.latches.iter().cloned());
+        self.try_acquire(&mut batch, entry.latches.iter().cloned());
         batch.entries.push_back(entry);
         Some(batch)
     }
@@ -81,14 +91,18 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     /// Adds to the batch the entries that wait only for this batch.
     pub(super) fn fill(&mut self, batch: &mut LatchedBatch<L, E>) {
         if !self.waiting.is_empty() {
-            let firsts = batch.held.iter().filter_map(|latch| self.first_at(latch)).collect();
-            self.grow(batch, firsts);
+            let candidates = batch.held.iter().filter_map(|latch| self.first_waiter(latch)).collect();
+            self.add_runnable(batch, candidates);
         }
     }
 
-    /// Gives a batch further latches, ahead of entries that wait for them. Returns those that other batches hold.
-    pub(super) fn latch(&mut self, batch: &mut LatchedBatch<L, E>, latches: impl IntoIterator<Item = L>) -> Vec<L> {
-        let mut taken = Vec::new();
+    /// Gives a batch further latches, ahead of entries that wait for them. Returns those that it cannot get, as other batches hold them.
+    pub(super) fn try_acquire(
+        &mut self,
+        batch: &mut LatchedBatch<L, E>,
+        latches: impl IntoIterator<Item = L>,
+    ) -> Vec<L> {
+        let mut held_by_others = Vec::new();
         for latch in latches {
             let queue = self.queues.entry(latch.clone()).or_default();
             match queue.holder {
@@ -96,34 +110,37 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
                     queue.holder = Some(batch.number);
                     batch.held.push(latch);
                 }
-                Some(holder) if holder != batch.number => taken.push(latch),
+                Some(holder) if holder != batch.number => held_by_others.push(latch),
                 Some(_) => {}
             }
         }
-        taken
+        held_by_others
     }
 
     /// Releases the latches of a batch. Entries that are still in it return to their old queue positions. Returns the batches that may
     /// run now.
     pub(super) fn finish(&mut self, batch: LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
-        let mut firsts: Vec<_> = batch.entries.iter().map(|entry| entry.ticket).collect();
+        // The tickets from which a new batch may start: those of the unfinished entries, and the first waiter of each released latch.
+        let mut candidates: Vec<_> = batch.entries.iter().map(|entry| entry.ticket).collect();
         batch.entries.into_iter().rev().for_each(|entry| self.enqueue(entry));
         for latch in batch.held {
             match self.queues.get_mut(&latch) {
                 Some(queue) if !queue.tickets.is_empty() => {
                     queue.holder = None;
-                    firsts.extend(queue.tickets.front());
+                    candidates.extend(queue.tickets.front());
                 }
                 _ => drop(self.queues.remove(&latch)),
             }
         }
-        firsts.sort_unstable();
-        firsts.dedup();
+        candidates.sort_unstable();
+        candidates.dedup();
         let mut ready = Vec::new();
-        for first in firsts {
+        for ticket in candidates {
             let mut batch = self.empty_batch();
-            self.grow(&mut batch, vec![first]);
-            ready.extend((!batch.entries.is_empty()).then_some(batch));
+            self.add_runnable(&mut batch, vec![ticket]);
+            if !batch.entries.is_empty() {
+                ready.push(batch);
+            }
         }
         ready
     }
@@ -141,7 +158,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     }
 
     /// The ticket of the first entry that waits for this latch.
-    fn first_at(&self, latch: &L) -> Option<u64> {
+    fn first_waiter(&self, latch: &L) -> Option<u64> {
         self.queues.get(latch)?.tickets.front().copied()
     }
 
@@ -154,33 +171,44 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.waiting.insert(entry.ticket, entry);
     }
 
+    /// Whether a waiting entry can join the batch now.
+    fn check_join(&self, batch: &LatchedBatch<L, E>, entry: &Ticketed<L, E>) -> JoinCheck {
+        let (mut is_held_by_other, mut needs_new_latch, mut ticket_ahead) = (false, false, None);
+        for queue in entry.latches.iter().filter_map(|latch| self.queues.get(latch)) {
+            is_held_by_other |= queue.holder.is_some_and(|holder| holder != batch.number);
+            needs_new_latch |= queue.holder.is_none();
+            if ticket_ahead.is_none() {
+                ticket_ahead = queue.tickets.front().copied().filter(|first| *first != entry.ticket);
+            }
+        }
+        if is_held_by_other || (needs_new_latch && batch.held.len() >= LATCHES_MAX) {
+            return JoinCheck::No;
+        }
+        ticket_ahead.map_or(JoinCheck::Yes, JoinCheck::OnlyAfter)
+    }
+
     /// Adds to the batch the entries with these tickets that may run, and all runnable entries that share latches with them, directly or
     /// through other entries.
     ///
-    /// No entry is stranded if the batch is full: an entry that is left out either waits for one of this batch's latches, or is among
-    /// the `tickets` of [`LatchTable::finish`].
-    fn grow(&mut self, batch: &mut LatchedBatch<L, E>, tickets: Vec<u64>) {
+    /// An entry that is left out because the batch is full is not forgotten. Either it waits for one of this batch's latches, and is
+    /// considered when the batch ends, or [`LatchTable::finish`] goes on to start another batch with it.
+    fn add_runnable(&mut self, batch: &mut LatchedBatch<L, E>, tickets: Vec<u64>) {
+        // Lowest ticket first. The loop ends, because each turn drops a candidate, replaces it by a lower ticket, or ends an entry's wait.
         let mut candidates: BinaryHeap<_> = tickets.into_iter().map(Reverse).collect();
         while batch.entries.len() < ENTRIES_MAX
             && let Some(Reverse(ticket)) = candidates.pop()
         {
             let Some(entry) = self.waiting.get(&ticket) else { continue };
-            // `is_held`: another batch holds one of the entry's latches. `needs_more`: this batch would have to take a further latch.
-            // `ahead`: the ticket of an entry that is before it in one of the queues.
-            let (mut is_held, mut needs_more, mut ahead) = (false, false, None);
-            for queue in entry.latches.iter().filter_map(|latch| self.queues.get(latch)) {
-                is_held |= queue.holder.is_some_and(|holder| holder != batch.number);
-                needs_more |= queue.holder.is_none();
-                ahead = ahead.or(queue.tickets.front().copied().filter(|first| *first != ticket));
+            match self.check_join(batch, entry) {
+                JoinCheck::Yes => {}
+                JoinCheck::No => continue,
+                // Consider the entry ahead instead. If it joins, the entries after it in its queues become candidates, below.
+                JoinCheck::OnlyAfter(ticket_ahead) => {
+                    candidates.push(Reverse(ticket_ahead));
+                    continue;
+                }
             }
-            if is_held || (needs_more && batch.held.len() >= LATCHES_MAX) {
-                continue;
-            }
-            if let Some(ahead) = ahead {
-                // If the entry ahead joins the batch, this entry becomes a candidate again.
-                candidates.push(Reverse(ahead));
-                continue;
-            }
+            // The entry joins: the batch takes its latches, and the next entry in each of their queues becomes a candidate.
             let Some(entry) = self.waiting.remove(&ticket) else { continue };
             for latch in &entry.latches {
                 let Some(queue) = self.queues.get_mut(latch) else { continue };
@@ -209,7 +237,7 @@ mod tests {
     }
 
     /// Finishes a batch whose entries have all run. Returns the entries of each batch that may run next.
-    fn done<L: Clone + Eq + Hash, E: Copy>(
+    fn finish_completely<L: Clone + Eq + Hash, E: Copy>(
         schedule: &mut LatchTable<L, E>,
         mut batch: LatchedBatch<L, E>,
     ) -> Vec<Vec<E>> {
@@ -226,9 +254,9 @@ mod tests {
             assert!(schedule.push(keys.chars().collect(), keys).is_none());
         }
         // No batch holds `e`, but the entry `ce` waits for it, and must not be overtaken.
-        assert!(schedule.push(vec!['e'], "e").is_none(), "it does not overtake");
+        assert!(schedule.push(vec!['e'], "e").is_none(), "`e` must wait behind `ce`");
         assert!(schedule.push(vec!['f'], "f").is_some());
-        assert_eq!(done(&mut schedule, first), [vec!["a", "b", "ab"], vec!["c", "ce", "e"], vec!["d"]]);
+        assert_eq!(finish_completely(&mut schedule, first), [vec!["a", "b", "ab"], vec!["c", "ce", "e"], vec!["d"]]);
     }
 
     #[test]
@@ -240,9 +268,9 @@ mod tests {
         }
         schedule.fill(&mut batch);
         // No other batch can start: `ab` waits for `a`, and `bc` and `c` are queued behind it.
-        assert!(schedule.keep_first(&mut batch).is_empty(), "they do not overtake");
+        assert!(schedule.keep_first(&mut batch).is_empty(), "no batch may overtake `ab`");
         assert_eq!((entries(&batch), &batch.held[..]), (vec!["a"], &['a'][..]));
-        assert_eq!(done(&mut schedule, batch), [["ab", "bc", "c"]]);
+        assert_eq!(finish_completely(&mut schedule, batch), [["ab", "bc", "c"]]);
     }
 
     #[test]
@@ -251,11 +279,11 @@ mod tests {
         // Entries that all need the same latch: the next batch stops at `ENTRIES_MAX`.
         let first = schedule.push(vec![0], 0).unwrap();
         (1..2_000).for_each(|n| assert!(schedule.push(vec![0], n).is_none()));
-        assert_eq!(done(&mut schedule, first), [(1..=ENTRIES_MAX).collect::<Vec<_>>()]);
+        assert_eq!(finish_completely(&mut schedule, first), [(1..=ENTRIES_MAX).collect::<Vec<_>>()]);
         // Entries that each need one further latch: the next batch stops at `LATCHES_MAX`.
         let first = schedule.push(vec![1], 1).unwrap();
         (2..2_000).for_each(|n| assert!(schedule.push(vec![1, n], n).is_none()));
-        assert_eq!(done(&mut schedule, first), [(2..=LATCHES_MAX).collect::<Vec<_>>()]);
+        assert_eq!(finish_completely(&mut schedule, first), [(2..=LATCHES_MAX).collect::<Vec<_>>()]);
     }
 
     proptest! {
@@ -267,7 +295,7 @@ mod tests {
             steps in prop::collection::vec((prop::collection::btree_set(0..6_u8, 0..3), 0..8_usize, 0..4_usize), 1..120),
         ) {
             let (mut schedule, mut running) = (LatchTable::default(), Vec::new());
-            let (mut last, mut pushed, mut ran) = (BTreeMap::new(), 0, 0);
+            let (mut last_to_run, mut pushed, mut ran) = (BTreeMap::new(), 0, 0);
             // A `pick` of 4 or more adds an entry. A lower one ends a batch after `count` entries. The appended steps drain the table.
             for (latches, pick, count) in steps.into_iter().chain(std::iter::repeat_n((Default::default(), 0, 1), 120)) {
                 if pick >= 4 {
@@ -275,13 +303,13 @@ mod tests {
                     running.extend(schedule.push(latches.into_iter().collect(), pushed));
                 } else if !running.is_empty() {
                     let mut batch = running.swap_remove(pick % running.len());
-                    schedule.latch(&mut batch, latches);
+                    schedule.try_acquire(&mut batch, latches);
                     schedule.fill(&mut batch);
                     prop_assert!(running.iter().all(|other| other.held.iter().all(|latch| !batch.held.contains(latch))));
                     for entry in batch.entries.drain(..count.min(batch.entries.len())) {
                         ran += 1;
                         for latch in entry.latches {
-                            prop_assert!(batch.held.contains(&latch) && last.insert(latch, entry.entry) < Some(entry.entry));
+                            prop_assert!(batch.held.contains(&latch) && last_to_run.insert(latch, entry.entry) < Some(entry.entry));
                         }
                     }
                     running.extend(schedule.finish(batch));

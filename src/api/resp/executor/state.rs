@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::command::{LatchName, QueueEntry};
 use super::hot_keys::HotKeys;
 use super::outbound::Outbound;
+use super::queue_entry::{LatchName, QueueEntry};
 use super::schedule::{LatchTable, LatchedBatch};
 use super::waiters::BlockedClients;
 use crate::api::execution::command::Address;
@@ -28,7 +28,7 @@ pub(in crate::api::resp) struct Executor {
     /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     pub(super) long_commands: Arc<ShardCounts>,
     /// Each batch that waits for a majority beyond the usual time holds a clone, so the reference count says how many there are.
-    pub(super) overdue: Arc<()>,
+    pub(super) batches_awaiting_majority: Arc<()>,
     /// When a batch last waited for a majority, by the monotonic clock.
     pub(super) last_outage: Mutex<Duration>,
     pub(in crate::api::resp) blocked: BlockedClients,
@@ -55,7 +55,7 @@ impl Executor {
     }
 
     pub(super) fn has_overdue_batches(&self) -> bool {
-        Arc::strong_count(&self.overdue) > 1
+        Arc::strong_count(&self.batches_awaiting_majority) > 1
     }
 
     /// Marks keys as hot, because other nodes are known to write them too.
@@ -104,15 +104,19 @@ impl RunningBatch {
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &QueueEntry> {
-        self.latched.entries.iter().map(|ticketed| &ticketed.entry)
+        self.latched.entries.iter().map(|queued| &queued.entry)
+    }
+
+    pub(super) fn entry(&self, index: usize) -> Option<&QueueEntry> {
+        self.latched.entries.get(index).map(|queued| &queued.entry)
     }
 
     pub(super) fn entry_mut(&mut self, index: usize) -> Option<&mut QueueEntry> {
-        self.latched.entries.get_mut(index).map(|ticketed| &mut ticketed.entry)
+        self.latched.entries.get_mut(index).map(|queued| &mut queued.entry)
     }
 
     pub(super) fn take_first(&mut self) -> Option<QueueEntry> {
-        self.latched.entries.pop_front().map(|ticketed| ticketed.entry)
+        self.latched.entries.pop_front().map(|queued| queued.entry)
     }
 
     /// Adds the entries that have arrived in the meantime and wait only for this batch. Returns true if there were any.

@@ -37,25 +37,25 @@ impl Shared {
         }
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         // The deadline, if the caller has named a timeout. All the steps below share it.
-        let named = timeout.map(|_| service.deadline(service.timeout(timeout)));
-        let left = || named.as_ref().map(Deadline::left);
+        let deadline = timeout.map(|_| service.deadline(service.timeout(timeout)));
+        let left = || deadline.as_ref().map(Deadline::left);
         // The transaction has lost to other writers without writing anything, and there is time to try another way.
-        let is_lost =
-            |ended: &Result<_, _>| *ended == Err(crowded_out().into()) && left().is_none_or(|left| !left.is_zero());
+        let has_lost_race =
+            |result: &Result<_, _>| *result == Err(crowded_out().into()) && left().is_none_or(|left| !left.is_zero());
         let at = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
         // First way: no batch uses the keys, so propose directly. If that loses to other nodes, mark the keys as hot (contended).
         if !keys.iter().any(|key| self.executor.is_in_use(&at(key), service)) {
-            let ended = service.transact_on_loss(shard, transaction.clone(), timeout, OnLoss::Return).await;
-            if !is_lost(&ended) {
-                return ended;
+            let result = service.transact_on_loss(shard, transaction.clone(), timeout, OnLoss::Return).await;
+            if !has_lost_race(&result) {
+                return result;
             }
             self.executor.mark_hot(service, shard, &keys);
         }
         // Second way: join a batch, unless a long-running command in the shard could hold the queue up.
         if !self.executor.long_commands.has_any_in(shard) {
-            let ended = self.queue(caller, shard, keys, transaction.clone(), left()).await;
-            if !is_lost(&ended) {
-                return ended;
+            let result = self.queue(caller, shard, keys, transaction.clone(), left()).await;
+            if !has_lost_race(&result) {
+                return result;
             }
         }
         // Last way: propose directly, and keep retrying until the timeout.
@@ -76,20 +76,20 @@ impl Shared {
         // The permit decides the race between the transaction's first run and the timeout. `revoke` returns true if it has never run.
         let permit = Arc::<StartPermit>::default();
         let work = CommandWork::Transaction { transaction, permit: Arc::clone(&permit) };
-        let mut ended = pin!(submit(&QueuedCommand::new(context, shard.clone(), keys, work), None));
-        let answered = match tokio::time::timeout(caller.service().timeout(timeout), &mut ended).await {
-            Ok(answered) => answered,
+        let mut result = pin!(submit(&QueuedCommand::new(context, shard.clone(), keys, work), None));
+        let response = match tokio::time::timeout(caller.service().timeout(timeout), &mut result).await {
+            Ok(response) => response,
             // The time is over and the transaction has never run. Now it never will, so nothing was written.
             Err(_) if permit.revoke() => Err(waited_too_long()),
             // The caller named no timeout, so the batch's own applies, which depends on its keys.
-            Err(_) if timeout.is_none() => ended.await,
+            Err(_) if timeout.is_none() => result.await,
             // It has run, and its write may be under way. Wait a little longer for the outcome.
             Err(_) => {
-                tokio::time::timeout(REPLICATOR_SLACK, ended).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))
+                tokio::time::timeout(REPLICATOR_SLACK, result).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))
             }
         };
-        answered?
-            .and_then(|answered| answered.transaction)
+        response?
+            .and_then(|response| response.transaction)
             .map(|evaluated| evaluated.transacted)
             .ok_or_else(ended_early)
     }

@@ -44,11 +44,11 @@ impl Shared {
     pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let Update { condition, change } = &write.update;
         // Whether a batch can evaluate the update as a transaction.
-        let is_evaluated =
+        let can_run_in_batch =
             matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
                 && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
                 && !change.brings_collection();
-        if is_evaluated && self.is_hot(caller, &write.at, write.consistency) {
+        if can_run_in_batch && self.is_hot(caller, &write.at, write.consistency) {
             return Box::pin(self.write_hot(caller, write)).await;
         }
         caller.write(write).await

@@ -16,8 +16,8 @@ use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
-use crate::api::resp::context::{Answered, Context};
-use crate::api::resp::operation::{Awaited, BlockingPop};
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::wait::{Awaited, BlockingPop};
 use crate::store::feed::KeyWatch;
 use crate::types::{KeyMap, ShardId, ValueType};
 
@@ -34,9 +34,9 @@ pub(in crate::api::resp) struct BlockedClients {
     /// The next ticket. Tickets number the pops in order of arrival.
     tickets: AtomicU64,
     /// Pops take nothing any more: the node is about to stop, and a worker could not finish another job.
-    is_withheld: AtomicBool,
+    are_pops_paused: AtomicBool,
     /// Cancelled to end all waits, when the node stops.
-    dismissed: CancellationToken,
+    all_waits_ended: CancellationToken,
 }
 
 struct WaiterQueue {
@@ -76,7 +76,7 @@ impl Waiter {
     }
 
     /// Ends the wait with `result`, unless a try in progress serves the waiter: an element that was taken must not be dropped.
-    pub(super) async fn withdraw(&self, result: CommandResult) {
+    pub(super) async fn end_wait(&self, result: CommandResult) {
         if let Some(answer) = self.answer.lock().await.take() {
             let _ = answer.send(result);
         }
@@ -133,7 +133,7 @@ pub(super) struct Unblocker {
 
 impl Unblocker {
     /// Waits for `CLIENT UNBLOCK`, and returns the error to answer, if one was asked for.
-    pub(super) async fn unblocked(&self, context: &Context) -> Option<Answered> {
+    pub(super) async fn unblocked(&self, context: &Context) -> Option<CommandResponse> {
         tokio::select! {
             () = self.time_out.notified() => None,
             () = self.fail.notified() => Some(context.answer(|reply| reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"))),
@@ -144,10 +144,10 @@ impl Unblocker {
 /// Methods that connections call.
 impl BlockedClients {
     /// Registers a pop of the connection `client` for `CLIENT UNBLOCK`, and gives it its ticket.
-    pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> BegunPop<'_> {
+    pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> PopRegistration<'_> {
         let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
         self.unblockers.lock().insert(client, Arc::clone(&unblocker));
-        BegunPop { table: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
+        PopRegistration { table: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
     }
 
     /// Adds a pop to the queues of its `sources`. For each key that has no watching task yet, `watch` starts one, and is given the
@@ -212,22 +212,22 @@ impl BlockedClients {
     }
 
     /// Keeps pops from taking elements from now on. Their clients stay blocked.
-    pub(in crate::api::resp) fn withhold(&self) {
-        self.is_withheld.store(true, Ordering::Relaxed);
+    pub(in crate::api::resp) fn pause_pops(&self) {
+        self.are_pops_paused.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_withheld(&self) -> bool {
-        self.is_withheld.load(Ordering::Relaxed)
+    pub(super) fn are_pops_paused(&self) -> bool {
+        self.are_pops_paused.load(Ordering::Relaxed)
     }
 
     /// Ends all waits, because the node is stopping. Their connections close without a reply.
-    pub(in crate::api::resp) fn dismiss(&self) {
-        self.withhold();
-        self.dismissed.cancel();
+    pub(in crate::api::resp) fn end_all_waits(&self) {
+        self.pause_pops();
+        self.all_waits_ended.cancel();
     }
 
-    pub(super) async fn dismissed(&self) {
-        self.dismissed.cancelled().await;
+    pub(super) async fn all_waits_ended(&self) {
+        self.all_waits_ended.cancelled().await;
     }
 
     /// Whether that connection has a blocking pop under way.
@@ -259,7 +259,7 @@ impl BlockedClients {
                 .find(|(_, waiter)| waiter.is_free())
         };
         let first = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket);
-        let (_, waiter) = first.filter(|_| !self.is_withheld())?;
+        let (_, waiter) = first.filter(|_| !self.are_pops_paused())?;
         let is_ready = |source: &&Address| {
             ready.iter().any(|(at, kind)| at == *source && waiter.pop.wait.awaited.is_element_of(*kind))
         };
@@ -269,7 +269,7 @@ impl BlockedClients {
     /// Whether the waiter may be served, and is not reserved.
     pub(super) fn is_free(&self, waiter: &Waiter) -> bool {
         let _table = self.by_key.lock();
-        waiter.is_free() && !self.is_withheld()
+        waiter.is_free() && !self.are_pops_paused()
     }
 
     /// Reserves a waiter and queues its try, as one atomic step. Otherwise the tasks that watch its keys could reorder the tries.
@@ -298,7 +298,7 @@ impl BlockedClients {
 }
 
 /// Registers a blocking pop in progress, from before it first tries its keys.
-pub(super) struct BegunPop<'a> {
+pub(super) struct PopRegistration<'a> {
     table: &'a BlockedClients,
     client: i64,
     /// Waiters are served in the order of their tickets.
@@ -306,7 +306,7 @@ pub(super) struct BegunPop<'a> {
     pub(super) unblocker: Arc<Unblocker>,
 }
 
-impl Drop for BegunPop<'_> {
+impl Drop for PopRegistration<'_> {
     fn drop(&mut self) {
         self.table.unblockers.lock().remove(&self.client);
     }

@@ -36,7 +36,7 @@ impl Interests {
 
     /// How many prefixes the other connections track.
     pub(super) fn prefixes_of_others(&self, id: i64) -> usize {
-        self.prefixes.iter().filter(|(_, of)| *of != id).count()
+        self.prefixes.iter().filter(|(_, owner)| *owner != id).count()
     }
 
     pub(super) fn add_read(&mut self, key: &Key, id: i64) {
@@ -50,7 +50,7 @@ impl Interests {
     }
 
     pub(super) fn remove_prefixes(&mut self, id: i64) {
-        self.prefixes.retain(|(_, of)| *of != id);
+        self.prefixes.retain(|(_, owner)| *owner != id);
     }
 
     /// The connections to notify that the key has changed.

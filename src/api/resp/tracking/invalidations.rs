@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 128 * 1024;
 pub(in crate::api::resp) struct Invalidations {
     pending: Mutex<PendingInvalidations>,
     /// Every connection checks these two fields after every command, so they take no lock.
-    has_news: AtomicBool,
+    has_pending: AtomicBool,
     waker: AtomicWaker,
 }
 
@@ -53,7 +53,7 @@ impl Invalidations {
 
     fn change(&self, change: impl FnOnce(&mut PendingInvalidations)) {
         change(&mut self.pending.lock());
-        self.has_news.store(true, Ordering::Release);
+        self.has_pending.store(true, Ordering::Release);
         self.waker.wake();
     }
 
@@ -61,14 +61,14 @@ impl Invalidations {
     pub(in crate::api::resp) async fn arrival(&self) {
         poll_fn(|context| {
             self.waker.register(context.waker());
-            if self.has_news.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+            if self.has_pending.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
     pub(in crate::api::resp) fn take(&self) -> Option<PendingInvalidations> {
-        let has_news = self.has_news.load(Ordering::Acquire) && self.has_news.swap(false, Ordering::AcqRel);
-        has_news.then(|| std::mem::take(&mut *self.pending.lock()))
+        let has_pending = self.has_pending.load(Ordering::Acquire) && self.has_pending.swap(false, Ordering::AcqRel);
+        has_pending.then(|| std::mem::take(&mut *self.pending.lock()))
     }
 }
 

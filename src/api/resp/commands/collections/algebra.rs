@@ -1,10 +1,10 @@
 //! Unions, intersections and differences of sets and of sorted sets. All keys are read atomically.
 //!
-//! Each command opens its keys as the *operands* of a `Combination`, which computes the result. `work` is the command's access to keys;
-//! its `pay` methods charge the command's budget of processor work, and stop a command that exceeds it.
+//! Each command opens its keys as the *operands* of a `Combination`, which computes the result. `workspace` is the command's access to
+//! keys; its `pay` methods charge the command's budget of processor work, and stop a command that exceeds it.
 //!
-//! `program` (`typed.rs`) wraps the part of a command that runs once its keys are read, and `Ran` is that part's result.
-//! `work.check_collection` fails if elements of the given size are too much to hold in memory.
+//! `repeatable` (`typed.rs`) wraps the part of a command that runs once its keys are read, and `RunResult` is that part's result.
+//! `workspace.reserve_element_memory` fails if elements of the given size are too much to hold in memory.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -12,14 +12,14 @@ use std::ops::Range;
 
 use self::SetOperator::{Difference, Intersection, Union};
 use self::SetOutput::{Count, Members, Stored};
-use super::arguments::{at_least, double_or, magnitude, or_unlimited, refuse};
+use super::arguments::{abs_as_usize, at_least, double_or, or_unlimited, refuse};
 use super::listing::{begin_scored, members};
-use super::typed::{ELEMENT_STEPS, HELD_ELEMENT_BYTES, Ran, program};
+use super::typed::{ELEMENT_STEPS, HELD_ELEMENT_BYTES, RunResult, repeatable};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
-use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::check_reply_bytes;
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{Collection as _, Set, SortedSet};
 use crate::types::{Key, ValueType};
 
@@ -102,18 +102,20 @@ impl SetOperand {
     }
 
     /// All members with their weighted scores. Also charges the cost of sorting them and writing them to the reply.
-    fn entries(&self, weight: f64, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+    fn entries(&self, weight: f64, workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'_>> {
         let weighted = |(score, member)| (or_zero(weight * score), member);
         match self {
-            Self::Plain(set) => work.pay_all(set).map(|()| set.names().map(|member| (weight, member)).collect()),
-            Self::Sorted(set) => work.pay_all(set).map(|()| set.entries().map(weighted).collect()),
+            Self::Plain(set) => {
+                workspace.charge_whole_collection(set).map(|()| set.names().map(|member| (weight, member)).collect())
+            }
+            Self::Sorted(set) => workspace.charge_whole_collection(set).map(|()| set.entries().map(weighted).collect()),
         }
     }
 
     /// The members at the indexes `indexes`, each with the score 0. Charges only for these members.
-    fn members_at(&self, indexes: Range<usize>, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
-        work.check_collection(indexes.len() * HELD_ELEMENT_BYTES)?;
-        work.pay_each(indexes.len())?;
+    fn members_at(&self, indexes: Range<usize>, workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'_>> {
+        workspace.reserve_element_memory(indexes.len() * HELD_ELEMENT_BYTES)?;
+        workspace.charge_elements(indexes.len())?;
         Ok(match self {
             Self::Plain(set) => indexes.map(|index| (0.0, set.name(index))).collect(),
             Self::Sorted(set) => indexes.map(|index| (0.0, set.name(index))).collect(),
@@ -121,14 +123,14 @@ impl SetOperand {
     }
 
     /// The score that each of `wanted` has here.
-    fn scores(&self, wanted: &[(f64, &[u8])], work: &Workspace<'_>) -> Ran<Vec<Option<f64>>> {
+    fn scores(&self, wanted: &[(f64, &[u8])], workspace: &Workspace<'_>) -> RunResult<Vec<Option<f64>>> {
         let names = wanted.iter().map(|(_, member)| *member);
-        work.budget.pay(names.clone().map(|name| ELEMENT_STEPS + name.len()).sum())?;
+        workspace.budget.pay(names.clone().map(|name| ELEMENT_STEPS + name.len()).sum())?;
         match self {
             Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
             Self::Sorted(set) => {
                 // Also charge for the sorted set's own size, at eight steps of the budget per byte.
-                work.budget.pay(8 * set.bytes().len())?;
+                workspace.budget.pay(8 * set.bytes().len())?;
                 Ok(set.scores(names))
             }
         }
@@ -154,28 +156,33 @@ struct Combination {
 
 impl Combination {
     /// Opens the keys as operands of weight 1. Without `allows_sorted`, a sorted set is a type error.
-    fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
-        let open = |key| match work.buffer.get(key).as_ref() {
+    fn open(
+        operator: SetOperator,
+        keys: &[Key],
+        allows_sorted: bool,
+        workspace: &mut Workspace<'_>,
+    ) -> RunResult<Self> {
+        let open = |key| match workspace.buffer.get(key).as_ref() {
             Some(value) if allows_sorted && value.value_type() == ValueType::SortedSet => {
-                work.opened(Some(value)).map(SetOperand::Sorted)
+                workspace.decode(Some(value)).map(SetOperand::Sorted)
             }
-            value => work.opened(value).map(SetOperand::Plain),
+            value => workspace.decode(value).map(SetOperand::Plain),
         };
-        let operands = keys.iter().map(open).map(|operand| Ok((operand?, 1.0))).collect::<Ran<_>>()?;
+        let operands = keys.iter().map(open).map(|operand| Ok((operand?, 1.0))).collect::<RunResult<_>>()?;
         Ok(Self { operator, operands, aggregate: aggregate(b"sum")?, with_scores: false, count_max: usize::MAX })
     }
 
     fn read_options(&mut self, mut options: OptionReader<'_>, yields: SetOutput) -> Result<(), Refusal> {
         // Differences and counts accept neither `WEIGHTS` nor `AGGREGATE`.
-        let weighs = self.operator != Difference && yields != Count;
-        while options.left() > 0 {
-            if weighs && options.takes("WEIGHTS", self.operands.len()) {
+        let allows_weights = self.operator != Difference && yields != Count;
+        while options.remaining() > 0 {
+            if allows_weights && options.take_with_operands("WEIGHTS", self.operands.len()) {
                 for (_, weight) in &mut self.operands {
-                    *weight = double_or(options.word(), "weight value is not a float")?;
+                    *weight = double_or(options.next_arg(), "weight value is not a float")?;
                 }
-            } else if weighs && options.takes("AGGREGATE", 1) {
-                self.aggregate = aggregate(options.word())?;
-            } else if yields == Members && options.takes("WITHSCORES", 0) {
+            } else if allows_weights && options.take_with_operands("AGGREGATE", 1) {
+                self.aggregate = aggregate(options.next_arg())?;
+            } else if yields == Members && options.take_flag("WITHSCORES") {
                 self.with_scores = true;
             } else if yields == Count {
                 self.count_max = limit(&mut options)?;
@@ -187,7 +194,7 @@ impl Combination {
     }
 
     /// The resulting members, unordered.
-    fn result(&self, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+    fn result(&self, workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'_>> {
         let mut operands: Vec<_> = self.operands.iter().collect();
         // The smallest first: that is the least work, and the order in which Redis rounds its sums.
         if self.operator != Difference {
@@ -195,23 +202,23 @@ impl Combination {
         }
         // An intersection or difference filters the first operand by the others. A union merges them all.
         let (Intersection | Difference, [(first, weight), others @ ..]) = (self.operator, operands.as_slice()) else {
-            return self.union(&operands, work);
+            return self.union(&operands, workspace);
         };
-        self.filter(first.entries(*weight, work)?, others, work)
+        self.filter(first.entries(*weight, workspace)?, others, workspace)
     }
 
     /// The size of an intersection, up to `count_max`. Goes through the smallest operand in chunks of doubling size, and stops as early
     /// as possible.
-    fn count(&self, work: &Workspace<'_>) -> Ran<usize> {
+    fn count(&self, workspace: &Workspace<'_>) -> RunResult<usize> {
         let mut operands: Vec<_> = self.operands.iter().collect();
         operands.sort_by_key(|(operand, _)| operand.len());
         let [(first, _), others @ ..] = operands.as_slice() else { return Ok(0) };
         let (mut count, mut seen) = (0, 0);
         while count < self.count_max && seen < first.len() {
-            // The next chunk is `seen..past`. The first has `count_max` members, and each later one as many as all before it.
-            let past = seen.saturating_add(seen.max(self.count_max)).min(first.len());
-            count += self.filter(first.members_at(seen..past, work)?, others, work)?.len();
-            seen = past;
+            // The next chunk is `seen..end`. The first has `count_max` members, and each later one as many as all before it.
+            let end = seen.saturating_add(seen.max(self.count_max)).min(first.len());
+            count += self.filter(first.members_at(seen..end, workspace)?, others, workspace)?.len();
+            seen = end;
         }
         Ok(count.min(self.count_max))
     }
@@ -221,10 +228,10 @@ impl Combination {
         &self,
         mut kept: ScoredMembers<'a>,
         others: &[&(SetOperand, f64)],
-        work: &Workspace<'_>,
-    ) -> Ran<ScoredMembers<'a>> {
+        workspace: &Workspace<'_>,
+    ) -> RunResult<ScoredMembers<'a>> {
         for (other, weight) in others {
-            let mut scores = other.scores(&kept, work)?.into_iter();
+            let mut scores = other.scores(&kept, workspace)?.into_iter();
             kept.retain_mut(|(score, _)| {
                 let found = scores.next().flatten();
                 *score = found.map_or(*score, |found| (self.aggregate)(*score, weight * found));
@@ -234,16 +241,16 @@ impl Combination {
         Ok(kept)
     }
 
-    fn union<'a>(&self, operands: &[&'a (SetOperand, f64)], work: &Workspace<'_>) -> Ran<ScoredMembers<'a>> {
+    fn union<'a>(&self, operands: &[&'a (SetOperand, f64)], workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'a>> {
         let (mut all, mut bytes) = (HashMap::new(), 0);
         for (operand, weight) in operands {
-            for (score, member) in operand.entries(*weight, work)? {
+            for (score, member) in operand.entries(*weight, workspace)? {
                 all.entry(member).and_modify(|known| *known = (self.aggregate)(*known, score)).or_insert_with(|| {
                     bytes += member.len() + UNION_MEMBER_BYTES;
                     score
                 });
                 check_reply_bytes(bytes)?;
-                work.check_collection(bytes)?;
+                workspace.reserve_element_memory(bytes)?;
             }
         }
         Ok(all.into_iter().map(|(member, score)| (score, member)).collect())
@@ -262,10 +269,10 @@ fn aggregate(name: &[u8]) -> Result<fn(f64, f64) -> f64, Refusal> {
 
 /// Parses `LIMIT n`, in which 0 means no limit.
 fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
-    if !options.takes("LIMIT", 1) {
+    if !options.take_with_operands("LIMIT", 1) {
         return Err(syntax());
     }
-    at_least(0, options.word(), "LIMIT can't be negative").map(or_unlimited)
+    at_least(0, options.next_arg(), "LIMIT can't be negative").map(or_unlimited)
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`. If there is an `event` (the name of a keyspace notification), the result is stored under the first key.
@@ -278,11 +285,11 @@ fn of_sets(
     let target = event.map(|_| limits.key(args.at(1))).transpose()?;
     let sources = limits.keys(args.from(1 + usize::from(event.is_some())))?;
     let keys = target.iter().chain(&sources).cloned().collect();
-    let run = program(args, move |_, work, reply| {
-        let combination = Combination::open(operator, &sources, false, work)?;
-        let result = Set::default().with(combination.result(work)?.into_iter().map(|(_, member)| member));
+    let run = repeatable(args, move |_, workspace, reply| {
+        let combination = Combination::open(operator, &sources, false, workspace)?;
+        let result = Set::default().with(combination.result(workspace)?.into_iter().map(|(_, member)| member));
         match target.as_ref().zip(event) {
-            Some((target, event)) => work.store(target, &result, event, reply)?,
+            Some((target, event)) => workspace.store(target, &result, event, reply)?,
             None => members(&result, reply),
         }
         Ok(())
@@ -297,13 +304,16 @@ fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
         return refuse("Number of keys can't be greater than number of args");
     }
     let (mut options, mut count_max) = (OptionReader::new(args, 2 + count), usize::MAX);
-    while options.left() > 0 {
+    while options.remaining() > 0 {
         count_max = limit(&mut options)?;
     }
     let sources = limits.keys(args.from(2).take(count))?;
     let keys = sources.clone();
-    let run = program(args, move |_, work, reply| {
-        reply.count(Combination { count_max, ..Combination::open(Intersection, &sources, false, work)? }.count(work)?);
+    let run = repeatable(args, move |_, workspace, reply| {
+        reply.count(
+            Combination { count_max, ..Combination::open(Intersection, &sources, false, workspace)? }
+                .count(workspace)?,
+        );
         Ok(())
     });
     Ok(Request::atomic(keys, run))
@@ -317,25 +327,25 @@ fn of_sorted(
     operator: SetOperator,
     yields: SetOutput,
 ) -> Result<Request, Refusal> {
-    // The source keys are the arguments `first..past`, and their number comes just before them.
+    // The source keys are the arguments `first..end`, and their number comes just before them.
     let first = 2 + usize::from(yields == Stored);
-    let past = match integer(args.at(first - 1))? {
+    let end = match integer(args.at(first - 1))? {
         ..1 => return refuse(&format!("at least 1 input key is needed for '{name}' command")),
-        count if magnitude(count) > args.len() - first => return Err(syntax()),
-        count => first + magnitude(count),
+        count if abs_as_usize(count) > args.len() - first => return Err(syntax()),
+        count => first + abs_as_usize(count),
     };
     let target = (yields == Stored).then(|| limits.key(args.at(1))).transpose()?;
-    let sources = limits.keys(args.from(first).take(past - first))?;
+    let sources = limits.keys(args.from(first).take(end - first))?;
     let keys = target.iter().chain(&sources).cloned().collect();
-    let run = program(args, move |args, work, reply| {
-        let mut combination = Combination::open(operator, &sources, true, work)?;
-        combination.read_options(OptionReader::new(args, past), yields)?;
+    let run = repeatable(args, move |args, workspace, reply| {
+        let mut combination = Combination::open(operator, &sources, true, workspace)?;
+        combination.read_options(OptionReader::new(args, end), yields)?;
         if yields == Count {
-            return combination.count(work).map(|count| reply.count(count));
+            return combination.count(workspace).map(|count| reply.count(count));
         }
-        let mut result = combination.result(work)?;
+        let mut result = combination.result(workspace)?;
         match &target {
-            Some(target) => work.store(target, &SortedSet::default().with(result), name, reply)?,
+            Some(target) => workspace.store(target, &SortedSet::default().with(result), name, reply)?,
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));

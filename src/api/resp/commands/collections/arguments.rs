@@ -11,10 +11,10 @@ pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
     Err(Refusal::new(format!("ERR {why}")).into())
 }
 
-/// Parses a number that is at least `min`. `otherwise` is the text of the error.
-pub(super) fn at_least(min: usize, word: &[u8], otherwise: &str) -> Result<usize, Refusal> {
+/// Parses a number that is at least `min`. `error_text` is the text of the error.
+pub(super) fn at_least(min: usize, word: &[u8], error_text: &str) -> Result<usize, Refusal> {
     let number = parse_i64(word).and_then(|number| usize::try_from(number).ok());
-    number.filter(|number| *number >= min).map_or_else(|| refuse(otherwise), Ok)
+    number.filter(|number| *number >= min).map_or_else(|| refuse(error_text), Ok)
 }
 
 /// The count that may follow the key of a pop.
@@ -43,7 +43,7 @@ pub(super) fn signed_count(word: &[u8]) -> Result<i64, Refusal> {
     }
 }
 
-pub(super) fn magnitude(number: i64) -> usize {
+pub(super) fn abs_as_usize(number: i64) -> usize {
     usize::try_from(number.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
@@ -56,9 +56,9 @@ pub(super) fn double(word: &[u8]) -> Result<f64, Refusal> {
     double_or(word, "value is not a valid float")
 }
 
-/// Parses a float, and refuses one that overflows or underflows. `otherwise` is the text of the error.
-pub(super) fn double_or(word: &[u8], otherwise: &str) -> Result<f64, Refusal> {
-    whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(otherwise), Ok)
+/// Parses a float, and refuses one that overflows or underflows. `error_text` is the text of the error.
+pub(super) fn double_or(word: &[u8], error_text: &str) -> Result<f64, Refusal> {
+    whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(error_text), Ok)
 }
 
 /// The ends of ranges are parsed more leniently: leading spaces are allowed, and an empty word is 0.
@@ -97,17 +97,17 @@ impl Indexes {
     /// The indexes that the range covers in a collection of this length.
     pub(super) fn of(self, length: usize) -> Range<usize> {
         // `past` is 1 for the last index, which turns it into an exclusive end.
-        let place = |index: i64, past: usize| match index {
-            ..0 => (length + past).saturating_sub(magnitude(index)),
-            _ => magnitude(index).saturating_add(past).min(length),
+        let position = |index: i64, past: usize| match index {
+            ..0 => (length + past).saturating_sub(abs_as_usize(index)),
+            _ => abs_as_usize(index).saturating_add(past).min(length),
         };
-        let start = place(self.0, 0);
-        start..place(self.1, 1).max(start)
+        let start = position(self.0, 0);
+        start..position(self.1, 1).max(start)
     }
 
     /// The most indexes that the range can cover, in a collection of any length.
     pub(super) fn count_max(self) -> usize {
         // Most ranges are longest in a huge collection. One such as `-5 2` is empty there, and covers at most 5 in a short one.
-        self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { magnitude(self.0) } else { 0 })
+        self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { abs_as_usize(self.0) } else { 0 })
     }
 }

@@ -2,8 +2,8 @@
 
 use super::arguments::{double, refuse};
 use super::geohash::GeoPoint;
-use super::sorted_sets::{Scoring, number_steps};
-use super::typed::{Effort, read};
+use super::sorted_sets::{ZaddOptions, number_steps};
+use super::typed::{ReadCost, read};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax};
 use crate::api::resp::commands::spec::{O_LOG, ONE_KEY, Spec};
 use crate::api::resp::reply::{LineReply, Reply};
@@ -15,16 +15,16 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("geoadd", -5, "write", ONE_KEY, add)
         .about("geo", "3.2.0", O_LOG, "Adds members at given points, or moves them")
         .costs(number_steps),
-    Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| each(a, l, coordinates, |reply| reply.nil_array()))
+    Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, coordinates, |reply| reply.nil_array()))
         .about("geo", "3.2.0", O_LOG, "The longitude and latitude of members"),
-    Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| each(a, l, geohash, |reply| reply.nil()))
+    Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, geohash, |reply| reply.nil()))
         .about("geo", "3.2.0", O_LOG, "The geohashes of members"),
     Spec::new("geodist", -4, "readonly", ONE_KEY, distance)
         .about("geo", "3.2.0", O_LOG, "The distance between two members"),
 ];
 
 pub(super) fn read_point(options: &mut OptionReader<'_>) -> Result<GeoPoint, Refusal> {
-    let (longitude, latitude) = (double(options.word())?, double(options.word())?);
+    let (longitude, latitude) = (double(options.next_arg())?, double(options.next_arg())?);
     let point = GeoPoint { longitude, latitude };
     if point.is_on_map() {
         Ok(point)
@@ -71,25 +71,25 @@ fn geohash(point: GeoPoint, reply: &mut Reply<'_>) {
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (mut options, mut scores) = (OptionReader::new(args, 2), Vec::new());
     let [only_new, only_old, counts_changed] = options.flags(["NX", "XX", "CH"]);
-    if options.left() == 0 || !options.left().is_multiple_of(3) || only_new && only_old {
+    if options.remaining() == 0 || !options.remaining().is_multiple_of(3) || only_new && only_old {
         return Err(syntax());
     }
-    while options.left() > 0 {
+    while options.remaining() > 0 {
         scores.push(read_point(&mut options)?.score());
-        // Skip the member. `Scoring::request` finds it in `args`, as the last of each group of 3 words.
-        options.word();
+        // Skip the member. `ZaddOptions::request` finds it in `args`, as the last of each group of 3 words.
+        options.next_arg();
     }
-    Scoring { only_new, only_old, counts_changed, ..Scoring::default() }.request(args, limits, scores, 3)
+    ZaddOptions { only_new, only_old, counts_changed, ..ZaddOptions::default() }.request(args, limits, scores, 3)
 }
 
 /// Replies for each named member: with `found` if it has a point, and with `absent` otherwise.
-fn each(
+fn reply_per_member(
     args: Args<'_>,
     limits: Limits<'_>,
     found: fn(GeoPoint, &mut Reply<'_>),
     absent: fn(&mut Reply<'_>),
 ) -> Result<Request, Refusal> {
-    read(args, limits, Effort::Pass, move |set: &SortedSet, args, reply| {
+    read(args, limits, ReadCost::Scan, move |set: &SortedSet, args, reply| {
         reply.array(args.len() - 2);
         for score in set.scores(args.from(2)) {
             match score {
@@ -103,7 +103,7 @@ fn each(
 /// `GEODIST key member member [unit]`. The default unit is meters.
 fn distance(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let unit = if args.len() > 5 { Err(syntax()) } else { args.from(4).next().map_or(Ok(1.0), unit_meters) }?;
-    read(args, limits, Effort::Pass, move |set, args, reply| {
+    read(args, limits, ReadCost::Scan, move |set, args, reply| {
         match point_of(set, args.at(2)).zip(point_of(set, args.at(3))) {
             Some((from, to)) => rounded_distance(from.distance(to) / unit, reply),
             None => reply.nil(),

@@ -149,25 +149,25 @@ mod tests {
 
     #[test]
     fn the_scores_around_a_center_have_all_points_of_the_area() {
-        let (mut chance, mut inside) = (StdRng::seed_from_u64(1), 0);
+        let (mut rng, mut inside) = (StdRng::seed_from_u64(1), 0);
         for _ in 0..5_000 {
             // Clamping puts about a third of the centers on an edge of the map.
-            let mut place = |max: f64| chance.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
+            let mut place = |max: f64| rng.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
             let center = GeoPoint { longitude: place(LONGITUDE_MAX), latitude: place(LATITUDE_MAX) };
-            let meters = 10_f64.powf(chance.random_range(-1.0..7.7));
-            let area = match chance.random() {
+            let meters = 10_f64.powf(rng.random_range(-1.0..7.7));
+            let area = match rng.random() {
                 true => GeoArea::Circle { radius: meters },
-                false => GeoArea::Rectangle { width: meters * chance.random_range(0.1..9.0), height: meters },
+                false => GeoArea::Rectangle { width: meters * rng.random_range(0.1..9.0), height: meters },
             };
             let ranges = area.scores_around(center);
             // At most 3 by 3 squares, and the two ranges beyond the map.
             assert!(ranges.len() <= 11 && ranges.iter().flat_map(|(start, end)| [start, end]).is_sorted());
             let degrees = (meters / EARTH_RADIUS_METERS).to_degrees();
             for _ in 0..20 {
-                let east = degrees * chance.random_range(-1.5..1.5) / center.latitude.to_radians().cos();
+                let east = degrees * rng.random_range(-1.5..1.5) / center.latitude.to_radians().cos();
                 let longitude = (center.longitude + east + 180.0).rem_euclid(360.0) - 180.0;
                 let latitude =
-                    (center.latitude + degrees * chance.random_range(-1.1..1.1)).clamp(-LATITUDE_MAX, LATITUDE_MAX);
+                    (center.latitude + degrees * rng.random_range(-1.1..1.1)).clamp(-LATITUDE_MAX, LATITUDE_MAX);
                 let score = GeoPoint { longitude, latitude }.score();
                 if area.distance(center, GeoPoint::of_score(score)).is_some() {
                     inside += 1;

@@ -1,23 +1,22 @@
 //! Commands on lists. Those that take from an end are in `pops.rs`.
 //!
-//! Each command's function parses its arguments, and returns a request with a closure that later runs on the list. `read` takes the
-//! read's cost class (`Effort`), and `edit` what the write counts against the quota (`Adds`). Argument 0 is the command, and 1 the key.
-//! A missing key is an empty list. As in all collections, an element's bytes are its *name*, and its index is its *place*.
+//! Each command's function parses its arguments (0 is the command's name, 1 the key), and hands a closure to `read` or `edit` (`typed.rs`),
+//! which later run it on the list. A missing key is an empty list. The string given to `save` names the keyspace event.
 
 use std::ops::{ControlFlow, Range};
 
-use super::arguments::{Indexes, at_least, magnitude, or_unlimited, refuse, signed_count};
-use super::listing::{Listed, all_of, directed, names};
-use super::typed::{Adds, Effort, edit, length, read};
+use super::arguments::{Indexes, abs_as_usize, at_least, or_unlimited, refuse, signed_count};
+use super::listing::{IndexSpan, in_direction, write_elements};
+use super::typed::{QuotaGrowth, ReadCost, edit, length, read};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
-use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::reply::REPLY_BYTES_MAX;
 use crate::api::resp::request::Request;
-use crate::collections::{Collection as _, List};
+use crate::collections::{Collection as _, Element, List};
 
-/// Each entry has the name, the arity (negative for "at least"), the flag, the positions of the keys, and the parser. `about` adds the
-/// group, the Redis version that introduced the command, its complexity and a summary.
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, CollectionEnd::First, true))
@@ -31,7 +30,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("llen", 2, "readonly", ONE_KEY, length::<List>)
         .about("list", "1.0.0", O_1, "How many elements there are"),
     Spec::new("lrange", 4, "readonly", ONE_KEY, range)
-        .about("list", "1.0.0", O_ANSWERED, "The elements from one index to another"),
+        .about("list", "1.0.0", O_REPLY_LENGTH, "The elements from one index to another"),
     Spec::new("lindex", 3, "readonly", ONE_KEY, get)
         .about("list", "1.0.0", O_LOG, "The element at an index"),
     Spec::new("lset", 4, "write", ONE_KEY, set)
@@ -57,12 +56,17 @@ pub(super) enum CollectionEnd {
 }
 
 /// The indexes of up to `count` elements at one end.
-pub(super) fn outermost(length: usize, end: CollectionEnd, count: usize) -> Range<usize> {
+pub(super) fn indexes_at_end(length: usize, end: CollectionEnd, count: usize) -> Range<usize> {
     if end == CollectionEnd::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
 }
 
+/// The bytes of a list's element. The interface that all collections share calls them its name.
+pub(super) fn element_at(list: &List, index: usize) -> &[u8] {
+    list.name(index)
+}
+
 /// The list once each of `elements` was pushed, and the name of the keyspace event.
-pub(super) fn pushed<'a>(
+pub(super) fn with_pushed<'a>(
     list: &List,
     end: CollectionEnd,
     elements: impl DoubleEndedIterator<Item = &'a [u8]> + Clone,
@@ -75,32 +79,31 @@ pub(super) fn pushed<'a>(
 
 /// `LPUSH` and `RPUSH`, or, if `creates` is false, `LPUSHX` and `RPUSHX`, which leave a missing key alone.
 fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
-    edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, editor, reply| {
         if list.is_empty() && !creates {
             reply.count(0);
             return Ok(());
         }
-        let (after, event) = pushed(list, end, editor.args.from(2));
+        let (after, event) = with_pushed(list, end, editor.args.from(2));
         editor.save(&after, event).map(|()| reply.count(after.len()))
     })
 }
 
 fn range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
-    read(args, limits, Effort::Elements(indexes.count_max()), move |list: &List, _, reply| {
-        // Reply with these elements. `false`: not in reverse.
-        names(list, (indexes.of(list.len()), false), reply);
+    read(args, limits, ReadCost::Elements(indexes.count_max()), move |list: &List, _, reply| {
+        write_elements(list, IndexSpan::forward(indexes.of(list.len())), reply);
     })
 }
 
 /// Parses an index, which counts from the end if it is negative. `None` if it is out of range.
-fn place_of(index: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
-    Ok(Indexes::parse(index, index)?.of(list.len()).next())
+fn parse_index(arg: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
+    Ok(Indexes::parse(arg, arg)?.of(list.len()).next())
 }
 
 fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    read(args, limits, Effort::Elements(1), |list: &List, args, reply| match place_of(args.at(2), list) {
-        Ok(Some(place)) => reply.bulk(list.name(place)),
+    read(args, limits, ReadCost::Elements(1), |list: &List, args, reply| match parse_index(args.at(2), list) {
+        Ok(Some(index)) => reply.bulk(element_at(list, index)),
         // An invalid index is an error only if the key exists.
         Err(refusal) if !list.is_empty() => reply.refusal(&refusal),
         _ => reply.nil(),
@@ -108,23 +111,29 @@ fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, Adds::Arguments, |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Arguments, |list: &List, editor, reply| {
         if list.is_empty() {
             return refuse("no such key");
         }
-        let Some(place) = place_of(editor.args.at(2), list)? else { return refuse("index out of range") };
-        editor.save(&list.spliced(place..place + 1, [editor.args.at(3)]), "lset").map(|()| reply.ok())
+        let Some(index) = parse_index(editor.args.at(2), list)? else { return refuse("index out of range") };
+        editor.save(&list.spliced(index..index + 1, [editor.args.at(3)]), "lset").map(|()| reply.ok())
     })
 }
 
-/// The indexes of the elements that equal `wanted`: up to `count` of them, after the first `skipped` matches. It searches the range
-/// `places`, backwards if `is_reverse`, and stops at `FOUND_MAX + 1`, so that the caller can tell that there are too many.
-fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: usize, count: usize) -> Vec<usize> {
-    let (mut found, mut equal, mut each_place) = (Vec::new(), 0, directed(places.clone(), is_reverse));
-    list.walk(places, is_reverse, |element| {
-        let place = each_place.next().filter(|_| element.name == wanted);
-        equal += usize::from(place.is_some());
-        found.extend(place.filter(|_| equal > skipped));
+/// The indexes of the elements in `span` that equal `wanted`: up to `count` of them, after the first `skipped` matches. Stops at
+/// `FOUND_MAX + 1`, so that the caller can tell that there are too many.
+fn find_indexes(list: &List, wanted: &[u8], span: IndexSpan, skipped: usize, count: usize) -> Vec<usize> {
+    let (mut found, mut matches) = (Vec::new(), 0);
+    let mut indexes = in_direction(span.indexes.clone(), span.is_reverse);
+    list.walk(span.indexes, span.is_reverse, |Element { name: bytes, .. }| {
+        if let Some(index) = indexes.next()
+            && bytes == wanted
+        {
+            matches += 1;
+            if matches > skipped {
+                found.push(index);
+            }
+        }
         if found.len() < count.min(FOUND_MAX + 1) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     found
@@ -133,8 +142,8 @@ fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: 
 fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     // The new element goes to the pivot's index plus `shift`: 0 for `BEFORE`, 1 for `AFTER`.
     let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
-    edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
-        let Some(pivot) = places_of(list, editor.args.at(3), all_of(list), 0, 1).pop() else {
+    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, editor, reply| {
+        let Some(pivot) = find_indexes(list, editor.args.at(3), IndexSpan::all(list), 0, 1).pop() else {
             reply.integer(if list.is_empty() { 0 } else { -1 });
             return Ok(());
         };
@@ -145,7 +154,7 @@ fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
-    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
         let kept = indexes.of(list.len());
         if kept.len() < list.len() {
             editor.save(&list.trimmed(kept), "ltrim")?;
@@ -157,29 +166,30 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = integer(args.at(2))?;
-    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
         // A negative count removes from the tail, and 0 removes all matches.
-        let places = places_of(list, editor.args.at(3), (0..list.len(), count < 0), 0, or_unlimited(magnitude(count)));
-        if places.len() > FOUND_MAX {
+        let span = IndexSpan { indexes: 0..list.len(), is_reverse: count < 0 };
+        let found = find_indexes(list, editor.args.at(3), span, 0, or_unlimited(abs_as_usize(count)));
+        if found.len() > FOUND_MAX {
             let why =
                 format!("LREM removes at most {FOUND_MAX} elements at once; nothing was written: give it a count");
             return Err(ApiError::TooLarge(why).into());
         }
-        editor.work.pay_each(places.len())?;
-        editor.save_counted(list, &list.without(places), "lrem", reply)
+        editor.workspace.charge_elements(found.len())?;
+        editor.save_if_resized_and_reply(list, &list.without(found), "lrem", reply)
     })
 }
 
 /// `LPOS`. `RANK` is the first match to report, counted from the tail if negative. `MAXLEN` limits how many elements are compared.
 fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (mut options, mut rank, mut count, mut compared) = (OptionReader::new(args, 3), 1, None, 0);
-    while options.left() > 0 {
-        if options.takes("RANK", 1) {
-            rank = signed_count(options.word())?;
-        } else if options.takes("COUNT", 1) {
-            count = Some(at_least(0, options.word(), "COUNT can't be negative")?);
-        } else if options.takes("MAXLEN", 1) {
-            compared = at_least(0, options.word(), "MAXLEN can't be negative")?;
+    let (mut options, mut rank, mut count, mut compared_max) = (OptionReader::new(args, 3), 1, None, 0);
+    while options.remaining() > 0 {
+        if options.take_with_operands("RANK", 1) {
+            rank = signed_count(options.next_arg())?;
+        } else if options.take_with_operands("COUNT", 1) {
+            count = Some(at_least(0, options.next_arg(), "COUNT can't be negative")?);
+        } else if options.take_with_operands("MAXLEN", 1) {
+            compared_max = at_least(0, options.next_arg(), "MAXLEN can't be negative")?;
         } else {
             return Err(syntax());
         }
@@ -190,18 +200,17 @@ fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             );
         }
     }
-    read(args, limits, count.map_or(Effort::Pass, |_| Effort::ALL), move |list: &List, args, reply| {
-        let places = outermost(
-            list.len(),
-            if rank < 0 { CollectionEnd::Last } else { CollectionEnd::First },
-            or_unlimited(compared),
-        );
-        let found = places_of(list, args.at(2), (places, rank < 0), magnitude(rank) - 1, count.map_or(1, or_unlimited));
+    let cost = if count.is_some() { ReadCost::ALL } else { ReadCost::Scan };
+    read(args, limits, cost, move |list: &List, args, reply| {
+        let is_reverse = rank < 0;
+        let start = if is_reverse { CollectionEnd::Last } else { CollectionEnd::First };
+        let span = IndexSpan { indexes: indexes_at_end(list.len(), start, or_unlimited(compared_max)), is_reverse };
+        let found = find_indexes(list, args.at(2), span, abs_as_usize(rank) - 1, count.map_or(1, or_unlimited));
         if count.is_some() {
             reply.array(found.len());
         } else if found.is_empty() {
             reply.nil();
         }
-        found.into_iter().for_each(|place| reply.count(place));
+        found.into_iter().for_each(|index| reply.count(index));
     })
 }

@@ -1,25 +1,29 @@
 //! Commands that take from an end of a list or of a sorted set, and their forms that wait for an element.
 //!
-//! In the table, `a` is a command's arguments and `l` the limits. A `Some(a.at(n))` is the timeout argument of a blocking form.
-//! `Ran` is the result of a command's body, whose error is either a refusal to reply with or a reason to stop the run.
+//! A command's body runs in a `Workspace`, its access to rows and to its CPU budget. It returns a `RunResult`, whose error is either a
+//! reply for the client or a reason to stop the run.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use super::arguments::{at_least, double_or, pop_count, timeout_of_millis};
-use super::listing::{Listed, list_each, names, scored};
+use super::listing::{IndexSpan, write_each, write_elements, write_scored_members};
 use super::lists::CollectionEnd::{First, Last};
-use super::lists::{CollectionEnd, outermost, pushed};
-use super::typed::{Adds, Ran, check_listed, edit};
+use super::lists::{CollectionEnd, element_at, indexes_at_end, with_pushed};
+use super::typed::{QuotaGrowth, RunResult, check_reply_size, edit};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPositions, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::key_encoding::bytes_of;
-use crate::api::resp::operation::{Awaited, Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::wait::{Awaited, Wait};
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{Collection, Element, List, SortedSet};
 use crate::types::Key;
 
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
+/// `Some(a.at(n))` is the timeout of a blocking form. `counts_keys(n)` says that argument `n` is the number of keys.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("lpop", -2, "write", ONE_KEY, |a, l| pop_list(a, l, First))
@@ -72,65 +76,69 @@ const ALL_BUT_LAST: KeyPositions = (1, -2, 1);
 /// A collection with two ends.
 trait Poppable: Collection {
     /// What commands call the first end and the last.
-    const ENDS: [&str; 2];
+    const END_NAMES: [&str; 2];
     /// How many reply items one element takes.
-    const WIDTH: usize;
+    const REPLY_ITEMS: usize;
 
     /// The name of the keyspace event for a pop at that end, which is also the command's name.
     fn event(end: CollectionEnd) -> &'static str;
-    /// The command that adds at that end.
-    fn adder(end: CollectionEnd) -> &'static str;
+    /// The command that returns a popped element to that end, if its client has left by the time it is taken.
+    fn put_back_command(end: CollectionEnd) -> &'static str;
     /// The collection without the elements at these indexes.
-    fn cut(&self, indexes: Range<usize>) -> Self;
-    /// Writes one element to the reply, as `WIDTH` items.
-    fn answer(element: Element<'_>, reply: &mut Reply<'_>);
+    fn without_indexes(&self, indexes: Range<usize>) -> Self;
+    /// Writes one element to the reply, as `REPLY_ITEMS` items.
+    fn write_element(element: Element<'_>, reply: &mut Reply<'_>);
 }
 
 impl Poppable for List {
-    const ENDS: [&str; 2] = ["LEFT", "RIGHT"];
-    const WIDTH: usize = 1;
+    const END_NAMES: [&str; 2] = ["LEFT", "RIGHT"];
+    const REPLY_ITEMS: usize = 1;
 
     fn event(end: CollectionEnd) -> &'static str {
         if end == First { "lpop" } else { "rpop" }
     }
 
-    fn adder(end: CollectionEnd) -> &'static str {
+    fn put_back_command(end: CollectionEnd) -> &'static str {
         if end == First { "LPUSH" } else { "RPUSH" }
     }
 
-    fn cut(&self, indexes: Range<usize>) -> Self {
+    fn without_indexes(&self, indexes: Range<usize>) -> Self {
         self.spliced(indexes, [])
     }
 
-    fn answer(element: Element<'_>, reply: &mut Reply<'_>) {
-        reply.bulk(element.name);
+    fn write_element(Element { name: bytes, .. }: Element<'_>, reply: &mut Reply<'_>) {
+        reply.bulk(bytes);
     }
 }
 
 impl Poppable for SortedSet {
-    const ENDS: [&str; 2] = ["MIN", "MAX"];
-    const WIDTH: usize = 2;
+    const END_NAMES: [&str; 2] = ["MIN", "MAX"];
+    const REPLY_ITEMS: usize = 2;
 
     fn event(end: CollectionEnd) -> &'static str {
         if end == First { "zpopmin" } else { "zpopmax" }
     }
 
-    fn adder(_: CollectionEnd) -> &'static str {
+    fn put_back_command(_: CollectionEnd) -> &'static str {
         "ZADD NX"
     }
 
-    fn cut(&self, indexes: Range<usize>) -> Self {
+    fn without_indexes(&self, indexes: Range<usize>) -> Self {
         self.without_ranks(indexes)
     }
 
-    fn answer(member: Element<'_>, reply: &mut Reply<'_>) {
+    fn write_element(member: Element<'_>, reply: &mut Reply<'_>) {
         reply.bulk(member.name);
         reply.double(member.score);
     }
 }
 
 fn end_at<C: Poppable>(args: Args<'_>, index: usize) -> Result<CollectionEnd, Refusal> {
-    C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(index, name).then_some(end)).ok_or_else(syntax)
+    C::END_NAMES
+        .iter()
+        .zip([First, Last])
+        .find_map(|(name, end)| args.is(index, name).then_some(end))
+        .ok_or_else(syntax)
 }
 
 /// The ends that `LMOVE` takes from and adds to.
@@ -138,81 +146,92 @@ fn ends(args: Args<'_>) -> Result<(CollectionEnd, CollectionEnd), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
 
-/// Removes up to `count` elements from `from` and saves the result. Returns their indexes, and whether to list them in reverse, so that
-/// the outermost comes first.
-fn take<C: Poppable>(from: &C, key: &Key, end: CollectionEnd, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
-    let indexes = outermost(from.len(), end, count);
+/// Removes up to `count` elements from `from` and saves the result. Returns their indexes in `from`, in the order in which they
+/// are popped.
+fn pop_from<C: Poppable>(
+    from: &C,
+    key: &Key,
+    end: CollectionEnd,
+    count: usize,
+    workspace: &mut Workspace<'_>,
+) -> RunResult<IndexSpan> {
+    let indexes = indexes_at_end(from.len(), end, count);
     if !indexes.is_empty() {
-        work.pay_each(indexes.len())?;
-        work.save(key, &from.cut(indexes.clone()), C::event(end))?;
+        workspace.charge_elements(indexes.len())?;
+        workspace.save(key, &from.without_indexes(indexes.clone()), C::event(end))?;
     }
-    Ok((indexes, end == Last))
+    Ok(IndexSpan { indexes, is_reverse: end == Last })
 }
 
 /// `LPOP` and `RPOP`.
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
-    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
-        let taken = take(list, editor.key, end, count.unwrap_or(1), editor.work)?;
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
+        let popped = pop_from(list, editor.key, end, count.unwrap_or(1), editor.workspace)?;
         match count {
             None if list.is_empty() => reply.nil(),
-            None => reply.bulk(list.name(taken.0.start)),
+            None => reply.bulk(element_at(list, popped.indexes.start)),
             Some(_) if list.is_empty() => reply.nil_array(),
-            Some(_) => names(list, taken, reply),
+            Some(_) => write_elements(list, popped, reply),
         }
-        Ok(check_listed(reply)?)
+        Ok(check_reply_size(reply)?)
     })
 }
 
 /// `ZPOPMIN` and `ZPOPMAX`.
 fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
-    edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
-        let taken = take(set, editor.key, end, count.unwrap_or(1), editor.work)?;
+    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, editor, reply| {
+        let popped = pop_from(set, editor.key, end, count.unwrap_or(1), editor.workspace)?;
         if count.is_some() {
-            // `true`: with scores.
-            scored(set, taken, true, reply);
+            let with_scores = true;
+            write_scored_members(set, popped, with_scores, reply);
         } else {
-            reply.array(2 * taken.0.len());
-            list_each(set, taken, reply, SortedSet::answer);
+            reply.array(2 * popped.len());
+            write_each(set, popped, reply, SortedSet::write_element);
         }
-        Ok(check_listed(reply)?)
+        Ok(check_reply_size(reply)?)
     })
 }
 
 /// Parses a timeout in seconds. 0 means for ever.
-fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
+fn parse_timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
     let millis = (double_or(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
     timeout_of_millis(millis as i64, limits)
 }
 
-/// A command that pops from one of `keys`, and blocks if it has `seconds`. A move adds the element to `target`. `pop` returns false if it
-/// has found nothing.
+/// A command that pops from one of `keys`, and blocks if it has `timeout_arg`. A move adds the element to `target`. `pop` returns false if
+/// it has found nothing.
 fn pop_request<C: Poppable>(
     keys: Vec<Key>,
     end: CollectionEnd,
     target: Option<Key>,
-    seconds: Option<&[u8]>,
+    timeout_arg: Option<&[u8]>,
     limits: Limits<'_>,
-    pop: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Ran<bool> + Send + Sync + 'static,
+    pop: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> RunResult<bool> + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    let run = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| {
+    let run = move |workspace: &mut Workspace<'_>, reply: &mut Reply<'_>| {
         // An error reply counts as a result, so that a blocking command ends with it instead of waiting.
-        pop(work, reply).or_else(|halt| halt.write_reply(reply).map(|()| true))
+        pop(workspace, reply).or_else(|error| error.write_reply(reply).map(|()| true))
     };
-    Ok(match seconds {
-        Some(seconds) => {
-            // The command that returns the element to its key if the client has left by the time it is taken.
-            let put_back = target.is_none().then(|| C::adder(end));
+    Ok(match timeout_arg {
+        Some(timeout_arg) => {
+            let put_back = target.is_none().then(|| C::put_back_command(end));
             Request::blocking(
-                Wait { keys, awaited: Awaited::Element(C::KIND), target, put_back, timeout: timeout(seconds, limits)? },
+                Wait {
+                    keys,
+                    awaited: Awaited::Element(C::KIND),
+                    target,
+                    put_back,
+                    timeout: parse_timeout(timeout_arg, limits)?,
+                },
                 run,
             )
         }
-        None => Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| {
+        None => Request::atomic(keys.into_iter().chain(target).collect(), move |workspace, reply| {
             // The command only removes or moves data, so a full quota does not refuse it.
-            work.buffer.set_freeing(true);
-            run(work, reply).map(drop)
+            workspace.buffer.set_freeing(true);
+            run(workspace, reply).map(drop)
         }),
     })
 }
@@ -222,79 +241,82 @@ fn take_first<C: Poppable>(
     keys: &[Key],
     end: CollectionEnd,
     count: Option<usize>,
-    work: &mut Workspace<'_>,
+    workspace: &mut Workspace<'_>,
     reply: &mut Reply<'_>,
-) -> Ran<bool> {
+) -> RunResult<bool> {
     // The executor tries a blocking pop on one key at a time, which is then the `source`.
-    let source = work.source;
+    let source = workspace.source;
     let mut tried = keys.iter().filter(|key| source.is_none_or(|source| source == *key));
-    let Some(key) = tried.find(|key| work.buffer.get(key).is_some()) else {
+    let Some(key) = tried.find(|key| workspace.buffer.get(key).is_some()) else {
         reply.nil_array();
         return Ok(false);
     };
-    let from: C = work.open_to_change(key)?;
-    let taken = take(&from, key, end, count.unwrap_or(1), work)?;
+    let from: C = workspace.open_and_charge(key)?;
+    let popped = pop_from(&from, key, end, count.unwrap_or(1), workspace)?;
     // The reply is the key, followed by the element's items, or with a `count` by one array of all elements.
-    reply.array(1 + count.map_or(C::WIDTH * taken.0.len(), |_| 1));
+    reply.array(1 + if count.is_some() { 1 } else { C::REPLY_ITEMS * popped.len() });
     reply.bulk(&bytes_of(key));
     if count.is_some() {
-        reply.array(taken.0.len());
+        reply.array(popped.len());
     }
-    list_each(&from, taken, reply, |element, reply| {
-        if count.is_some() && C::WIDTH > 1 {
-            reply.array(C::WIDTH);
+    write_each(&from, popped, reply, |element, reply| {
+        if count.is_some() && C::REPLY_ITEMS > 1 {
+            reply.array(C::REPLY_ITEMS);
         }
-        C::answer(element, reply);
+        C::write_element(element, reply);
     });
-    check_listed(reply)?;
+    check_reply_size(reply)?;
     Ok(true)
 }
 
 /// `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`.
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
-    let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
-    pop_request::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
-        take_first::<C>(&keys, end, None, work, reply)
+    let (keys, timeout_arg) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
+    pop_request::<C>(keys.clone(), end, None, timeout_arg, limits, move |workspace, reply| {
+        take_first::<C>(&keys, end, None, workspace, reply)
     })
 }
 
-/// `LMPOP` and `ZMPOP`, and with `seconds` their blocking forms.
-fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[u8]>) -> Result<Request, Refusal> {
-    // The keys are the arguments `first..past`. Their number comes just before them, and the end to take from just after.
-    let first = 2 + usize::from(seconds.is_some());
-    let past = first.saturating_add(at_least(1, args.at(first - 1), "numkeys should be greater than 0")?);
-    let (end, mut options) = (end_at::<C>(args, past)?, OptionReader::new(args, past + 1));
-    let count =
-        if options.takes("COUNT", 1) { at_least(1, options.word(), "count should be greater than 0")? } else { 1 };
-    if options.left() > 0 {
+/// `LMPOP` and `ZMPOP`, and with `timeout_arg` their blocking forms.
+fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, timeout_arg: Option<&[u8]>) -> Result<Request, Refusal> {
+    // The keys are the arguments `keys_start..keys_end`. Their number comes just before them, and the end to take from just after.
+    let keys_start = 2 + usize::from(timeout_arg.is_some());
+    let keys_end = keys_start.saturating_add(at_least(1, args.at(keys_start - 1), "numkeys should be greater than 0")?);
+    let (end, mut options) = (end_at::<C>(args, keys_end)?, OptionReader::new(args, keys_end + 1));
+    let count = if options.take_with_operands("COUNT", 1) {
+        at_least(1, options.next_arg(), "count should be greater than 0")?
+    } else {
+        1
+    };
+    if options.remaining() > 0 {
         return Err(syntax());
     }
-    let keys = limits.keys(args.from(first).take(past - first))?;
-    pop_request::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
-        take_first::<C>(&keys, end, Some(count), work, reply)
+    let keys = limits.keys(args.from(keys_start).take(keys_end - keys_start))?;
+    pop_request::<C>(keys.clone(), end, None, timeout_arg, limits, move |workspace, reply| {
+        take_first::<C>(&keys, end, Some(count), workspace, reply)
     })
 }
 
-/// `LMOVE` and `RPOPLPUSH`, and with `seconds` their blocking forms.
+/// `LMOVE` and `RPOPLPUSH`, and with `timeout_arg` their blocking forms.
 fn move_one(
     args: Args<'_>,
     limits: Limits<'_>,
     (from_end, to_end): (CollectionEnd, CollectionEnd),
-    seconds: Option<&[u8]>,
+    timeout_arg: Option<&[u8]>,
 ) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    pop_request::<List>(vec![from.clone()], from_end, Some(to.clone()), seconds, limits, move |work, reply| {
-        let source: List = work.open_to_change(&from)?;
+    pop_request::<List>(vec![from.clone()], from_end, Some(to.clone()), timeout_arg, limits, move |workspace, reply| {
+        let source: List = workspace.open_and_charge(&from)?;
         if source.is_empty() {
             reply.nil();
             return Ok(false);
         }
-        let (target, indexes) = (work.open_to_change(&to)?, outermost(source.len(), from_end, 1));
-        let (element, rest) = (source.name(indexes.start), source.cut(indexes));
-        let (after, event) = pushed(if from == to { &rest } else { &target }, to_end, [element].into_iter());
-        work.save(&to, &after, event)?;
+        let (target, indexes) = (workspace.open_and_charge(&to)?, indexes_at_end(source.len(), from_end, 1));
+        let (element, rest) = (element_at(&source, indexes.start), source.without_indexes(indexes));
+        let (after, event) = with_pushed(if from == to { &rest } else { &target }, to_end, [element].into_iter());
+        workspace.save(&to, &after, event)?;
         // A list that is rotated is never empty in between, and so keeps its expiry.
-        work.save(&from, if from == to { &after } else { &rest }, List::event(from_end))?;
+        workspace.save(&from, if from == to { &after } else { &rest }, List::event(from_end))?;
         reply.bulk(element);
         Ok(true)
     })

@@ -1,43 +1,45 @@
-//! Commands on ranges of a sorted set: by rank, by score, or by name where all scores are equal.
+//! Commands on ranges of a sorted set: by rank, by score, or by name (lexicographically) if all scores are equal.
+//!
+//! A member's *rank* is its index in the set's order. `read` and `edit` (`typed.rs`) run a closure on the set that argument 1 names.
 
 use std::ops::Range;
 
-use self::RangeBy::{Name, Rank, Score};
+use self::RangeBy::{Lex, Rank, Score};
 use super::arguments::{Indexes, lenient_double, refuse};
-use super::listing::{Listed, scored};
-use super::typed::{Adds, Effort, HELD_ELEMENT_BYTES, edit, program, read};
+use super::listing::{IndexSpan, write_scored_members};
+use super::typed::{HELD_ELEMENT_BYTES, QuotaGrowth, ReadCost, edit, read, repeatable};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
-use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::commands::spec::{O_LENGTH, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, SortedSet};
 
-/// Each row has a name, an arity (negative: at least that many words), a flag, the keys' positions and a parser (`spec.rs`). A parser takes
-/// the arguments `a` and the size limits `l`.
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("zrange", -4, "readonly", ONE_KEY, |a, l| range(a, l, None))
-        .about("sorted-set", "1.2.0", O_ANSWERED, "The members in a range of ranks, scores or names"),
-    Spec::new("zrevrange", -4, "readonly", ONE_KEY, |a, l| range(a, l, Some((Rank, true))))
-        .about("sorted-set", "1.2.0", O_ANSWERED, "The members in a range of ranks, downward"),
-    Spec::new("zrangebyscore", -4, "readonly", ONE_KEY, |a, l| range(a, l, Some((Score, false))))
-        .about("sorted-set", "1.0.5", O_ANSWERED, "The members in a range of scores"),
-    Spec::new("zrevrangebyscore", -4, "readonly", ONE_KEY, |a, l| range(a, l, Some((Score, true))))
-        .about("sorted-set", "2.2.0", O_ANSWERED, "The members in a range of scores, downward"),
-    Spec::new("zrangebylex", -4, "readonly", ONE_KEY, |a, l| range(a, l, Some((Name, false))))
-        .about("sorted-set", "2.8.9", O_ANSWERED, "The members in a range of names"),
-    Spec::new("zrevrangebylex", -4, "readonly", ONE_KEY, |a, l| range(a, l, Some((Name, true))))
-        .about("sorted-set", "2.8.9", O_ANSWERED, "The members in a range of names, downward"),
+    Spec::new("zrange", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::NONE))
+        .about("sorted-set", "1.2.0", O_REPLY_LENGTH, "The members in a range of ranks, scores or names"),
+    Spec::new("zrevrange", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::descending(Rank)))
+        .about("sorted-set", "1.2.0", O_REPLY_LENGTH, "The members in a range of ranks, downward"),
+    Spec::new("zrangebyscore", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::ascending(Score)))
+        .about("sorted-set", "1.0.5", O_REPLY_LENGTH, "The members in a range of scores"),
+    Spec::new("zrevrangebyscore", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::descending(Score)))
+        .about("sorted-set", "2.2.0", O_REPLY_LENGTH, "The members in a range of scores, downward"),
+    Spec::new("zrangebylex", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::ascending(Lex)))
+        .about("sorted-set", "2.8.9", O_REPLY_LENGTH, "The members in a range of names"),
+    Spec::new("zrevrangebylex", -4, "readonly", ONE_KEY, |a, l| range(a, l, RangePreset::descending(Lex)))
+        .about("sorted-set", "2.8.9", O_REPLY_LENGTH, "The members in a range of names, downward"),
     Spec::new("zrangestore", -5, "write", TWO_KEYS, store)
         .about("sorted-set", "6.2.0", O_LENGTH, "Sets a key to a range of a sorted set"),
     Spec::new("zcount", 4, "readonly", ONE_KEY, |a, l| count(a, l, Score))
         .about("sorted-set", "2.0.0", O_LOG, "How many members are in a range of scores"),
-    Spec::new("zlexcount", 4, "readonly", ONE_KEY, |a, l| count(a, l, Name))
+    Spec::new("zlexcount", 4, "readonly", ONE_KEY, |a, l| count(a, l, Lex))
         .about("sorted-set", "2.8.9", O_LOG, "How many members are in a range of names"),
     Spec::new("zremrangebyrank", 4, "write", ONE_KEY, |a, l| remove(a, l, Rank, "zremrangebyrank"))
         .about("sorted-set", "2.0.0", O_LENGTH, "Removes the members in a range of ranks"),
     Spec::new("zremrangebyscore", 4, "write", ONE_KEY, |a, l| remove(a, l, Score, "zremrangebyscore"))
         .about("sorted-set", "1.2.0", O_LENGTH, "Removes the members in a range of scores"),
-    Spec::new("zremrangebylex", 4, "write", ONE_KEY, |a, l| remove(a, l, Name, "zremrangebylex"))
+    Spec::new("zremrangebylex", 4, "write", ONE_KEY, |a, l| remove(a, l, Lex, "zremrangebylex"))
         .about("sorted-set", "2.8.9", O_LENGTH, "Removes the members in a range of names"),
 ];
 
@@ -45,30 +47,60 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 enum RangeBy {
     Rank,
     Score,
-    Name,
+    Lex,
 }
 
-/// A boundary between two members. With `true` it comes after the members that equal the score or name.
+/// What a command's name already determines, as `ZREVRANGEBYSCORE` does. `None` leaves the choice to the command's options.
+#[derive(Clone, Copy)]
+struct RangePreset {
+    by: Option<RangeBy>,
+    is_reverse: Option<bool>,
+}
+
+impl RangePreset {
+    const NONE: Self = Self { by: None, is_reverse: None };
+
+    fn ascending(by: RangeBy) -> Self {
+        Self { by: Some(by), is_reverse: Some(false) }
+    }
+
+    fn descending(by: RangeBy) -> Self {
+        Self { by: Some(by), is_reverse: Some(true) }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum RangeSide {
+    Lower,
+    Upper,
+}
+
+/// A boundary between two members. It lies just before the members that equal its score or name, or just after them.
 enum RangeEdge {
     Lowest,
     Highest,
-    Score(f64, bool),
-    Name(Vec<u8>, bool),
+    Score { score: f64, is_after_equal: bool },
+    Lex { name: Vec<u8>, is_after_equal: bool },
 }
 
 impl RangeEdge {
-    fn parse(by: RangeBy, word: &[u8], is_upper: bool) -> Result<Self, Refusal> {
+    /// Parses one end of a range. After a `(`, the range excludes the score or name itself.
+    fn parse(by: RangeBy, word: &[u8], side: RangeSide) -> Result<Self, Refusal> {
         let excluded = word.strip_prefix(b"(");
-        // The boundary comes after equal members for an inclusive upper end, and for an exclusive lower end.
-        let is_behind = is_upper == excluded.is_none();
+        let is_after_equal = match side {
+            RangeSide::Lower => excluded.is_some(),
+            RangeSide::Upper => excluded.is_none(),
+        };
+        if by == Score {
+            let Some(score) = lenient_double(excluded.unwrap_or(word)) else {
+                return refuse("min or max is not a float");
+            };
+            return Ok(Self::Score { score, is_after_equal });
+        }
         match word {
-            _ if by == Score => match lenient_double(excluded.unwrap_or(word)) {
-                Some(score) => Ok(Self::Score(score, is_behind)),
-                None => refuse("min or max is not a float"),
-            },
             b"-" => Ok(Self::Lowest),
             b"+" => Ok(Self::Highest),
-            [b'(' | b'[', name @ ..] => Ok(Self::Name(name.to_vec(), is_behind)),
+            [b'(' | b'[', name @ ..] => Ok(Self::Lex { name: name.to_vec(), is_after_equal }),
             _ => refuse("min or max not valid string range item"),
         }
     }
@@ -78,8 +110,8 @@ impl RangeEdge {
         match self {
             Self::Lowest => 0,
             Self::Highest => set.len(),
-            Self::Score(edge, is_behind) => set.rank_of_score(*edge, *is_behind),
-            Self::Name(edge, is_behind) => set.rank_of_name(edge, *is_behind),
+            Self::Score { score, is_after_equal } => set.rank_of_score(*score, *is_after_equal),
+            Self::Lex { name, is_after_equal } => set.rank_of_name(name, *is_after_equal),
         }
     }
 }
@@ -93,7 +125,10 @@ impl MemberRange {
     fn parse(by: RangeBy, low: &[u8], high: &[u8]) -> Result<Self, Refusal> {
         match by {
             Rank => Indexes::parse(low, high).map(Self::Ranks),
-            _ => Ok(Self::Between(RangeEdge::parse(by, low, false)?, RangeEdge::parse(by, high, true)?)),
+            _ => Ok(Self::Between(
+                RangeEdge::parse(by, low, RangeSide::Lower)?,
+                RangeEdge::parse(by, high, RangeSide::Upper)?,
+            )),
         }
     }
 
@@ -120,47 +155,48 @@ struct RangeQuery {
 }
 
 impl RangeQuery {
-    /// `fixed` is what the command's name already determines: the kind of range, and whether it is reversed. `stores` is true for
-    /// `ZRANGESTORE`, which has a second key before the range.
-    fn parse(args: Args<'_>, fixed: Option<(RangeBy, bool)>, stores: bool) -> Result<Self, Refusal> {
+    /// `stores` is true for `ZRANGESTORE`, which has a second key before the range.
+    fn parse(args: Args<'_>, preset: RangePreset, stores: bool) -> Result<Self, Refusal> {
         let mut options = OptionReader::new(args, 2 + usize::from(stores));
-        let (from, to) = (options.word(), options.word());
-        // `limit` is the offset and the count of `LIMIT`. In `takes`, the number says how many operands must follow the option.
-        let ((mut by, mut is_reverse), mut with_scores, mut limit) = (fixed.unzip(), false, (0, -1));
-        while options.left() > 0 {
-            if !stores && options.takes("WITHSCORES", 0) {
+        let (from, to) = (options.next_arg(), options.next_arg());
+        let RangePreset { mut by, mut is_reverse } = preset;
+        let mut with_scores = false;
+        // The operands of `LIMIT`.
+        let (mut offset, mut count) = (0, -1);
+        while options.remaining() > 0 {
+            if !stores && options.take_flag("WITHSCORES") {
                 with_scores = true;
-            } else if options.takes("LIMIT", 2) {
-                limit = (integer(options.word())?, integer(options.word())?);
-            } else if is_reverse.is_none() && options.takes("REV", 0) {
+            } else if options.take_with_operands("LIMIT", 2) {
+                (offset, count) = (integer(options.next_arg())?, integer(options.next_arg())?);
+            } else if is_reverse.is_none() && options.take_flag("REV") {
                 is_reverse = Some(true);
-            } else if by.is_none() && options.takes("BYSCORE", 0) {
+            } else if by.is_none() && options.take_flag("BYSCORE") {
                 by = Some(Score);
-            } else if by.is_none() && options.takes("BYLEX", 0) {
-                by = Some(Name);
+            } else if by.is_none() && options.take_flag("BYLEX") {
+                by = Some(Lex);
             } else {
                 return Err(syntax());
             }
         }
         let is_reverse = is_reverse == Some(true);
         let range = match by.unwrap_or(Rank) {
-            Rank if limit.1 != -1 => {
+            Rank if count != -1 => {
                 refuse("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
             }
-            Name if with_scores => refuse("syntax error, WITHSCORES not supported in combination with BYLEX"),
-            by @ (Score | Name) if is_reverse => MemberRange::parse(by, to, from),
+            Lex if with_scores => refuse("syntax error, WITHSCORES not supported in combination with BYLEX"),
+            by @ (Score | Lex) if is_reverse => MemberRange::parse(by, to, from),
             by => MemberRange::parse(by, from, to),
         }?;
         let [skipped, count_max] = match range {
             MemberRange::Ranks(indexes) => [0, indexes.count_max()],
             // A negative offset skips all, and a negative count takes all.
-            MemberRange::Between(..) => [limit.0, limit.1].map(|number| usize::try_from(number).unwrap_or(usize::MAX)),
+            MemberRange::Between(..) => [offset, count].map(|number| usize::try_from(number).unwrap_or(usize::MAX)),
         };
         Ok(Self { range, is_reverse, with_scores, skipped, count_max })
     }
 
     /// The ranks to reply with, after `LIMIT` is applied.
-    fn span(&self, set: &SortedSet) -> Listed {
+    fn span(&self, set: &SortedSet) -> IndexSpan {
         let all = self.range.of(set);
         let skipped = self.skipped.min(all.len());
         let count = self.count_max.min(all.len() - skipped);
@@ -170,30 +206,30 @@ impl RangeQuery {
             MemberRange::Ranks(_) => set.len() - all.end,
             MemberRange::Between(..) => all.end - skipped - count,
         };
-        (start..start + count, self.is_reverse)
+        IndexSpan { indexes: start..start + count, is_reverse: self.is_reverse }
     }
 }
 
-/// `ZRANGE` and its older variants, such as `ZREVRANGEBYSCORE`. `fixed` is as in `RangeQuery::parse`.
-fn range(args: Args<'_>, limits: Limits<'_>, fixed: Option<(RangeBy, bool)>) -> Result<Request, Refusal> {
-    let asked = RangeQuery::parse(args, fixed, false)?;
-    read(args, limits, Effort::Elements(asked.count_max), move |set, _, reply| {
-        scored(set, asked.span(set), asked.with_scores, reply);
+/// `ZRANGE` and its older variants, such as `ZREVRANGEBYSCORE`.
+fn range(args: Args<'_>, limits: Limits<'_>, preset: RangePreset) -> Result<Request, Refusal> {
+    let query = RangeQuery::parse(args, preset, false)?;
+    read(args, limits, ReadCost::Elements(query.count_max), move |set, _, reply| {
+        write_scored_members(set, query.span(set), query.with_scores, reply);
     })
 }
 
 /// `ZRANGESTORE`.
 fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (asked, to, from) = (RangeQuery::parse(args, None, true)?, limits.key(args.at(1))?, limits.key(args.at(2))?);
+    let (query, to, from) =
+        (RangeQuery::parse(args, RangePreset::NONE, true)?, limits.key(args.at(1))?, limits.key(args.at(2))?);
     let keys = vec![to.clone(), from.clone()];
-    let run = program(args, move |_, work, reply| {
-        // The source is only read. Opening it and `pay_each` charge the command's work budget, and `check_collection` bounds its memory.
-        let set = work.open_to_change(&from)?;
-        let (ranks, _) = asked.span(&set);
-        work.pay_each(ranks.len())?;
-        work.check_collection(ranks.len() * HELD_ELEMENT_BYTES)?;
+    let run = repeatable(args, move |_, workspace, reply| {
+        let set = workspace.open_and_charge(&from)?;
+        let ranks = query.span(&set).indexes;
+        workspace.charge_elements(ranks.len())?;
+        workspace.reserve_element_memory(ranks.len() * HELD_ELEMENT_BYTES)?;
         let entries = ranks.map(|rank| set.entry(rank));
-        work.store(&to, &SortedSet::default().with(entries), "zrangestore", reply)
+        workspace.store(&to, &SortedSet::default().with(entries), "zrangestore", reply)
     });
     Ok(Request::atomic(keys, run))
 }
@@ -201,17 +237,17 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `ZCOUNT` and `ZLEXCOUNT`.
 fn count(args: Args<'_>, limits: Limits<'_>, by: RangeBy) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
-    read(args, limits, Effort::Lookup, move |set, _, reply| reply.count(range.of(set).len()))
+    read(args, limits, ReadCost::Lookup, move |set, _, reply| reply.count(range.of(set).len()))
 }
 
 /// The `ZREMRANGEBY` commands. `event` is the name of the keyspace notification.
 fn remove(args: Args<'_>, limits: Limits<'_>, by: RangeBy, event: &'static str) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
-    edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, editor, reply| {
         let ranks = range.of(set);
         if set.is_paged() {
-            editor.work.pay_each(ranks.len())?;
+            editor.workspace.charge_elements(ranks.len())?;
         }
-        editor.save_counted(set, &set.without_ranks(ranks), event, reply)
+        editor.save_if_resized_and_reply(set, &set.without_ranks(ranks), event, reply)
     })
 }

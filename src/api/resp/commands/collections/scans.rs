@@ -8,25 +8,25 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::typed::{ELEMENT_STEPS, Ran, check_listed, query};
+use super::typed::{ELEMENT_STEPS, RunResult, check_reply_size, query};
 use crate::api::admission::budget::copy_steps;
 use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal};
 use crate::api::resp::commands::database::{Scan, cursor};
-use crate::api::resp::commands::spec::{O_ANSWERED, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::numbers::shortest;
-use crate::api::resp::operation::Workspace;
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{Collection, Element, Form, Hash, Set, SortedSet};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hscan", -3, "readonly", ONE_KEY, |a, l| scan::<Hash>(a, l, Some(|field| field.value.to_vec())))
-        .about("hash", "2.8.0", O_ANSWERED, "Some fields with their values, and where to go on"),
+        .about("hash", "2.8.0", O_REPLY_LENGTH, "Some fields with their values, and where to go on"),
     Spec::new("sscan", -3, "readonly", ONE_KEY, |a, l| scan::<Set>(a, l, None))
-        .about("set", "2.8.0", O_ANSWERED, "Some members, and where to go on"),
+        .about("set", "2.8.0", O_REPLY_LENGTH, "Some members, and where to go on"),
     Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(|member| shortest(member.score).as_bytes().to_vec())))
-        .about("sorted-set", "2.8.0", O_ANSWERED, "Some members with their scores, and where to go on"),
+        .about("sorted-set", "2.8.0", O_REPLY_LENGTH, "Some members with their scores, and where to go on"),
 ];
 
 /// How many checksums there are.
@@ -57,13 +57,13 @@ fn scan<C: Collection>(
     // `false`: these commands have no `TYPE` option.
     let (start, options) = (cursor(args.at(2))?, Scan::parse(OptionReader::new(args, 3), limits, false));
     let options = options.map(|scan| (scan.pattern.as_deref().map(Glob::new), scan.count));
-    query(args, limits, move |from: &C, _, work, reply| {
+    query(args, limits, move |from: &C, _, workspace, reply| {
         // An error in the options is reported only if the collection has elements.
         let (glob, count) = if from.is_empty() { &(None, 1) } else { options.as_ref().map_err(Refusal::clone)? };
         let (mut found, mut bytes) = (Vec::new(), 0);
-        let next = each_of_page(from, start, *count, work, |element| {
-            work.budget.pay(ELEMENT_STEPS)?;
-            if glob.as_ref().map_or(Ok(true), |glob| glob.matches(element.name, work.budget))? {
+        let next = each_of_page(from, start, *count, workspace, |element| {
+            workspace.budget.pay(ELEMENT_STEPS)?;
+            if glob.as_ref().map_or(Ok(true), |glob| glob.matches(element.name, workspace.budget))? {
                 bytes += element.name.len() + element.value.len();
                 found.push(element.name.to_vec());
                 found.extend(companion.map(|companion| companion(element)));
@@ -74,7 +74,7 @@ fn scan<C: Collection>(
         reply.bulk(next.to_string().as_bytes());
         reply.array(found.len());
         found.iter().for_each(|word| reply.bulk(word));
-        Ok(check_listed(reply)?)
+        Ok(check_reply_size(reply)?)
     })
 }
 
@@ -84,14 +84,14 @@ fn each_of_page<C: Collection>(
     from: &C,
     start: u64,
     count: usize,
-    work: &Workspace<'_>,
-    mut each: impl FnMut(Element<'_>) -> Ran<bool>,
-) -> Ran<u64> {
+    workspace: &Workspace<'_>,
+    mut each: impl FnMut(Element<'_>) -> RunResult<bool>,
+) -> RunResult<u64> {
     let Form::Paged(paged) = from.form() else {
         // A flat collection: compute the checksum of every name, and charge that work to the command's budget first.
-        work.budget.pay(copy_steps(from.bytes().len()) + 32 * from.len())?;
+        workspace.budget.pay(copy_steps(from.bytes().len()) + 32 * from.len())?;
         let page = page(start, count, from.len());
-        let elements = (0..from.len()).map(|place| from.element(place));
+        let elements = (0..from.len()).map(|index| from.element(index));
         for element in elements.filter(|element| page.contains(&crc32c::crc32c(element.name).into())) {
             each(element)?;
         }

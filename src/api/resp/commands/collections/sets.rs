@@ -1,11 +1,11 @@
 //! Commands on the members of a set. Unions and the like are in `algebra.rs`, random members in `random_members.rs`.
 //!
 //! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
-//! `read` and `edit` (`typed.rs`) run a closure on the set that argument 1 names. `Effort` is the cost class of a read, and `Adds` is what
-//! an edit counts against the quota. The string passed when saving, such as `"sadd"`, names the keyspace notification.
+//! `read` and `edit` (`typed.rs`) run a closure on the set that argument 1 names. `ReadCost` is the cost class of a read, and `QuotaGrowth`
+//! is what an edit counts against the quota. The string passed when saving, such as `"sadd"`, names the keyspace notification.
 
 use super::listing::members;
-use super::typed::{Adds, Effort, edit, length, program, read};
+use super::typed::{QuotaGrowth, ReadCost, edit, length, read, repeatable};
 use crate::api::resp::args::{Args, Limits, Refusal};
 use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_NAMES, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::reply::Reply;
@@ -20,9 +20,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("set", "1.0.0", O_LOG, "Removes members"),
     Spec::new("scard", 2, "readonly", ONE_KEY, length::<Set>)
         .about("set", "1.0.0", O_1, "How many members there are"),
-    Spec::new("smembers", 2, "readonly", ONE_KEY, |a, l| read(a, l, Effort::ALL, |set, _, reply| members(set, reply)))
+    Spec::new("smembers", 2, "readonly", ONE_KEY, |a, l| read(a, l, ReadCost::ALL, |set, _, reply| members(set, reply)))
         .about("set", "1.0.0", O_LENGTH, "All members"),
-    Spec::new("sismember", 3, "readonly", ONE_KEY, |a, l| read(a, l, Effort::Lookup, contains))
+    Spec::new("sismember", 3, "readonly", ONE_KEY, |a, l| read(a, l, ReadCost::Lookup, contains))
         .about("set", "1.0.0", O_LOG, "Whether there is such a member"),
     Spec::new("smismember", -3, "readonly", ONE_KEY, contains_each)
         .about("set", "6.2.0", O_NAMES, "Whether there are such members"),
@@ -31,14 +31,14 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 ];
 
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, Adds::Arguments, |set: &Set, editor, reply| {
-        editor.save_counted(set, &set.with(editor.args.from(2)), "sadd", reply)
+    edit(args, limits, QuotaGrowth::Arguments, |set: &Set, editor, reply| {
+        editor.save_if_resized_and_reply(set, &set.with(editor.args.from(2)), "sadd", reply)
     })
 }
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, Adds::Nothing, |set: &Set, editor, reply| {
-        editor.save_counted(set, &set.without(editor.args.from(2)), "srem", reply)
+    edit(args, limits, QuotaGrowth::Nothing, |set: &Set, editor, reply| {
+        editor.save_if_resized_and_reply(set, &set.without(editor.args.from(2)), "srem", reply)
     })
 }
 
@@ -47,7 +47,7 @@ fn contains(set: &Set, args: Args<'_>, reply: &mut Reply<'_>) {
 }
 
 fn contains_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    read(args, limits, Effort::Lookup, |set, args, reply| {
+    read(args, limits, ReadCost::Lookup, |set, args, reply| {
         reply.array(args.len() - 2);
         contains(set, args, reply);
     })
@@ -57,18 +57,18 @@ fn contains_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
 fn move_member(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
     let keys = vec![from.clone(), to.clone()];
-    let run = program(args, move |args, work, reply| {
-        let (source, member) = (work.open_to_change::<Set>(&from)?, args.at(3));
+    let run = repeatable(args, move |args, workspace, reply| {
+        let (source, member) = (workspace.open_and_charge::<Set>(&from)?, args.at(3));
         // If the source is empty, the destination is not read, so its type causes no error.
-        let target = if source.is_empty() { Set::default() } else { work.open_to_change(&to)? };
+        let target = if source.is_empty() { Set::default() } else { workspace.open_and_charge(&to)? };
         let is_member = source.contains(member);
         if is_member && from != to {
             // These writes only move data, so a full quota allows them.
-            work.buffer.set_freeing(true);
+            workspace.buffer.set_freeing(true);
             if !target.contains(member) {
-                work.save(&to, &target.with([member]), "sadd")?;
+                workspace.save(&to, &target.with([member]), "sadd")?;
             }
-            work.save(&from, &source.without([member]), "srem")?;
+            workspace.save(&from, &source.without([member]), "srem")?;
         }
         reply.count(is_member.into());
         Ok(())

@@ -3,16 +3,16 @@
 
 use bytes::Bytes;
 
-use super::arguments::{is_out_of_range, lenient_double, magnitude, refuse};
-use super::listing::{bounded_bulk, directed};
-use super::typed::{ELEMENT_STEPS, Ran, program};
+use super::arguments::{abs_as_usize, is_out_of_range, lenient_double, refuse};
+use super::listing::{in_direction, write_bounded_element};
+use super::typed::{ELEMENT_STEPS, RunResult, repeatable};
 use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ONE_KEY, Spec};
-use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, SortedSet};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Key, Value, ValueType};
@@ -34,8 +34,9 @@ struct SortOptions {
     is_alpha: bool,
     /// The pattern of `BY` names no key, so the elements are not sorted.
     keeps_order: bool,
-    /// The offset and the count of `LIMIT`. A negative count means no limit.
-    skipped: usize,
+    /// The offset of `LIMIT`.
+    offset: usize,
+    /// The count of `LIMIT`. `None` if there is no limit.
     count: Option<usize>,
     /// The pattern that gives the value to sort each element by.
     by: Option<Bytes>,
@@ -52,10 +53,12 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
     let reads_one_key =
         options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
     let source = key.clone();
-    let run = program(args, move |_, work, reply| match work.buffer.get(&source).map(|value| value.value_type()) {
-        Some(ValueType::Set) => options.run(&work.open::<Set>(&source)?, work, reply),
-        Some(ValueType::SortedSet) => options.run(&work.open::<SortedSet>(&source)?, work, reply),
-        _ => options.run(&work.open::<List>(&source)?, work, reply),
+    let run = repeatable(args, move |_, workspace, reply| {
+        match workspace.buffer.get(&source).map(|value| value.value_type()) {
+            Some(ValueType::Set) => options.run(&workspace.open::<Set>(&source)?, workspace, reply),
+            Some(ValueType::SortedSet) => options.run(&workspace.open::<SortedSet>(&source)?, workspace, reply),
+            _ => options.run(&workspace.open::<List>(&source)?, workspace, reply),
+        }
     });
     Ok(if reads_one_key { Request::query([key], run) } else { Request::atomic(keys, run) })
 }
@@ -63,22 +66,22 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
 impl SortOptions {
     fn parse(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Self, Refusal> {
         let (mut options, mut sort) = (OptionReader::new(args, 2), Self::default());
-        while options.left() > 0 {
-            if options.takes("ASC", 0) {
+        while options.remaining() > 0 {
+            if options.take_flag("ASC") {
                 sort.is_descending = false;
-            } else if options.takes("DESC", 0) {
+            } else if options.take_flag("DESC") {
                 sort.is_descending = true;
-            } else if options.takes("ALPHA", 0) {
+            } else if options.take_flag("ALPHA") {
                 sort.is_alpha = true;
-            } else if options.takes("LIMIT", 2) {
-                sort.skipped = magnitude(integer(options.word())?.max(0));
-                sort.count = usize::try_from(integer(options.word())?).ok();
-            } else if may_store && options.takes("STORE", 1) {
-                sort.target = Some(limits.key(options.word())?);
-            } else if options.takes("BY", 1) {
-                sort.keeps_order |= !sort.by.insert(limits.pattern(options.word())?).contains(&b'*');
-            } else if options.takes("GET", 1) {
-                sort.gets.push(limits.pattern(options.word())?);
+            } else if options.take_with_operands("LIMIT", 2) {
+                sort.offset = abs_as_usize(integer(options.next_arg())?.max(0));
+                sort.count = usize::try_from(integer(options.next_arg())?).ok();
+            } else if may_store && options.take_with_operands("STORE", 1) {
+                sort.target = Some(limits.key(options.next_arg())?);
+            } else if options.take_with_operands("BY", 1) {
+                sort.keeps_order |= !sort.by.insert(limits.pattern(options.next_arg())?).contains(&b'*');
+            } else if options.take_with_operands("GET", 1) {
+                sort.gets.push(limits.pattern(options.next_arg())?);
             } else {
                 return Err(syntax());
             }
@@ -90,31 +93,31 @@ impl SortOptions {
     }
 
     /// Sorts `from`, applies `LIMIT`, resolves each `GET` pattern for each element, and replies with the results or stores them.
-    fn run(&self, from: &impl Collection, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
-        work.pay_all(from)?;
+    fn run(&self, from: &impl Collection, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
+        workspace.charge_whole_collection(from)?;
         let indexes = if self.keeps_order {
-            directed(0..from.len(), self.is_descending).collect()
+            in_direction(0..from.len(), self.is_descending).collect()
         } else {
-            self.order(from, work)?
+            self.order(from, workspace)?
         };
-        let indexes = indexes.into_iter().skip(self.skipped).take(self.count.unwrap_or(usize::MAX));
+        let indexes = indexes.into_iter().skip(self.offset).take(self.count.unwrap_or(usize::MAX));
         let count = indexes.len().saturating_mul(self.gets.len());
         let mut wanted = indexes.flat_map(|index| self.gets.iter().map(move |pattern| (pattern, from.name(index))));
         let Some(target) = &self.target else {
             reply.array(count);
             return wanted.try_for_each(|(pattern, element)| {
-                bounded_bulk(look_up(pattern, element, work)?.as_deref(), work, reply)
+                write_bounded_element(look_up(pattern, element, workspace)?.as_deref(), workspace, reply)
             });
         };
         let (mut elements, mut bytes) = (Vec::new(), 0);
         for (pattern, element) in wanted {
-            let found = look_up(pattern, element, work)?.unwrap_or_default();
+            let found = look_up(pattern, element, workspace)?.unwrap_or_default();
             bytes += found.len() + CELL_OVERHEAD_BYTES;
-            work.check_collection(bytes)?;
+            workspace.reserve_element_memory(bytes)?;
             elements.push(found);
         }
-        work.budget.pay(copy_steps(bytes))?;
-        work.store(
+        workspace.budget.pay(copy_steps(bytes))?;
+        workspace.store(
             target,
             &List::default().spliced(0..0, elements.iter().map(|element| &**element)),
             "sortstore",
@@ -123,10 +126,10 @@ impl SortOptions {
     }
 
     /// The indexes of the elements, in sorted order.
-    fn order(&self, from: &impl Collection, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
+    fn order(&self, from: &impl Collection, workspace: &mut Workspace<'_>) -> RunResult<Vec<usize>> {
         let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
         for (index, element) in from.names().enumerate() {
-            let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, work)?;
+            let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, workspace)?;
             // The sort itself cannot be interrupted, and many elements may name the same long value. So bound and charge the bytes first.
             let length = weight.as_ref().map_or(0, Bytes::len);
             bytes += length;
@@ -136,7 +139,7 @@ impl SortOptions {
                 ))
                 .into());
             }
-            work.budget.pay(4 * length)?;
+            workspace.budget.pay(4 * length)?;
             let number = weight.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
             rows.push((number, weight, index));
         }
@@ -161,16 +164,16 @@ fn number_of(text: &[u8]) -> Result<f64, Refusal> {
 
 /// Resolves a pattern for an element. `#` is the element itself. In any other pattern the element replaces the first `*`, and the
 /// result names a string, or with `->` a field of a hash.
-fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<Option<Bytes>, Stop> {
-    work.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
+fn look_up(pattern: &[u8], element: &[u8], workspace: &mut Workspace<'_>) -> Result<Option<Bytes>, Stop> {
+    workspace.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
     let mut halves = pattern.splitn(2, |byte| *byte == b'*');
     let Some((before, after)) = halves.next().zip(halves.next()) else {
         return Ok((pattern == b"#").then(|| Bytes::copy_from_slice(element)));
     };
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
-    let value = work.load(&[before, element, after].concat())?;
-    if work.buffer.used_keys().len() > TRANSACTION_KEYS_MAX {
+    let value = workspace.load(&[before, element, after].concat())?;
+    if workspace.buffer.used_keys().len() > TRANSACTION_KEYS_MAX {
         return Err(ApiError::Invalid(format!(
             "SORT touches at most {TRANSACTION_KEYS_MAX} keys, with those that BY and GET name. Nothing was written: BY reads a key \
              for each element, whatever LIMIT says, so keep the weights in a sorted set; for GET, give a LIMIT"
@@ -179,7 +182,7 @@ fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<O
     }
     Ok(match field.strip_prefix(b"->") {
         Some(field) => {
-            work.opened::<Hash>(value.as_ref()).ok().and_then(|hash| hash.get(field).map(Bytes::copy_from_slice))
+            workspace.decode::<Hash>(value.as_ref()).ok().and_then(|hash| hash.get(field).map(Bytes::copy_from_slice))
         }
         None => value.filter(|value| !value.is_collection()).map(Value::into_bytes),
     })

@@ -1,21 +1,22 @@
 //! Commands on single members of a sorted set. Those on ranges are in `ranges.rs`.
 //!
-//! `spec.rs` explains the rows of `COMMANDS`. An arity counts the command's name, and a negative one is a minimum.
-//! `read` and `edit` (`typed.rs`) run a closure on the sorted set that argument 1 names. `Effort` is the cost class of a read, and `Adds`
-//! is what an edit counts against the quota. *Steps* are the unit in which a connection's work is counted, so that it yields in time.
+//! `read` and `edit` (`typed.rs`) run a closure on the sorted set that argument 1 names. A small set is stored as one value, in the order
+//! of its scores, so finding a member by name scans it. CPU work is counted in *steps* of about a nanosecond.
 
 use std::collections::BTreeMap;
 
 use super::arguments::{double, refuse};
-use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, pass_steps, read};
+use super::typed::{CHARGED_SEARCHES_MAX, ELEMENT_STEPS, QuotaGrowth, ReadCost, edit, length, pass_steps, read};
 use crate::api::admission::budget::Stop;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_LOG, ONE_KEY, Spec};
-use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{Collection as _, SortedSet};
 
+/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
+/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("zadd", -4, "write", ONE_KEY, |a, l| add(a, l, false))
@@ -27,9 +28,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("sorted-set", "1.2.0", O_LOG, "Removes members"),
     Spec::new("zcard", 2, "readonly", ONE_KEY, length::<SortedSet>)
         .about("sorted-set", "1.2.0", O_1, "How many members there are"),
-    Spec::new("zscore", 3, "readonly", ONE_KEY, |a, l| read(a, l, Effort::Pass, scores))
+    Spec::new("zscore", 3, "readonly", ONE_KEY, |a, l| read(a, l, ReadCost::Scan, write_scores))
         .about("sorted-set", "1.2.0", O_LOG, "The score of a member"),
-    Spec::new("zmscore", -3, "readonly", ONE_KEY, each_score)
+    Spec::new("zmscore", -3, "readonly", ONE_KEY, zmscore)
         .about("sorted-set", "6.2.0", O_LOG, "The scores of members"),
     Spec::new("zrank", -3, "readonly", ONE_KEY, |a, l| rank(a, l, false))
         .about("sorted-set", "2.0.0", O_LOG, "How many members come before a given one"),
@@ -44,7 +45,7 @@ pub(super) fn number_steps(bytes: usize) -> usize {
 
 /// The options of `ZADD`. In the order of the fields: `NX`, `XX`, `CH`, `GT`, `LT` and `INCR`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Scoring {
+pub(super) struct ZaddOptions {
     pub(super) only_new: bool,
     pub(super) only_old: bool,
     pub(super) counts_changed: bool,
@@ -53,16 +54,19 @@ pub(super) struct Scoring {
     pub(super) increments: bool,
 }
 
-impl Scoring {
+impl ZaddOptions {
     /// The score that a member gets. `None` if the member is left unchanged.
-    fn score(self, before: Option<f64>, given: f64) -> Result<Option<f64>, Refusal> {
+    fn new_score(self, before: Option<f64>, given: f64) -> Result<Option<f64>, Refusal> {
         let Some(before) = before else { return Ok((!self.only_old).then_some(given)) };
-        match if self.increments { before + given } else { given } {
-            _ if self.only_new => Ok(None),
-            after if after.is_nan() => refuse("resulting score is not a number (NaN)"),
-            after if self.only_up && after <= before || self.only_down && after >= before => Ok(None),
-            after => Ok(Some(after)),
+        if self.only_new {
+            return Ok(None);
         }
+        let after = if self.increments { before + given } else { given };
+        if after.is_nan() {
+            return refuse("resulting score is not a number (NaN)");
+        }
+        let is_wrong_direction = (self.only_up && after <= before) || (self.only_down && after >= before);
+        Ok((!is_wrong_direction).then_some(after))
     }
 
     /// Builds the request that gives members these `scores`. The arguments end with a group of `width` words for each score, and each group
@@ -74,38 +78,41 @@ impl Scoring {
         scores: Vec<f64>,
         width: usize,
     ) -> Result<Request, Refusal> {
-        let first = args.len() - scores.len() * width + width - 1;
-        edit(args, limits, Adds::Arguments, move |set: &SortedSet, editor, reply| {
-            let names = editor.args.from(first).step_by(width);
-            pay_search(set, scores.len(), editor.work)?;
-            // `new` has the changed scores, so that a member named twice sees its first change. `counted` is the reply, or `last` with
-            // `INCR`.
-            let (mut new, mut counted, mut last) = (BTreeMap::new(), 0, None);
-            for ((old, member), given) in set.scores(names.clone()).into_iter().zip(names).zip(&scores) {
-                let before = new.get(member).copied().or(old);
-                last = self.score(before, *given)?;
-                if let Some(after) = last.filter(|_| last != before) {
-                    counted += usize::from(before.is_none() || self.counts_changed);
-                    new.insert(member, after);
+        let first_group = args.len() - scores.len() * width;
+        let first_member = first_group + width - 1;
+        edit(args, limits, QuotaGrowth::Arguments, move |set: &SortedSet, editor, reply| {
+            let members = editor.args.from(first_member).step_by(width);
+            charge_searches(set, scores.len(), editor.workspace)?;
+            let stored_scores = set.scores(members.clone());
+            let (mut changed_scores, mut reply_count, mut last_score) = (BTreeMap::new(), 0, None);
+            for ((stored, member), given) in stored_scores.into_iter().zip(members).zip(&scores) {
+                // A member that is named twice sees its first change.
+                let before = changed_scores.get(member).copied().or(stored);
+                last_score = self.new_score(before, *given)?;
+                if let Some(after) = last_score
+                    && last_score != before
+                {
+                    reply_count += usize::from(before.is_none() || self.counts_changed);
+                    changed_scores.insert(member, after);
                 }
             }
-            if !new.is_empty() {
-                let after = set.with(new.into_iter().map(|(member, score)| (score, member)));
+            if !changed_scores.is_empty() {
+                let after = set.with(changed_scores.into_iter().map(|(member, score)| (score, member)));
                 editor.save(&after, if self.increments { "zincr" } else { "zadd" })?;
             }
             if self.increments {
-                score_or_nil(last, reply);
+                score_or_nil(last_score, reply);
             } else {
-                reply.count(counted);
+                reply.count(reply_count);
             }
             Ok(())
         })
     }
 }
 
-/// Charges for finding this many members by name: one pass over the set for each, up to eight. `edit` has already charged for the first.
-fn pay_search(set: &SortedSet, names: usize, work: &Workspace<'_>) -> Result<(), Stop> {
-    work.budget.pay(names.saturating_sub(1).min(8) * pass_steps(set))
+/// Charges for finding this many members by name: one pass over the set for each, up to a limit. `edit` has already charged for the first.
+fn charge_searches(set: &SortedSet, names: usize, workspace: &Workspace<'_>) -> Result<(), Stop> {
+    workspace.budget.pay(names.saturating_sub(1).min(CHARGED_SEARCHES_MAX) * pass_steps(set))
 }
 
 /// Parses `ZADD`, or `ZINCRBY` if `increments` is set.
@@ -113,8 +120,8 @@ fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, 
     let mut options = OptionReader::new(args, 2);
     let [only_new, only_old, counts_changed, only_up, only_down, incr] =
         options.flags(["NX", "XX", "CH", "GT", "LT", "INCR"]);
-    let (left, increments) = (options.left(), increments || incr);
-    if left == 0 || !left.is_multiple_of(2) {
+    let (operands, increments) = (options.remaining(), increments || incr);
+    if operands == 0 || !operands.is_multiple_of(2) {
         return Err(syntax());
     }
     if only_new && only_old {
@@ -123,17 +130,17 @@ fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, 
     if only_up && only_down || only_new && (only_up || only_down) {
         return refuse("GT, LT, and/or NX options at the same time are not compatible");
     }
-    if increments && left > 2 {
+    if increments && operands > 2 {
         return refuse("INCR option supports a single increment-element pair");
     }
-    let scores = args.from(args.len() - left).step_by(2).map(double).collect::<Result<_, _>>()?;
-    Scoring { only_new, only_old, counts_changed, only_up, only_down, increments }.request(args, limits, scores, 2)
+    let scores = args.from(args.len() - operands).step_by(2).map(double).collect::<Result<_, _>>()?;
+    ZaddOptions { only_new, only_old, counts_changed, only_up, only_down, increments }.request(args, limits, scores, 2)
 }
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, Adds::Nothing, |set: &SortedSet, editor, reply| {
-        pay_search(set, editor.args.len() - 2, editor.work)?;
-        editor.save_counted(set, &set.without(editor.args.from(2)), "zrem", reply)
+    edit(args, limits, QuotaGrowth::Nothing, |set: &SortedSet, editor, reply| {
+        charge_searches(set, editor.args.len() - 2, editor.workspace)?;
+        editor.save_if_resized_and_reply(set, &set.without(editor.args.from(2)), "zrem", reply)
     })
 }
 
@@ -144,14 +151,14 @@ fn score_or_nil(score: Option<f64>, reply: &mut Reply<'_>) {
     }
 }
 
-fn scores(set: &SortedSet, args: Args<'_>, reply: &mut Reply<'_>) {
+fn write_scores(set: &SortedSet, args: Args<'_>, reply: &mut Reply<'_>) {
     set.scores(args.from(2)).into_iter().for_each(|score| score_or_nil(score, reply));
 }
 
-fn each_score(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    read(args, limits, Effort::Pass, |set, args, reply| {
+fn zmscore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    read(args, limits, ReadCost::Scan, |set, args, reply| {
         reply.array(args.len() - 2);
-        scores(set, args, reply);
+        write_scores(set, args, reply);
     })
 }
 
@@ -162,17 +169,17 @@ fn rank(args: Args<'_>, limits: Limits<'_>, is_reverse: bool) -> Result<Request,
         4 => return Err(syntax()),
         _ => return Err(wrong_arity(if is_reverse { "zrevrank" } else { "zrank" })),
     };
-    read(args, limits, Effort::Pass, move |set: &SortedSet, args, reply| {
-        let told = |rank| if is_reverse { set.len() - 1 - rank } else { rank };
+    read(args, limits, ReadCost::Scan, move |set: &SortedSet, args, reply| {
+        let reported_rank = |rank| if is_reverse { set.len() - 1 - rank } else { rank };
         match set.rank(args.at(2)) {
             None if with_score => reply.nil_array(),
             None => reply.nil(),
             Some(rank) if with_score => {
                 reply.array(2);
-                reply.count(told(rank));
+                reply.count(reported_rank(rank));
                 reply.double(set.score(rank));
             }
-            Some(rank) => reply.count(told(rank)),
+            Some(rank) => reply.count(reported_rank(rank)),
         }
     })
 }

@@ -1,14 +1,19 @@
-//! The helpers from which commands on collections are built: `read`, `query` and `edit` open a key as a collection of one type, and refuse
-//! any other type. A key without a value counts as an empty collection.
+//! The helpers from which commands on collections are built. Each opens a key as a collection of one type, and refuses any other type. A
+//! key without a value counts as an empty collection.
 //!
-//! Work is *paid* for in *steps*, the unit of a command's budget, before it is done. A collection is *flat* (one value) or, if it is large,
-//! *paged* (a tree of rows).
+//! | helper | for |
+//! | --- | --- |
+//! | [`read`] | a read whose cost can be estimated from the value's length |
+//! | [`query`] | a read that is charged as it proceeds |
+//! | [`edit`] | a write of one key |
+//! | [`repeatable`] | the body of a command on several keys |
 //!
 //! A command gets a copy of its arguments when it runs, because Redis reports some errors in them only after it has read the key. A
-//! command first validates, then saves, then replies. So a refusal leaves neither a change nor half a reply.
+//! command first validates, then saves, then replies. So an error reply leaves neither a change nor half a reply.
 //!
-//! `read` is for replies whose cost can be estimated beforehand; it builds a *view*, which computes a reply from one value. `query` is for
-//! reads that pay as they go, and `edit` for writes. A `Workspace` is a running command's access to its transaction buffer and its budget.
+//! - A `Workspace` is a running command's access to its rows and its CPU budget. Work is charged before it is done, in *steps* of about a
+//!   nanosecond.
+//! - A collection is *flat* (one value) or, if it is large, *paged* (a *head* under its key, and a tree of further rows).
 
 use std::marker::PhantomData;
 
@@ -16,27 +21,38 @@ use crate::api::admission::budget::{SMALL_STEPS_MAX, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, wrong_type};
-use crate::api::resp::inline::LineWords;
-use crate::api::resp::operation::{PagedView, View, Workspace};
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::api::resp::views::{PagedView, View};
+use crate::api::resp::workspace::Workspace;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};
 
 /// The cost in steps of finding or sorting one element, or of writing it to a reply.
 pub(super) const ELEMENT_STEPS: usize = 256;
+/// The cost in steps of only stepping over one element of a flat collection.
+const VISIT_STEPS: usize = 8;
+/// The most steps that going through a collection costs for each of its bytes.
+const STEPS_PER_BYTE_MAX: usize = 8;
+/// A search through a flat collection is estimated at one step for this many bytes.
+const SEARCHED_BYTES_PER_STEP: usize = 4;
+/// A command is charged for at most this many searches through a collection. Many names are hashed instead, and found in a single pass.
+pub(super) const CHARGED_SEARCHES_MAX: usize = 8;
+/// The cost in steps of handling one argument after the key.
+const ARGUMENT_STEPS: usize = 2 * ELEMENT_STEPS;
 
 /// The memory overhead of an element that a command holds.
 pub(in super::super) const HELD_ELEMENT_BYTES: usize = 48;
 /// A command that handles more elements at once gets the longer timeout of a large transaction.
-const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
+const SHORT_TIMEOUT_ELEMENTS_MAX: usize = 4_096;
 
 /// A change of a paged collection with more arguments also gets that timeout, because each argument may rewrite a page.
-const PAGED_ARGUMENTS_IN_USUAL_TIME: usize = 1_024;
+const SHORT_TIMEOUT_PAGED_ARGUMENTS_MAX: usize = 1_024;
 
 /// Why a command ends early.
-pub(super) enum Halt {
+pub(super) enum RunError {
     /// The command replies with this error, and its transaction continues.
     Refused(Refusal),
     /// The whole attempt stops, for example because its budget is spent or it lacks pages.
@@ -44,27 +60,27 @@ pub(super) enum Halt {
 }
 
 /// The result of a command's body.
-pub(super) type Ran<T = ()> = Result<T, Halt>;
+pub(super) type RunResult<T = ()> = Result<T, RunError>;
 
-impl From<Refusal> for Halt {
+impl From<Refusal> for RunError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Stop> for Halt {
+impl From<Stop> for RunError {
     fn from(stop: Stop) -> Self {
         Self::Stopped(stop)
     }
 }
 
-impl From<ApiError> for Halt {
+impl From<ApiError> for RunError {
     fn from(why: ApiError) -> Self {
         Self::Stopped(why.into())
     }
 }
 
-impl Halt {
+impl RunError {
     /// Writes a refusal as the reply, and passes a stop on.
     pub(super) fn write_reply(self, reply: &mut Reply<'_>) -> Result<(), Stop> {
         match self {
@@ -79,54 +95,55 @@ fn malformed(why: Malformed) -> Refusal {
     Refusal::new(format!("ERR {why}"))
 }
 
-/// The collection in `value`, or an empty one if there is no value. `form` decodes the value, and decides whether pages can be read.
-fn opened<C: Collection>(
+/// The collection in `value`, or an empty one if there is no value. `decode_form` decides whether pages can be read.
+fn decode<C: Collection>(
     value: Option<&Value>,
-    form: impl FnOnce(&Value) -> Result<Form, Malformed>,
+    decode_form: impl FnOnce(&Value) -> Result<Form, Malformed>,
 ) -> Result<C, Refusal> {
     match value {
         None => Ok(C::default()),
         Some(value) if value.value_type() != C::KIND => Err(wrong_type()),
-        Some(value) => form(value).map(C::of).map_err(malformed),
+        Some(value) => decode_form(value).map(C::of).map_err(malformed),
     }
 }
 
 impl Workspace<'_> {
-    /// Opens a value that the caller has already read. `open` reads it from a key first.
-    pub(super) fn opened<C: Collection>(&self, value: Option<&Value>) -> Result<C, Refusal> {
-        opened(value, |value| self.form_of(value))
+    /// The collection in a value that the caller has already read.
+    pub(super) fn decode<C: Collection>(&self, value: Option<&Value>) -> Result<C, Refusal> {
+        decode(value, |value| self.decode_collection(value))
     }
 
-    pub(super) fn open<C: Collection>(&mut self, key: &Key) -> Ran<C> {
+    /// Reads the collection under `key`.
+    pub(super) fn open<C: Collection>(&mut self, key: &Key) -> RunResult<C> {
         let value = self.buffer.get(key);
-        Ok(self.opened(value.as_ref())?)
+        Ok(self.decode(value.as_ref())?)
     }
 
     /// Opens a collection, and charges for a copy of its value and for one pass over it. Pages are charged as they are read.
-    pub(super) fn open_to_change<C: Collection>(&mut self, key: &Key) -> Ran<C> {
+    pub(super) fn open_and_charge<C: Collection>(&mut self, key: &Key) -> RunResult<C> {
         let collection: C = self.open(key)?;
         self.budget.pay(pass_steps(&collection))?;
         Ok(collection)
     }
 
     /// Charges for sorting, hashing or returning the whole collection, which keeps all of it in memory.
-    pub(super) fn pay_all(&self, collection: &impl Collection) -> Ran {
+    pub(super) fn charge_whole_collection(&self, collection: &impl Collection) -> RunResult {
         let bytes = collection.form().weight();
-        self.check_collection(bytes + collection.len() * HELD_ELEMENT_BYTES)?;
-        self.pay_each(collection.len())?;
+        self.reserve_element_memory(bytes + collection.len() * HELD_ELEMENT_BYTES)?;
+        self.charge_elements(collection.len())?;
         Ok(self.budget.pay(bytes)?)
     }
 
     /// Charges for handling this many elements.
-    pub(super) fn pay_each(&self, elements: usize) -> Ran {
-        if elements > ELEMENTS_IN_USUAL_TIME {
-            self.take_time_for_many()?;
+    pub(super) fn charge_elements(&self, elements: usize) -> RunResult {
+        if elements > SHORT_TIMEOUT_ELEMENTS_MAX {
+            self.require_long_timeout()?;
         }
         Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
     }
 
-    /// Fails if elements of this many bytes are too much to hold in memory at once.
-    pub(super) fn check_collection(&self, bytes: usize) -> Ran {
+    /// Reserves memory for elements of this many bytes. Fails if that is more than a transaction may read.
+    pub(super) fn reserve_element_memory(&self, bytes: usize) -> RunResult {
         if bytes > FOUND_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
                 "the elements that this command holds in memory would exceed {FOUND_BYTES_MAX} bytes; nothing was written: \
@@ -141,11 +158,12 @@ impl Workspace<'_> {
     ///
     /// If the collection is too large, the whole transaction ends. Scripts written for Redis take a job from one key and add it to
     /// another, and would lose the job if only the second command failed.
-    pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> Ran {
+    pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> RunResult {
         if collection.is_empty() {
             self.buffer.put(key, None);
         } else {
-            let value = self.value_of(collection.form(), C::KIND, !self.buffer.is_written(key))?;
+            let is_first_change = !self.buffer.is_written(key);
+            let value = self.encode_collection(collection.form(), C::KIND, is_first_change)?;
             self.buffer.replace(key, value);
         }
         self.buffer.note(key, event);
@@ -153,7 +171,13 @@ impl Workspace<'_> {
     }
 
     /// Replaces whatever the key holds with a result, and replies with the result's length.
-    pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
+    pub(super) fn store(
+        &mut self,
+        key: &Key,
+        result: &impl Collection,
+        event: &str,
+        reply: &mut Reply<'_>,
+    ) -> RunResult {
         // Delete first, so that the result does not keep the old value's expiry.
         if !result.is_empty() || self.buffer.get(key).is_some() {
             self.buffer.put(key, None);
@@ -167,37 +191,37 @@ impl Workspace<'_> {
 /// The cost in steps of copying a collection's value and visiting each element in it.
 pub(super) fn pass_steps(collection: &impl Collection) -> usize {
     let bytes = collection.bytes().len();
-    copy_steps(bytes) + if collection.is_paged() { bytes } else { 8 * collection.len() }
+    copy_steps(bytes) + if collection.is_paged() { bytes } else { VISIT_STEPS * collection.len() }
 }
 
 /// The cost class of a read.
 #[derive(Clone, Copy)]
-pub(super) enum Effort {
+pub(super) enum ReadCost {
     /// Replies with numbers, which it finds by binary search.
     Lookup,
     /// Replies with numbers, for which it visits every element.
-    Pass,
+    Scan,
     /// Replies with at most this many elements, none of them twice.
     Elements(usize),
 }
 
-impl Effort {
+impl ReadCost {
     pub(super) const ALL: Self = Self::Elements(usize::MAX);
 }
 
 /// A read of one collection of type `C`, which `answer` computes from the collection and the command's arguments.
 struct TypedView<C, F> {
-    effort: Effort,
-    words: LineWords,
+    cost: ReadCost,
+    owned_args: OwnedArgs,
     answer: F,
-    of: PhantomData<fn(C)>,
+    collection_type: PhantomData<fn(C)>,
 }
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
     /// Writes the reply from the opened collection, or the error if it could not be opened.
-    fn write_reply(&self, opened: Result<C, Refusal>, reply: &mut Reply<'_>) {
-        match opened {
-            Ok(collection) => (self.answer)(&collection, self.words.args(), reply),
+    fn write_reply(&self, decoded: Result<C, Refusal>, reply: &mut Reply<'_>) {
+        match decoded {
+            Ok(collection) => (self.answer)(&collection, self.owned_args.args(), reply),
             Err(refusal) => reply.refusal(&refusal),
         }
     }
@@ -206,42 +230,45 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView<C, F> {
     fn reply_bytes(&self, head: &Value) -> usize {
         // The mean size of an element times their number, and at most the whole collection.
-        let (Effort::Elements(count), Ok(form)) = (self.effort, Form::without_pages(head)) else { return 0 };
+        let (ReadCost::Elements(count), Ok(form)) = (self.cost, Form::without_pages(head)) else { return 0 };
         (form.weight() / form.len(C::KIND).max(1)).saturating_mul(count).min(form.weight())
     }
 
-    fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        self.write_reply(work.opened(Some(head)), reply);
-        Ok(check_listed(reply)?)
+    fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        self.write_reply(workspace.decode(Some(head)), reply);
+        Ok(check_reply_size(reply)?)
     }
 }
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for TypedView<C, F> {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        self.write_reply(opened(value, Form::flat), reply);
+        self.write_reply(decode(value, Form::flat), reply);
     }
 
-    fn of_pages(&self) -> Option<&dyn PagedView> {
+    fn as_paged(&self) -> Option<&dyn PagedView> {
         Some(self)
     }
 
     fn steps(&self, length: usize) -> usize {
-        argument_steps(&self.words)
-            + match self.effort {
-                // Estimates, from the value's length in bytes alone. A pass costs more for each of up to eight arguments.
-                Effort::Lookup => 0,
-                Effort::Pass => length / 4 * self.words.args().from(2).len().min(8),
-                Effort::Elements(count) => count.saturating_mul(ELEMENT_STEPS).min(8 * length),
+        argument_steps(&self.owned_args)
+            + match self.cost {
+                // Estimates, from the value's length in bytes alone. A scan searches once for each argument after the key.
+                ReadCost::Lookup => 0,
+                ReadCost::Scan => {
+                    let searches = self.owned_args.args().from(2).len().min(CHARGED_SEARCHES_MAX);
+                    length / SEARCHED_BYTES_PER_STEP * searches
+                }
+                ReadCost::Elements(count) => count.saturating_mul(ELEMENT_STEPS).min(STEPS_PER_BYTE_MAX * length),
             }
     }
 
     fn sends_value(&self) -> bool {
-        matches!(self.effort, Effort::Elements(_))
+        matches!(self.cost, ReadCost::Elements(_))
     }
 }
 
 /// Refuses a reply that was truncated because it had too many elements.
-pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
+pub(super) fn check_reply_size(reply: &Reply<'_>) -> Result<(), ApiError> {
     if reply.bytes() > REPLY_BYTES_MAX {
         return Err(ApiError::TooLarge(format!(
             "the reply would exceed {REPLY_BYTES_MAX} bytes; nothing was written: take the collection in ranges or by a scan"
@@ -251,22 +278,22 @@ pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
 }
 
 /// The cost in steps of going through a command's arguments.
-pub(super) fn argument_steps(words: &LineWords) -> usize {
-    words.weight() + 2 * ELEMENT_STEPS * words.args().from(2).len()
+pub(super) fn argument_steps(owned_args: &OwnedArgs) -> usize {
+    owned_args.weight() + ARGUMENT_STEPS * owned_args.args().from(2).len()
 }
 
 /// Answers from the collection that the first argument names.
 pub(super) fn read<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
-    effort: Effort,
+    cost: ReadCost,
     answer: impl Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     // A view of a key without a value runs on the connection's task, whatever it costs. So a command with many arguments runs as a query
     // instead, which is charged for them.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
-        return query(args, limits, move |collection: &C, args, work, reply| {
-            work.budget.pay(8 * collection.bytes().len())?;
+        return query(args, limits, move |collection: &C, args, workspace, reply| {
+            workspace.budget.pay(STEPS_PER_BYTE_MAX * collection.bytes().len())?;
             answer(collection, args, reply);
             Ok(())
         });
@@ -274,13 +301,14 @@ pub(super) fn read<C: Collection>(
 
     Ok(Request::view(
         limits.key(args.at(1))?,
-        TypedView { effort, words: LineWords::copy(args), answer, of: PhantomData },
+        TypedView { cost, owned_args: OwnedArgs::copy(args), answer, collection_type: PhantomData },
     ))
 }
 
 /// `HLEN`, `LLEN`, `SCARD`, `ZCARD` and `XLEN`.
 pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match opened::<C>(value, Form::without_pages) {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match decode::<C>(value, Form::without_pages) {
+        // Not `len`, which for a stream also counts the records of its header and groups.
         Ok(collection) => reply.count(collection.form().count(C::KIND)),
         Err(refusal) => reply.refusal(&refusal),
     }))
@@ -290,47 +318,47 @@ pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Resul
 pub(super) fn query<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
-    answer: impl Fn(&C, Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+    answer: impl Fn(&C, Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     Ok(Request::query(
         [key.clone()],
-        program(args, move |args, work, reply| answer(&work.open(&key)?, args, work, reply)),
+        repeatable(args, move |args, workspace, reply| answer(&workspace.open(&key)?, args, workspace, reply)),
     ))
 }
 
 /// Wraps a command's body so that it can run many times: keeps a copy of the arguments, charges for them, and replies with refusals.
-pub(super) fn program<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static>(
+pub(super) fn repeatable<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static>(
     args: Args<'_>,
     run: F,
 ) -> impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + use<F> {
-    let words = LineWords::copy(args);
-    move |work, reply| {
-        work.budget.pay(argument_steps(&words))?;
-        run(words.args(), work, reply).or_else(|halt| halt.write_reply(reply))
+    let owned_args = OwnedArgs::copy(args);
+    move |workspace, reply| {
+        workspace.budget.pay(argument_steps(&owned_args))?;
+        run(owned_args.args(), workspace, reply).or_else(|error| error.write_reply(reply))
     }
 }
 
 /// The arguments and the workspace of a command that changes one key.
 pub(super) struct Editor<'a, 'w> {
     pub(super) args: Args<'a>,
-    pub(super) work: &'a mut Workspace<'w>,
+    pub(super) workspace: &'a mut Workspace<'w>,
     pub(super) key: &'a Key,
 }
 
 impl Editor<'_, '_> {
-    pub(super) fn save(&mut self, after: &impl Collection, event: &str) -> Ran {
-        self.work.save(self.key, after, event)
+    pub(super) fn save(&mut self, after: &impl Collection, event: &str) -> RunResult {
+        self.workspace.save(self.key, after, event)
     }
 
     /// Saves the collection if elements were added or removed, and replies with their number.
-    pub(super) fn save_counted<C: Collection>(
+    pub(super) fn save_if_resized_and_reply<C: Collection>(
         &mut self,
         before: &C,
         after: &C,
         event: &str,
         reply: &mut Reply<'_>,
-    ) -> Ran {
+    ) -> RunResult {
         if after.len() != before.len() {
             self.save(after, event)?;
         }
@@ -341,7 +369,7 @@ impl Editor<'_, '_> {
 
 /// What an edit counts against its org's quota.
 #[derive(Clone, Copy)]
-pub(super) enum Adds {
+pub(super) enum QuotaGrowth {
     Nothing,
     Arguments,
 }
@@ -350,37 +378,38 @@ pub(super) enum Adds {
 pub(super) fn edit<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
-    adds: Adds,
-    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+    quota_growth: QuotaGrowth,
+    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    edit_at(1, args, limits, adds, change)
+    edit_at(1, args, limits, quota_growth, change)
 }
 
-/// Changes the collection that the argument at `place` names.
+/// Changes the collection that the argument at `key_index` names.
 pub(super) fn edit_at<C: Collection>(
-    place: usize,
+    key_index: usize,
     args: Args<'_>,
     limits: Limits<'_>,
-    adds: Adds,
-    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+    quota_growth: QuotaGrowth,
+    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    let growth = match adds {
-        Adds::Nothing => 0,
-        // Allows for a score with each argument.
-        Adds::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
+    let growth = match quota_growth {
+        QuotaGrowth::Nothing => 0,
+        // The overhead is doubled to allow for a score with each argument.
+        QuotaGrowth::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
     };
-    let longest = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
-    let words = LineWords::copy(args);
-    Ok(Request::edit(limits.key(args.at(place))?, growth, move |key, work, reply| {
-        work.check_element(longest)?;
-        if words.args().len() > PAGED_ARGUMENTS_IN_USUAL_TIME
-            && work.buffer.get(key).is_some_and(|value| value.is_paged())
+    let longest_arg = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
+    let owned_args = OwnedArgs::copy(args);
+    Ok(Request::edit(limits.key(args.at(key_index))?, growth, move |key, workspace, reply| {
+        workspace.check_element(longest_arg)?;
+        if owned_args.args().len() > SHORT_TIMEOUT_PAGED_ARGUMENTS_MAX
+            && workspace.buffer.get(key).is_some_and(|value| value.is_paged())
         {
-            work.take_time_for_many()?;
+            workspace.require_long_timeout()?;
         }
-        work.budget.pay(argument_steps(&words))?;
-        let before = work.open_to_change(key);
-        let ran = before.and_then(|before| change(&before, &mut Editor { args: words.args(), work, key }, reply));
-        ran.or_else(|halt| halt.write_reply(reply))
+        workspace.budget.pay(argument_steps(&owned_args))?;
+        let result = workspace
+            .open_and_charge(key)
+            .and_then(|before| change(&before, &mut Editor { args: owned_args.args(), workspace, key }, reply));
+        result.or_else(|error| error.write_reply(reply))
     }))
 }

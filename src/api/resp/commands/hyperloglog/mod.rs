@@ -10,9 +10,10 @@ use self::sketch::{DENSE_BYTES, Invalid, REGISTERS, Sketch, Union};
 use super::spec::{ALL_KEYS, O_1, O_KEYS, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, Stop};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, wrong_type};
-use crate::api::resp::operation::{View, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::views::View;
+use crate::api::resp::workspace::Workspace;
 use crate::types::{Key, Value};
 
 #[rustfmt::skip]
@@ -31,7 +32,7 @@ const REGISTERS_STEPS: usize = 4 * REGISTERS;
 impl From<Invalid> for Refusal {
     fn from(invalid: Invalid) -> Self {
         Self::new(match invalid {
-            Invalid::OtherString => "WRONGTYPE Key is not a valid HyperLogLog string value.",
+            Invalid::NotHll => "WRONGTYPE Key is not a valid HyperLogLog string value.",
             Invalid::Corrupted => "INVALIDOBJ Corrupted HLL object detected",
         })
     }
@@ -47,11 +48,11 @@ fn sketch_of(value: Option<&Value>) -> Result<Sketch, Refusal> {
 }
 
 /// Writes the sketch, or replies with an error and returns false. The key keeps its expiry.
-fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> bool {
+fn save(key: &Key, sketch: Sketch, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> bool {
     let bytes = sketch.into_changed_bytes();
-    let fits = work.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();
+    let fits = workspace.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();
     if fits {
-        work.buffer.replace(key, Value::from(bytes));
+        workspace.buffer.replace(key, Value::from(bytes));
     }
     fits
 }
@@ -59,21 +60,21 @@ fn save(key: &Key, sketch: Sketch, work: &mut Workspace<'_>, reply: &mut Reply<'
 /// `PFADD`. Replies 1 if it has created the key or changed a register. The value grows by at most `DENSE_BYTES`.
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (key, elements): (_, Vec<_>) = (limits.key(args.at(1))?, args.from(2).map(copy).collect());
-    Ok(Request::edit(key, DENSE_BYTES, move |key, work, reply| {
-        let before = work.buffer.get(key);
-        work.budget.pay(REGISTERS_STEPS + work.buffer.peek(key).len())?;
+    Ok(Request::edit(key, DENSE_BYTES, move |key, workspace, reply| {
+        let before = workspace.buffer.get(key);
+        workspace.budget.pay(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
         let (mut sketch, mut has_changed) = match sketch_of(before.as_ref()) {
             Ok(sketch) => (sketch, before.is_none()),
             Err(refusal) => return refuse(&refusal, reply),
         };
         for element in &elements {
-            work.budget.pay(ITEM_STEPS + element.len() + sketch.bytes_to_search())?;
+            workspace.budget.pay(ITEM_STEPS + element.len() + sketch.bytes_to_search())?;
             match sketch.add(element) {
                 Ok(is_new) => has_changed |= is_new,
                 Err(invalid) => return refuse(&invalid.into(), reply),
             }
         }
-        if !has_changed || save(key, sketch, work, reply) {
+        if !has_changed || save(key, sketch, workspace, reply) {
             reply.count(has_changed.into());
         }
         Ok(())
@@ -107,8 +108,8 @@ fn count(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         return Ok(Request::view(limits.key(args.at(1))?, Cardinality));
     }
     let keys = limits.keys(args.from(1))?;
-    Ok(Request::atomic(keys.clone(), move |work, reply| {
-        match union_of(&keys, work)? {
+    Ok(Request::atomic(keys.clone(), move |workspace, reply| {
+        match union_of(&keys, workspace)? {
             Ok(union) => reply.integer(union.count()),
             Err(refusal) => reply.refusal(&refusal),
         }
@@ -119,18 +120,18 @@ fn count(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `PFMERGE`. The first key is the target, and is also one of the sources.
 fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (target, keys) = (limits.key(args.at(1))?, limits.keys(args.from(1))?);
-    Ok(Request::atomic(keys.clone(), move |work, reply| {
-        let found = union_of(&keys, work)?;
-        let found = found.and_then(|union| Ok((sketch_of(work.buffer.get(&target).as_ref())?, union)));
+    Ok(Request::atomic(keys.clone(), move |workspace, reply| {
+        let found = union_of(&keys, workspace)?;
+        let found = found.and_then(|union| Ok((sketch_of(workspace.buffer.get(&target).as_ref())?, union)));
         let (mut sketch, union) = match found {
             Ok(found) => found,
             Err(refusal) => return refuse(&refusal, reply),
         };
-        work.budget.pay(REGISTERS_STEPS + union.bytes_to_search())?;
+        workspace.budget.pay(REGISTERS_STEPS + union.bytes_to_search())?;
         if let Err(invalid) = sketch.merge(&union) {
             return refuse(&invalid.into(), reply);
         }
-        if save(&target, sketch, work, reply) {
+        if save(&target, sketch, workspace, reply) {
             reply.ok();
         }
         Ok(())
@@ -138,11 +139,11 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// The union of the keys' sketches. The inner error is the reply if one of them is not a valid sketch.
-fn union_of(keys: &[Key], work: &mut Workspace<'_>) -> Result<Result<Union, Refusal>, Stop> {
+fn union_of(keys: &[Key], workspace: &mut Workspace<'_>) -> Result<Result<Union, Refusal>, Stop> {
     let mut union = Union::default();
     for key in keys {
-        work.budget.pay(REGISTERS_STEPS + work.buffer.peek(key).len())?;
-        if let Err(refusal) = sketch_of(work.buffer.get(key).as_ref()).and_then(|sketch| Ok(union.add(&sketch)?)) {
+        workspace.budget.pay(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
+        if let Err(refusal) = sketch_of(workspace.buffer.get(key).as_ref()).and_then(|sketch| Ok(union.add(&sketch)?)) {
             return Ok(Err(refusal));
         }
     }

@@ -40,7 +40,7 @@ const JOIN_STEPS: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Invalid {
     /// The value does not have a HyperLogLog header.
-    OtherString,
+    NotHll,
     /// Its runs do not cover the registers.
     Corrupted,
 }
@@ -64,10 +64,10 @@ impl Default for Sketch {
 impl Sketch {
     /// Checks only the header, as Redis does. Corrupt runs are detected when they are used.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Invalid> {
-        let (header, body) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(Invalid::OtherString)?;
+        let (header, body) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(Invalid::NotHll)?;
         let [h, y, l, m, form, a, b, c, count @ ..] = *header;
         if [h, y, l, m] != MAGIC || !(form == SPARSE || form == DENSE && bytes.len() == DENSE_BYTES) {
-            return Err(Invalid::OtherString);
+            return Err(Invalid::NotHll);
         }
         let cached_count = i64::from_le_bytes(count);
         Ok(Self { is_dense: form == DENSE, unused: [a, b, c], cached_count, body: body.to_vec() })
@@ -95,7 +95,7 @@ impl Sketch {
         if union.has_dense {
             self.make_dense()?;
         }
-        union.ranked().try_for_each(|(index, rank)| self.raise(index, rank).map(drop))
+        union.nonzero().try_for_each(|(index, rank)| self.raise(index, rank).map(drop))
     }
 
     pub(super) fn count(&self) -> Result<i64, Invalid> {
@@ -201,7 +201,7 @@ impl RankRun {
         let (rank, more, bytes) = match *body.get(at..)? {
             [short @ ..0x40, ..] => (0, short.into(), 1),
             [high @ 0x40..0x80, low, ..] => (0, u16::from_be_bytes([high & 0x3f, low]), 2),
-            [ranked @ 0x80..=0xff, ..] => ((ranked >> 2 & 0x1f) + 1, (ranked & 3).into(), 1),
+            [nonzero @ 0x80..=0xff, ..] => ((nonzero >> 2 & 0x1f) + 1, (nonzero & 3).into(), 1),
             _ => return None,
         };
         Some((Self { rank, length: usize::from(more) + 1 }, at + bytes))
@@ -245,11 +245,11 @@ impl Union {
 
     /// About how many bytes [`Sketch::merge`] goes through.
     pub(super) fn bytes_to_search(&self) -> usize {
-        let changes = if self.has_dense { 0 } else { self.ranked().count() };
+        let changes = if self.has_dense { 0 } else { self.nonzero().count() };
         changes * changes.min(SPARSE_BYTES_MAX)
     }
 
-    fn ranked(&self) -> impl Iterator<Item = (usize, u8)> {
+    fn nonzero(&self) -> impl Iterator<Item = (usize, u8)> {
         self.ranks.iter().copied().enumerate().filter(|(_, rank)| *rank > 0)
     }
 }

@@ -1,34 +1,34 @@
 //! The *pending* entries of a stream's consumer group, which were delivered but not yet acknowledged: acknowledging them (`XACK`), listing
 //! them (`XPENDING`), and giving them to another consumer (`XCLAIM`, `XAUTOCLAIM`).
 //!
-//! `work.pay_pending(count, name_bytes)` and `work.pay_each(elements)` charge work to the command's budget before it is done. A pending
-//! entry counts as four elements. `check_listed` fails once the reply is too large.
+//! `workspace.charge_pending_entries(count, name_bytes)` and `workspace.charge_elements(elements)` charge work to the command's budget
+//! before it is done. A pending entry counts as four elements. `check_reply_size` fails once the reply is too large.
 
 use super::super::arguments::refuse;
-use super::super::typed::{Adds, Editor, Ran, check_listed, edit, program, query};
+use super::super::typed::{Editor, QuotaGrowth, RunResult, check_reply_size, edit, query, repeatable};
 use super::common::{
-    AskingConsumer, answer_entry, answer_id, id_range, named_group, not_negative, range_start, strict_id, strict_ids,
+    ReadingConsumer, clamp_to_usize, id_range, named_group, parse_id, parse_ids, range_start, write_entry, write_id,
 };
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
-use crate::api::resp::commands::spec::{O_ANSWERED, O_LOG, ONE_KEY, Spec};
-use crate::api::resp::operation::Workspace;
+use crate::api::resp::commands::spec::{O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
 use crate::types::Causes;
 
 /// Each entry has the name, the number of arguments (negative: at least that many), the flag, the key positions and the parser.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, Adds::Nothing, acknowledge))
+    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, QuotaGrowth::Nothing, acknowledge))
         .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
     Spec::new("xpending", -3, "readonly", ONE_KEY, pending)
-        .about("stream", "5.0.0", O_ANSWERED, "The pending entries of a group"),
+        .about("stream", "5.0.0", O_REPLY_LENGTH, "The pending entries of a group"),
     Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| claim_request(a, l, claim))
         .about("stream", "5.0.0", O_LOG, "Gives pending entries to another consumer"),
     Spec::new("xautoclaim", -6, "write", ONE_KEY, claim_idle)
-        .about("stream", "6.2.0", O_ANSWERED, "Gives a consumer the entries that have been pending for long"),
+        .about("stream", "6.2.0", O_REPLY_LENGTH, "Gives a consumer the entries that have been pending for long"),
 ];
 
 const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
@@ -37,14 +37,14 @@ const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
 const AUTOCLAIM_SCAN_FACTOR: usize = 10;
 
 /// `XACK key group id...`
-fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
     let (group, mut acknowledged) = (editor.args.at(2), 0);
     if stream.group(group).is_some() {
-        let (ids, mut edit) = (strict_ids(editor.args, 3)?, stream.edit());
-        editor.work.pay_pending(ids.len(), group.len())?;
+        let (ids, mut edit) = (parse_ids(editor.args, 3)?, stream.edit());
+        editor.workspace.charge_pending_entries(ids.len(), group.len())?;
         acknowledged = ids.into_iter().filter(|id| edit.remove_pending(group, *id)).count();
         // Redis has no keyspace notification for `XACK`.
-        editor.work.save_edit(editor.key, edit, Causes::UNANNOUNCED)?;
+        editor.workspace.save_edit(editor.key, edit, Causes::UNANNOUNCED)?;
     }
     reply.count(acknowledged);
     Ok(())
@@ -62,35 +62,36 @@ fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() < first + 3 {
         return Err(syntax());
     }
-    let (count, ids) = (not_negative(integer(args.at(first + 2))?), id_range(args.at(first), args.at(first + 1))?);
-    query(args, limits, move |stream: &Stream, args, work, reply| {
-        let (group, consumer, now) = (named_group(stream, args)?.name, args.from(first + 3).next(), work.millis());
+    let (count, ids) = (clamp_to_usize(integer(args.at(first + 2))?), id_range(args.at(first), args.at(first + 1))?);
+    query(args, limits, move |stream: &Stream, args, workspace, reply| {
+        let (group, consumer, now) =
+            (named_group(stream, args)?.name, args.from(first + 3).next(), workspace.now_unix_millis());
         let mut listed = Vec::new();
         for index in stream.pending_in(&group, consumer, &ids) {
             if listed.len() == count {
                 break;
             }
-            work.pay_each(1)?;
+            workspace.charge_elements(1)?;
             listed.extend(Some(stream.pending_at(index)).filter(|pending| is_idle(pending, idle_min, now)));
         }
         reply.array(listed.len());
         for PendingEntry { id, consumer, delivered_at, deliveries } in listed {
             reply.array(4);
-            answer_id(id, reply);
+            write_id(id, reply);
             reply.bulk(&consumer);
             reply.integer(now.saturating_sub(delivered_at).max(0));
             reply.integer(deliveries);
-            check_listed(reply)?;
+            check_reply_size(reply)?;
         }
         Ok(())
     })
 }
 
 /// How many entries are pending, the first and the last, and how many each consumer has.
-fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+fn summary(stream: &Stream, args: Args<'_>, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
     let group = named_group(stream, args)?.name;
     let (indexes, consumers) = (stream.pending(&group, None), stream.consumers(&group));
-    work.pay_pending(consumers.len(), 0)?;
+    workspace.charge_pending_entries(consumers.len(), 0)?;
     reply.array(4);
     reply.count(indexes.len());
     if indexes.is_empty() {
@@ -99,7 +100,7 @@ fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mu
         reply.nil_array();
         return Ok(());
     }
-    [indexes.start, indexes.end - 1].into_iter().for_each(|index| answer_id(stream.pending_at(index).id, reply));
+    [indexes.start, indexes.end - 1].into_iter().for_each(|index| write_id(stream.pending_at(index).id, reply));
     let counted = |name: Vec<u8>| (stream.pending(&group, Some(&name)).len(), name);
     let owners: Vec<_> =
         consumers.map(|index| counted(stream.consumer_at(index).name)).filter(|(count, _)| *count > 0).collect();
@@ -109,7 +110,7 @@ fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mu
         reply.bulk(&name);
         reply.bulk(count.to_string().as_bytes());
     }
-    Ok(check_listed(reply)?)
+    Ok(check_reply_size(reply)?)
 }
 
 /// Whether the entry was last delivered at least `idle_min` milliseconds ago.
@@ -127,13 +128,13 @@ fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
 fn claim_request(
     args: Args<'_>,
     limits: Limits<'_>,
-    claim: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+    claim: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let keys = vec![key.clone()];
-    let run = program(args, move |args, work, reply| {
-        let stream = work.open_to_change(&key)?;
-        claim(&stream, &mut Editor { args, work, key: &key }, reply)
+    let run = repeatable(args, move |args, workspace, reply| {
+        let stream = workspace.open_and_charge(&key)?;
+        claim(&stream, &mut Editor { args, workspace, key: &key }, reply)
     });
     Ok(Request::atomic(keys, run))
 }
@@ -153,12 +154,12 @@ struct ClaimOptions {
 }
 
 /// A claim in progress: a consumer takes over pending entries.
-struct Claiming<'a> {
+struct Claim<'a> {
     stream: &'a Stream,
     edit: StreamEdit<'a>,
     group: Vec<u8>,
     /// The consumer that takes the entries over.
-    asking: AskingConsumer,
+    reader: ReadingConsumer,
     options: ClaimOptions,
     /// The claimed ids, with the indexes of their entries.
     claimed: Vec<(StreamId, usize)>,
@@ -166,11 +167,16 @@ struct Claiming<'a> {
     dropped: Vec<StreamId>,
 }
 
-impl<'a> Claiming<'a> {
-    fn new(stream: &'a Stream, group: &ConsumerGroup, options: ClaimOptions, editor: &Editor<'_, '_>) -> Ran<Self> {
-        let asking = AskingConsumer::new(stream, &group.name, editor.args.at(3), editor.work.millis())?;
+impl<'a> Claim<'a> {
+    fn new(
+        stream: &'a Stream,
+        group: &ConsumerGroup,
+        options: ClaimOptions,
+        editor: &Editor<'_, '_>,
+    ) -> RunResult<Self> {
+        let reader = ReadingConsumer::new(stream, &group.name, editor.args.at(3), editor.workspace.now_unix_millis())?;
         let (claimed, dropped) = Default::default();
-        Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), asking, options, claimed, dropped })
+        Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), reader, options, claimed, dropped })
     }
 
     /// Takes over one entry, if it has been idle for long enough. If the entry was deleted from the stream, it stops being pending.
@@ -179,7 +185,7 @@ impl<'a> Claiming<'a> {
         let Some(index) = self.stream.find_entry(id) else {
             return self.dropped.extend(self.edit.remove_pending(&self.group, id).then_some(id));
         };
-        let now = self.asking.state.seen_at;
+        let now = self.reader.state.seen_at;
         // The entry's delivery count so far.
         let before = match self.edit.pending_entry(&self.group, id) {
             Some(pending) if is_idle(&pending, idle_min, now) => pending.deliveries,
@@ -188,7 +194,7 @@ impl<'a> Claiming<'a> {
         };
         let pending = PendingEntry {
             id,
-            consumer: self.asking.state.name.clone(),
+            consumer: self.reader.state.name.clone(),
             delivered_at: delivered_at.unwrap_or(now),
             deliveries: deliveries.unwrap_or(before.saturating_add(i64::from(!is_just_id))),
         };
@@ -202,56 +208,56 @@ impl<'a> Claiming<'a> {
         editor: &mut Editor<'_, '_>,
         reply: &mut Reply<'_>,
         head: impl FnOnce(&mut Reply<'_>),
-    ) -> Ran<Vec<StreamId>> {
-        let event = self.asking.finish(&self.group, !self.claimed.is_empty(), &mut self.edit);
+    ) -> RunResult<Vec<StreamId>> {
+        let event = self.reader.record_and_name_event(&self.group, !self.claimed.is_empty(), &mut self.edit);
         // `after` is the stream with the edit applied. There is none if nothing has changed.
-        if let Some(after) = editor.work.taken(self.stream, self.edit) {
+        if let Some(after) = editor.workspace.apply_delivery(self.stream, self.edit) {
             editor.save(&after, event)?;
         }
         head(reply);
         reply.array(self.claimed.len());
         for (id, index) in self.claimed {
             if self.options.is_just_id {
-                answer_id(id, reply);
+                write_id(id, reply);
             } else {
-                answer_entry(self.stream.entry(index), reply);
+                write_entry(self.stream.entry(index), reply);
             }
-            check_listed(reply)?;
+            check_reply_size(reply)?;
         }
         Ok(self.dropped)
     }
 }
 
 /// `XCLAIM key group consumer min-idle id... [options]`
-fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
-    let (args, now) = (editor.args, editor.work.millis());
+fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let (args, now) = (editor.args, editor.workspace.now_unix_millis());
     let group = named_group(stream, args)?;
     let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XCLAIM")?.max(0);
-    let ids: Vec<_> = args.from(5).map_while(|word| strict_id(word, 0).ok()).collect();
+    let ids: Vec<_> = args.from(5).map_while(|word| parse_id(word).ok()).collect();
     let (mut words, mut last_id) = (OptionReader::new(args, 5 + ids.len()), StreamId::ZERO);
     let mut options = ClaimOptions { idle_min, ..ClaimOptions::default() };
     let operand = |word, option: &str| integer_or(word, &format!("Invalid {option} option argument for XCLAIM"));
-    while words.left() > 0 {
-        if words.takes("FORCE", 0) {
+    while words.remaining() > 0 {
+        if words.take_flag("FORCE") {
             options.is_forced = true;
-        } else if words.takes("JUSTID", 0) {
+        } else if words.take_flag("JUSTID") {
             options.is_just_id = true;
-        } else if words.takes("IDLE", 1) {
-            options.delivered_at = now.checked_sub(operand(words.word(), "IDLE")?);
-        } else if words.takes("TIME", 1) {
-            options.delivered_at = Some(operand(words.word(), "TIME")?);
-        } else if words.takes("RETRYCOUNT", 1) {
-            options.deliveries = Some(operand(words.word(), "RETRYCOUNT")?).filter(|count| *count >= 0);
-        } else if words.takes("LASTID", 1) {
-            last_id = strict_id(words.word(), 0)?;
+        } else if words.take_with_operands("IDLE", 1) {
+            options.delivered_at = now.checked_sub(operand(words.next_arg(), "IDLE")?);
+        } else if words.take_with_operands("TIME", 1) {
+            options.delivered_at = Some(operand(words.next_arg(), "TIME")?);
+        } else if words.take_with_operands("RETRYCOUNT", 1) {
+            options.deliveries = Some(operand(words.next_arg(), "RETRYCOUNT")?).filter(|count| *count >= 0);
+        } else if words.take_with_operands("LASTID", 1) {
+            last_id = parse_id(words.next_arg())?;
         } else {
-            return refuse(&format!("Unrecognized XCLAIM option '{}'", shown(words.word())));
+            return refuse(&format!("Unrecognized XCLAIM option '{}'", shown(words.next_arg())));
         }
     }
     // As in Redis, a delivery time that is negative or in the future is replaced by the current time.
     options.delivered_at.take_if(|at| !(0..=now).contains(at));
-    editor.work.pay_pending(ids.len(), group.name.len() + args.at(3).len())?;
-    let mut claiming = Claiming::new(stream, &group, options, editor)?;
+    editor.workspace.charge_pending_entries(ids.len(), group.name.len() + args.at(3).len())?;
+    let mut claiming = Claim::new(stream, &group, options, editor)?;
     if last_id > group.last_delivered_id {
         claiming.edit.set_group(ConsumerGroup { last_delivered_id: last_id, ..group });
     }
@@ -265,11 +271,12 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
     let (start, mut words) = (range_start(args.at(5))?, OptionReader::new(args, 6));
     let (mut options, mut count) = (ClaimOptions { idle_min, ..ClaimOptions::default() }, AUTOCLAIM_COUNT_DEFAULT);
-    while words.left() > 0 {
-        if words.takes("COUNT", 1) {
-            let given = parse_i64(words.word()).filter(|count| (1..=AUTOCLAIM_COUNT_MAX).contains(count));
-            count = given.map_or_else(|| refuse::<_, Refusal>("COUNT must be > 0"), |count| Ok(not_negative(count)))?;
-        } else if words.takes("JUSTID", 0) {
+    while words.remaining() > 0 {
+        if words.take_with_operands("COUNT", 1) {
+            let given = parse_i64(words.next_arg()).filter(|count| (1..=AUTOCLAIM_COUNT_MAX).contains(count));
+            count =
+                given.map_or_else(|| refuse::<_, Refusal>("COUNT must be > 0"), |count| Ok(clamp_to_usize(count)))?;
+        } else if words.take_flag("JUSTID") {
             options.is_just_id = true;
         } else {
             return Err(syntax());
@@ -279,10 +286,10 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let group = named_group(stream, editor.args)?;
         let mut indexes = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
         let scan_max = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(indexes.len());
-        editor.work.pay_pending(count.min(scan_max), group.name.len() + editor.args.at(3).len())?;
-        let mut claiming = Claiming::new(stream, &group, options, editor)?;
+        editor.workspace.charge_pending_entries(count.min(scan_max), group.name.len() + editor.args.at(3).len())?;
+        let mut claiming = Claim::new(stream, &group, options, editor)?;
         for index in indexes.by_ref().take(scan_max) {
-            editor.work.pay_each(4)?;
+            editor.workspace.charge_elements(4)?;
             claiming.claim(stream.pending_at(index).id);
             if claiming.claimed.len() + claiming.dropped.len() == count {
                 break;
@@ -291,10 +298,10 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let cursor = indexes.next().map_or(StreamId::ZERO, |index| stream.pending_at(index).id);
         let dropped = claiming.finish(editor, reply, |reply| {
             reply.array(3);
-            answer_id(cursor, reply);
+            write_id(cursor, reply);
         })?;
         reply.array(dropped.len());
-        dropped.into_iter().for_each(|id| answer_id(id, reply));
+        dropped.into_iter().for_each(|id| write_id(id, reply));
         Ok(())
     })
 }

@@ -4,8 +4,8 @@
 //! The id `$` means the stream's last id. The string passed to `save` or `save_edit` names the keyspace event.
 
 use super::super::arguments::refuse;
-use super::super::typed::{Adds, Editor, Ran, edit_at};
-use super::common::{AskingConsumer, checked_name, group_of_subcommand, id_or_end, strict_id, subcommand_syntax};
+use super::super::typed::{Editor, QuotaGrowth, RunResult, edit_at};
+use super::common::{ReadingConsumer, checked_name, group_of_subcommand, id_or_end, parse_id, subcommand_syntax};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
 use crate::api::resp::commands::spec::{NO_KEY, O_1, O_LOG, SECOND_KEY, Spec};
@@ -21,11 +21,11 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("stream", "5.0.0", "Depends on the subcommand", "Commands about the groups of a stream"),
     Spec::new("xgroup|create", -5, "write", SECOND_KEY, create)
         .about("stream", "5.0.0", O_LOG, "Makes a group"),
-    Spec::new("xgroup|createconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, Adds::Arguments, create_consumer))
+    Spec::new("xgroup|createconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Arguments, create_consumer))
         .about("stream", "6.2.0", O_LOG, "Adds a consumer to a group"),
-    Spec::new("xgroup|delconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, Adds::Nothing, delete_consumer))
+    Spec::new("xgroup|delconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Nothing, delete_consumer))
         .about("stream", "5.0.0", "O(N) where N is the number of its pending entries", "Removes a consumer and its pending entries"),
-    Spec::new("xgroup|destroy", 4, "write", SECOND_KEY, |a, l| change(a, l, Adds::Nothing, destroy))
+    Spec::new("xgroup|destroy", 4, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Nothing, destroy))
         .about("stream", "5.0.0", O_LOG, "Removes a group"),
     Spec::new("xgroup|help", 2, "", NO_KEY, |_, _| Ok(help("xgroup")))
         .about("stream", "5.0.0", O_1, "The subcommands of XGROUP"),
@@ -40,8 +40,8 @@ const NO_STREAM: &str = "The XGROUP subcommand requires the key to exist. Note t
 fn change(
     args: Args<'_>,
     limits: Limits<'_>,
-    adds: Adds,
-    run: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+    adds: QuotaGrowth,
+    run: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     edit_at(
         2,
@@ -57,11 +57,11 @@ fn change(
 /// Parses the options. Returns the value of `ENTRIESREAD` (`None` if absent or -1), and whether `MKSTREAM` was given.
 fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Refusal> {
     let (mut options, mut entries_read, mut may_create) = (OptionReader::new(args, 5), None, false);
-    while options.left() > 0 {
-        if is_create && options.takes("MKSTREAM", 0) {
+    while options.remaining() > 0 {
+        if is_create && options.take_flag("MKSTREAM") {
             may_create = true;
-        } else if options.takes("ENTRIESREAD", 1) {
-            entries_read = match integer(options.word())? {
+        } else if options.take_with_operands("ENTRIESREAD", 1) {
+            entries_read = match integer(options.next_arg())? {
                 ..-1 => return refuse("value for ENTRIESREAD must be positive or -1"),
                 -1 => None,
                 count => Some(count),
@@ -76,14 +76,14 @@ fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Re
 /// `XGROUP CREATE key group id [MKSTREAM] [ENTRIESREAD n]`: at most 8 arguments.
 fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, may_create) = options_of(args, true)?;
-    edit_at(2, args, limits, Adds::Arguments, move |stream: &Stream, editor, reply| {
+    edit_at(2, args, limits, QuotaGrowth::Arguments, move |stream: &Stream, editor, reply| {
         let args = editor.args;
         if stream.is_empty() && !may_create {
             return refuse(NO_STREAM);
         } else if args.len() > 8 {
             return Err(subcommand_syntax(args).into());
         }
-        let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { strict_id(args.at(4), 0)? };
+        let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { parse_id(args.at(4))? };
         if stream.group(args.at(3)).is_some() {
             return Err(Refusal::new("BUSYGROUP Consumer Group name already exists").into());
         }
@@ -98,7 +98,7 @@ fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `XGROUP SETID key group id [ENTRIESREAD n]`: at most 7 arguments.
 fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, _) = options_of(args, false)?;
-    change(args, limits, Adds::Nothing, move |stream, editor, reply| {
+    change(args, limits, QuotaGrowth::Nothing, move |stream, editor, reply| {
         let (args, group) = (editor.args, group_of_subcommand(stream, editor.args)?);
         if args.len() > 7 {
             return Err(subcommand_syntax(args).into());
@@ -112,34 +112,34 @@ fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
-fn destroy(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+fn destroy(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
     let (name, mut edit) = (editor.args.at(3), stream.edit());
     edit.remove_group(name);
-    editor.work.save_edit(editor.key, edit, "xgroup-destroy")?;
+    editor.workspace.save_edit(editor.key, edit, "xgroup-destroy")?;
     reply.count(usize::from(stream.group(name).is_some()));
     Ok(())
 }
 
-fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
     let group = group_of_subcommand(stream, editor.args)?.name;
-    let asking = AskingConsumer::new(stream, &group, editor.args.at(4), editor.work.millis())?;
-    let (is_new, mut edit) = (asking.is_new, stream.edit());
+    let reader = ReadingConsumer::new(stream, &group, editor.args.at(4), editor.workspace.now_unix_millis())?;
+    let (is_new, mut edit) = (reader.is_new, stream.edit());
     if is_new {
         // Record the consumer in `edit`. `false`: it has received no entries.
-        let event = asking.finish(&group, false, &mut edit);
-        editor.work.save_edit(editor.key, edit, event)?;
+        let event = reader.record_and_name_event(&group, false, &mut edit);
+        editor.workspace.save_edit(editor.key, edit, event)?;
     }
     reply.count(usize::from(is_new));
     Ok(())
 }
 
-fn delete_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+fn delete_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
     let (group, name) = (group_of_subcommand(stream, editor.args)?.name, editor.args.at(4));
     let (pending, mut edit) = (stream.pending(&group, Some(name)).len(), stream.edit());
     // Charge the command's work budget for the consumer's pending entries, which are removed with it.
-    editor.work.pay_pending(pending, group.len())?;
+    editor.workspace.charge_pending_entries(pending, group.len())?;
     edit.remove_consumer(&group, name);
-    editor.work.save_edit(editor.key, edit, "xgroup-delconsumer")?;
+    editor.workspace.save_edit(editor.key, edit, "xgroup-delconsumer")?;
     reply.count(pending);
     Ok(())
 }

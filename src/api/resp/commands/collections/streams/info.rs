@@ -1,17 +1,17 @@
 //! `XINFO`: the state of a stream, its groups and their consumers.
 //!
-//! The stream's methods return ranges of indexes (`places`), which `group_at`, `consumer_at`, `pending_at` and `entry` look up. A *pending*
+//! The stream's methods return ranges of indexes, which `group_at`, `consumer_at`, `pending_at` and `entry` look up. A *pending*
 //! entry was delivered to a consumer and is not acknowledged yet.
 
 use super::super::arguments::{or_unlimited, refuse};
-use super::super::typed::{Ran, check_listed, program};
-use super::common::{answer_entries, answer_entry, answer_id, first_of, group_of_subcommand, subcommand_syntax};
+use super::super::typed::{RunResult, check_reply_size, repeatable};
+use super::common::{group_of_subcommand, subcommand_syntax, take_first, write_entries, write_entry, write_id};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
-use crate::api::resp::commands::spec::{NO_KEY, O_1, O_ANSWERED, SECOND_KEY, Spec};
-use crate::api::resp::operation::Workspace;
+use crate::api::resp::commands::spec::{NO_KEY, O_1, O_REPLY_LENGTH, SECOND_KEY, Spec};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, Stream};
 
@@ -20,13 +20,13 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xinfo", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("stream", "5.0.0", "Depends on the subcommand", "Commands that describe a stream"),
     Spec::new("xinfo|consumers", 4, "readonly", SECOND_KEY, |a, l| describe(a, l, consumers))
-        .about("stream", "5.0.0", O_ANSWERED, "The consumers of a group"),
+        .about("stream", "5.0.0", O_REPLY_LENGTH, "The consumers of a group"),
     Spec::new("xinfo|groups", 3, "readonly", SECOND_KEY, |a, l| describe(a, l, groups))
-        .about("stream", "5.0.0", O_ANSWERED, "The groups of a stream, and how far each has read"),
+        .about("stream", "5.0.0", O_REPLY_LENGTH, "The groups of a stream, and how far each has read"),
     Spec::new("xinfo|help", 2, "", NO_KEY, |_, _| Ok(help("xinfo")))
         .about("stream", "5.0.0", O_1, "The subcommands of XINFO"),
     Spec::new("xinfo|stream", -3, "readonly", SECOND_KEY, |a, l| describe(a, l, stream))
-        .about("stream", "5.0.0", O_ANSWERED, "The ids and counts of a stream; with FULL, its entries and groups too"),
+        .about("stream", "5.0.0", O_REPLY_LENGTH, "The ids and counts of a stream; with FULL, its entries and groups too"),
 ];
 
 /// How many entries, and pending entries of each group and consumer, `FULL` lists by default.
@@ -34,16 +34,16 @@ const FULL_COUNT_DEFAULT: usize = 10;
 /// There is no radix tree here. The reported figures approximate those of Redis, assuming this many entries in each node.
 const NODE_ENTRIES: usize = 100;
 
-/// Writes the reply of one subcommand. `Ran` is its result: success, or why it has stopped.
-type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> Ran;
+/// Writes the reply of one subcommand. `RunResult` is its result: success, or why it has stopped.
+type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> RunResult;
 
 /// Builds a read-only request that opens the stream and calls `answer`.
 fn describe(args: Args<'_>, limits: Limits<'_>, answer: Describe) -> Result<Request, Refusal> {
     let key = limits.key(args.at(2))?;
     let keys = [key.clone()];
-    let run = program(args, move |args, work, reply| {
-        let stream: Stream = work.open(&key)?;
-        if stream.is_empty() { refuse("no such key") } else { answer(&stream, args, work, reply) }
+    let run = repeatable(args, move |args, workspace, reply| {
+        let stream: Stream = workspace.open(&key)?;
+        if stream.is_empty() { refuse("no such key") } else { answer(&stream, args, workspace, reply) }
     });
     Ok(Request::query(keys, run))
 }
@@ -56,17 +56,17 @@ fn field<'r, 'b>(reply: &'r mut Reply<'b>, name: &str) -> &'r mut Reply<'b> {
 
 /// Checks the reply's size, and charges the command's budget of processor work as for four elements.
 /// Called before each group, consumer or pending entry of a reply.
-fn pay_one(work: &Workspace<'_>, reply: &Reply<'_>) -> Ran {
-    check_listed(reply)?;
-    work.pay_each(4)
+fn pay_one(workspace: &Workspace<'_>, reply: &Reply<'_>) -> RunResult {
+    check_reply_size(reply)?;
+    workspace.charge_elements(4)
 }
 
-fn consumers(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
-    let (group, now) = (group_of_subcommand(stream, args)?.name, work.millis());
-    let places = stream.consumers(&group);
-    reply.array(places.len());
-    for consumer in places.map(|place| stream.consumer_at(place)) {
-        pay_one(work, reply)?;
+fn consumers(stream: &Stream, args: Args<'_>, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
+    let (group, now) = (group_of_subcommand(stream, args)?.name, workspace.now_unix_millis());
+    let indexes = stream.consumers(&group);
+    reply.array(indexes.len());
+    for consumer in indexes.map(|index| stream.consumer_at(index)) {
+        pay_one(workspace, reply)?;
         reply.map(4);
         field(reply, "name").bulk(&consumer.name);
         field(reply, "pending").count(stream.pending(&group, Some(&consumer.name)).len());
@@ -76,11 +76,11 @@ fn consumers(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut 
     Ok(())
 }
 
-fn groups(stream: &Stream, _: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
-    let places = stream.groups();
-    reply.array(places.len());
-    for group in places.map(|place| stream.group_at(place)) {
-        pay_one(work, reply)?;
+fn groups(stream: &Stream, _: Args<'_>, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
+    let indexes = stream.groups();
+    reply.array(indexes.len());
+    for group in indexes.map(|index| stream.group_at(index)) {
+        pay_one(workspace, reply)?;
         reply.map(6);
         field(reply, "name").bulk(&group.name);
         field(reply, "consumers").count(stream.consumers(&group.name).len());
@@ -92,7 +92,7 @@ fn groups(stream: &Stream, _: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<
 
 /// Writes the three fields that show a group's progress.
 fn progress(stream: &Stream, group: &ConsumerGroup, reply: &mut Reply<'_>) {
-    answer_id(group.last_delivered_id, field(reply, "last-delivered-id"));
+    write_id(group.last_delivered_id, field(reply, "last-delivered-id"));
     for (name, count) in [("entries-read", group.entries_read), ("lag", stream.lag(group))] {
         match count {
             Some(count) => field(reply, name).integer(count),
@@ -101,7 +101,7 @@ fn progress(stream: &Stream, group: &ConsumerGroup, reply: &mut Reply<'_>) {
     }
 }
 
-fn stream(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+fn stream(stream: &Stream, args: Args<'_>, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
     // With `FULL`, how many entries to list. `COUNT 0` means all, and a negative count means the default.
     let full = match args.len() {
         3 => None,
@@ -116,25 +116,25 @@ fn stream(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Rep
     field(reply, "length").count(header.length);
     field(reply, "radix-tree-keys").count(header.length.div_ceil(NODE_ENTRIES));
     field(reply, "radix-tree-nodes").count(header.length.div_ceil(NODE_ENTRIES) + 1);
-    answer_id(header.last_id, field(reply, "last-generated-id"));
-    answer_id(header.max_deleted_id, field(reply, "max-deleted-entry-id"));
+    write_id(header.last_id, field(reply, "last-generated-id"));
+    write_id(header.max_deleted_id, field(reply, "max-deleted-entry-id"));
     field(reply, "entries-added").integer(header.entries_added);
-    answer_id(stream.first_entry_id(), field(reply, "recorded-first-entry-id"));
+    write_id(stream.first_entry_id(), field(reply, "recorded-first-entry-id"));
     let Some(count) = full else {
         field(reply, "groups").count(groups.len());
-        for (name, place) in [("first-entry", entries.clone().next()), ("last-entry", entries.clone().next_back())] {
-            match place {
-                Some(place) => answer_entry(stream.entry(place), field(reply, name)),
+        for (name, index) in [("first-entry", entries.clone().next()), ("last-entry", entries.clone().next_back())] {
+            match index {
+                Some(index) => write_entry(stream.entry(index), field(reply, name)),
                 None => field(reply, name).nil(),
             }
         }
         return Ok(());
     };
-    work.pay_each(count.min(entries.len()))?;
-    answer_entries(stream, first_of(entries, count), false, field(reply, "entries"));
+    workspace.charge_elements(count.min(entries.len()))?;
+    write_entries(stream, take_first(entries, count), false, field(reply, "entries"));
     field(reply, "groups").array(groups.len());
-    groups.into_iter().try_for_each(|place| full_group(stream, &stream.group_at(place), count, work, reply))?;
-    Ok(check_listed(reply)?)
+    groups.into_iter().try_for_each(|index| full_group(stream, &stream.group_at(index), count, workspace, reply))?;
+    Ok(check_reply_size(reply)?)
 }
 
 /// Writes one group of `XINFO STREAM … FULL`, with at most `count` pending entries for the group and for each consumer.
@@ -142,18 +142,18 @@ fn full_group(
     stream: &Stream,
     group: &ConsumerGroup,
     count: usize,
-    work: &Workspace<'_>,
+    workspace: &Workspace<'_>,
     reply: &mut Reply<'_>,
-) -> Ran {
+) -> RunResult {
     // Lists the pending entries of one consumer, or those of the whole group, each with its consumer's name.
-    let pending = |consumer: Option<&[u8]>, reply: &mut Reply<'_>| -> Ran {
+    let pending = |consumer: Option<&[u8]>, reply: &mut Reply<'_>| -> RunResult {
         let all = stream.pending(&group.name, consumer);
         field(reply, "pel-count").count(all.len());
         field(reply, "pending").array(count.min(all.len()));
-        for entry in all.take(count).map(|place| stream.pending_at(place)) {
-            pay_one(work, reply)?;
+        for entry in all.take(count).map(|index| stream.pending_at(index)) {
+            pay_one(workspace, reply)?;
             reply.array(if consumer.is_some() { 3 } else { 4 });
-            answer_id(entry.id, reply);
+            write_id(entry.id, reply);
             if consumer.is_none() {
                 reply.bulk(&entry.consumer);
             }
@@ -162,15 +162,15 @@ fn full_group(
         }
         Ok(())
     };
-    pay_one(work, reply)?;
+    pay_one(workspace, reply)?;
     reply.map(7);
     field(reply, "name").bulk(&group.name);
     progress(stream, group, reply);
     pending(None, reply)?;
     let consumers = stream.consumers(&group.name);
     field(reply, "consumers").array(consumers.len());
-    for consumer in consumers.map(|place| stream.consumer_at(place)) {
-        pay_one(work, reply)?;
+    for consumer in consumers.map(|index| stream.consumer_at(index)) {
+        pay_one(workspace, reply)?;
         reply.map(5);
         field(reply, "name").bulk(&consumer.name);
         field(reply, "seen-time").integer(consumer.seen_at);

@@ -9,28 +9,28 @@ pub(super) const BUSY_KEY: &str = "BUSYKEY Target key name already exists.";
 
 /// A command with wrong arguments. The reply is `refusal`, unless the state of its key decides otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Faulty {
+pub(super) struct InvalidArguments {
     pub(super) refusal: Refusal,
-    pub(super) unless: Unless,
+    pub(super) exception: KeyException,
 }
 
 /// The case in which the key, not the error in the arguments, decides the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unless {
+pub(super) enum KeyException {
     /// If the key has no value, the reply is this number, or nil.
-    Absent(Option<i64>),
+    IfAbsent(Option<i64>),
     /// If the key has a value, the reply is [`BUSY_KEY`].
-    Present,
+    IfPresent,
 }
 
-impl Faulty {
-    /// Writes the reply, given the key's value. If `unless` does not apply, a collection gets `WRONGTYPE`, which takes precedence over
+impl InvalidArguments {
+    /// Writes the reply, given the key's value. If `exception` does not apply, a collection gets `WRONGTYPE`, which takes precedence over
     /// `refusal`.
     pub(super) fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        match (self.unless, value.is_some()) {
-            (Unless::Absent(Some(number)), false) => reply.integer(number),
-            (Unless::Absent(None), false) => reply.nil(),
-            (Unless::Present, true) => reply.error(BUSY_KEY),
+        match (self.exception, value.is_some()) {
+            (KeyException::IfAbsent(Some(number)), false) => reply.integer(number),
+            (KeyException::IfAbsent(None), false) => reply.nil(),
+            (KeyException::IfPresent, true) => reply.error(BUSY_KEY),
             _ if value.is_some_and(Value::is_collection) => reply.wrong_type(),
             _ => reply.refusal(&self.refusal),
         }

@@ -1,0 +1,57 @@
+//! Detects contention from the way in which a batch's attempts end. A key on which they lose to other nodes is marked as *hot*, and
+//! announced as such to those nodes. Batches on hot keys are then forwarded to one node, so that their writes no longer conflict.
+
+use super::batch_execution::{BatchExecution, EntryResult};
+use super::origin;
+use super::state::RunningBatch;
+use crate::api::execution::command::Address;
+use crate::api::execution::transaction_buffer::RowVersion;
+use crate::types::Key;
+
+/// Records in the hot key table that this node's own clients use these keys. Forwarded batches were recorded when they arrived.
+pub(super) fn record_local_use(batch: &RunningBatch, execution: &BatchExecution) {
+    let mut hot = batch.executor().hot.lock();
+    if !hot.is_empty() && execution.entry_results.iter().any(|end| matches!(end, EntryResult::Client(_))) {
+        let now = batch.service.monotonic();
+        for key in execution.buffer.keys() {
+            // An origin of `None` stands for this node.
+            hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
+        }
+    }
+}
+
+/// Handles a round that other nodes' rounds have outbid on some of these keys. Marks the keys as hot, and announces that to the
+/// replicas and to the nodes that wrote the keys last.
+pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
+    let RunningBatch { service, shard, shared, .. } = &*batch;
+    let Some(peers) = service.peers.get() else { return };
+    let mut announcements = Vec::new();
+    let replicas = peers.other_replicas(shard);
+    shared.executor.mark_hot(service, shard, keys);
+    for key in keys {
+        // A row's version is the ballot that wrote it, and a ballot identifies its node.
+        let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
+        let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
+        let writer = writer.filter(|writer| !replicas.contains(writer));
+        announcements.extend(replicas.iter().cloned().chain(writer).map(|node| (node, key.clone())));
+    }
+    origin::announce(batch, announcements);
+}
+
+/// Records that these keys had other versions than the batch expected, and that the batch has been refused `refusals` times. A node
+/// that keeps winning would never notice the contention, so keys that become hot are announced to it.
+pub(super) fn record_conflicts(batch: &RunningBatch, changed_keys: &[(Key, RowVersion)], refusals: usize) {
+    let RunningBatch { service, shard, .. } = batch;
+    let Some(peers) = service.peers.get().filter(|_| !changed_keys.is_empty()) else { return };
+    // Without a local copy, the first attempt only serves to fetch the rows, so its refusal is no conflict.
+    let conflicts = refusals.saturating_sub(usize::from(!service.replicator.has_copy(shard)));
+    let (now, mut announcements) = (service.monotonic(), Vec::new());
+    for (key, version) in changed_keys.iter().filter(|(key, _)| conflicts > 0 && !key.is_internal()) {
+        // A missing row may have expired, so it is no sign of another writer.
+        let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
+        if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, conflicts, now) {
+            announcements.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));
+        }
+    }
+    origin::announce(batch, announcements);
+}

@@ -1,0 +1,147 @@
+//! An *entry* of the executor's schedule: one command of a local client, or the commands that another node has forwarded. It has the
+//! channel for its result, and waits for the *latches* (locks) of its keys.
+//!
+//! The node that forwards commands is their *origin*, and the node that runs them is the shard's *home*. The home records their replies
+//! in a *receipt*, a replicated row.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::command::{CommandResult, CommandWork, QueuedCommand};
+use crate::api::error::ApiError;
+use crate::api::execution::command::Address;
+use crate::api::resp::context::Context;
+use crate::api::resp::sequence::SequenceTag;
+use crate::traces::TraceSpan;
+use crate::types::{Key, ShardId};
+
+/// The name of a latch. The schedule runs commands that need the same latch in order.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum LatchName {
+    Key(Address),
+    /// Orders one connection's *sequence*: its scripts, transactions and moves in flight. The number identifies the connection. Every latch
+    /// belongs to one shard, so that every batch does too.
+    Connection(ShardId, i64),
+}
+
+impl LatchName {
+    pub(super) fn of(shard: &ShardId, key: &Key) -> Self {
+        Self::Key(Address { shard: shard.clone(), key: key.clone() })
+    }
+}
+
+pub(super) struct QueueEntry {
+    pub(super) source: EntrySource,
+    /// When the entry was queued, by the monotonic clock.
+    pub(super) since: Duration,
+    /// Set if the command is part of its connection's sequence.
+    pub(super) sequence: Option<Arc<SequenceTag>>,
+    /// The size of an edit's value in bytes, if its connection has just read it.
+    pub(super) stored_bytes: Option<usize>,
+    /// The trace span of the wait. It ends when a batch starts to run the entry.
+    pub(super) waiting: Option<TraceSpan>,
+    /// The entry gets a batch of its own: it is a lease, or it was in a refused batch and may have caused the refusal.
+    pub(super) is_alone: bool,
+    /// The entry cannot be forwarded.
+    pub(super) is_local_only: bool,
+    /// How often the entry was queued again to wait for a key that it had not named.
+    pub(super) requeues: u8,
+}
+
+/// Who waits for an entry, with the channel for its result: a client of this node, or another node that has forwarded commands.
+pub(super) enum EntrySource {
+    Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
+    Origin(Box<ArrivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
+}
+
+/// The commands that another node has forwarded for its clients.
+pub(super) struct ArrivedBatch {
+    /// The key of the receipt, the row in which the home records the replies.
+    pub(super) receipt: Key,
+    /// The batch's number among those that use this receipt.
+    pub(super) number: u64,
+    /// The hot keys that are the reason for forwarding.
+    pub(super) hot: Vec<Key>,
+    /// The bytes that remain of the org's quota on the origin.
+    pub(super) bytes_left: Option<u64>,
+    pub(super) commands: Vec<Arc<QueuedCommand>>,
+}
+
+/// Why a forwarded batch has left no receipt, as far as the home knows.
+pub(super) enum ForwardError {
+    /// The first command failed, and none has run.
+    CommandFailed(ApiError),
+    /// The origin has to run the first command itself.
+    RunAtOrigin,
+    /// The receipt has expired, or already has this batch's number or a later one. So the batch must not run.
+    ReceiptUnusable,
+    /// The write was not agreed on, for a reason that no single command is to blame for.
+    BatchFailed(ApiError),
+}
+
+impl QueueEntry {
+    pub(super) fn new(source: EntrySource, since: Duration) -> Self {
+        Self {
+            source,
+            since,
+            sequence: None,
+            stored_bytes: None,
+            waiting: None,
+            is_alone: false,
+            is_local_only: false,
+            requeues: 0,
+        }
+    }
+
+    pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
+        match &self.source {
+            EntrySource::Client(command, _) => std::slice::from_ref(command),
+            EntrySource::Origin(forwarded_batch, _) => &forwarded_batch.commands,
+        }
+    }
+
+    pub(super) fn is_lease(&self) -> bool {
+        self.commands().first().is_some_and(|command| matches!(command.work, CommandWork::Lease { .. }))
+    }
+
+    /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection.
+    pub(super) fn waits_since(&self) -> Duration {
+        self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
+    }
+
+    /// Whether the entry should no longer run, because its client is gone.
+    pub(super) fn is_abandoned(&self) -> bool {
+        let EntrySource::Client(command, result_tx) = &self.source else { return false };
+        // The connection of a script or transaction was killed, or its client has given up.
+        if command.ends_with_its_client() && result_tx.is_closed() {
+            return true;
+        }
+        // In a shard with job queue workers, a command may wait beyond the usual timeout. If its client has left by then, the client
+        // library may have sent the command again.
+        let Context { caller, shared, .. } = &command.context;
+        shared.workers.has_any()
+            && caller.monotonic() >= self.since + caller.timeout(None)
+            && shared.workers.has_any_in(&command.shard)
+            && caller.presence().has_left()
+    }
+
+    /// Fails the entry with an error that none of its commands has caused.
+    pub(super) fn fail(self, why: ApiError) {
+        // A client that has disconnected needs no reply.
+        match self.source {
+            EntrySource::Client(_, result_tx) => drop(result_tx.send(Err(why))),
+            EntrySource::Origin(_, result_tx) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
+        }
+    }
+
+    /// Waits until the entry's client abandons it, or its origin cancels it.
+    pub(super) async fn abandoned(&mut self) {
+        match &mut self.source {
+            EntrySource::Client(command, result_tx) if command.ends_with_its_client() => result_tx.closed().await,
+            EntrySource::Client(..) => std::future::pending().await,
+            EntrySource::Origin(_, result_tx) => result_tx.closed().await,
+        }
+    }
+}

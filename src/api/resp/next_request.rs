@@ -1,0 +1,217 @@
+//! A connection's input: parses the next command from it, and reserves memory for what is buffered.
+//!
+//! A command is an array of strings, or an *inline* command: a line of words, as typed in a terminal. After a *protocol error* the start
+//! of the next command is unknown, so the rest of the input is ignored.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::admission::MultiAndLogin;
+use super::args::{Args, Limits, Refusal};
+use super::commands::{parse_steps, spec_named};
+use super::connection::Connection;
+use super::executor::FORWARDED_BYTES_MAX;
+use super::inline::OwnedArgs;
+use super::input::READ_BYTES;
+use super::operation::Single;
+use super::parse::Step;
+use super::request::{Alone, Request};
+use super::spans;
+use super::views::Needs;
+use crate::api::admission::budget::ITEM_STEPS;
+use crate::api::error::ApiError;
+use crate::types::Key;
+
+/// How much input is read ahead during a blocking pop. Over TCP, only the end of the input shows that the client has left, and it comes
+/// after all unread bytes.
+const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The minimum memory overhead of one argument.
+const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
+
+/// Parsing.
+impl Connection {
+    /// The next command of the input, and its size in bytes. Commands that cannot run are answered with an error and skipped.
+    pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
+        let is_subscribed = self.is_subscribed();
+        (self.span, self.raw_args) = (None, None);
+        while !self.session.ended && !self.has_protocol_error && !self.is_full() {
+            let (bytes, inline_args) = match self.parser.next(&self.input) {
+                Ok(Step::Command(bytes)) => (bytes, None),
+                Ok(Step::Inline(bytes)) => {
+                    let Some(inline_args) = self.input.get(..bytes).and_then(OwnedArgs::of) else {
+                        self.end_with_protocol_error("ERR Protocol error: unbalanced quotes in request");
+                        return None;
+                    };
+                    (bytes, Some(inline_args))
+                }
+                Ok(Step::Incomplete) => {
+                    // Once the input is used up outside a transaction, the pipeline has ended, and so has its refusal with `LOADING`.
+                    if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
+                        self.is_loading = false;
+                    }
+                    self.needs_input = true;
+                    return None;
+                }
+                Ok(Step::Skip(bytes)) => {
+                    self.input.advance(bytes);
+                    continue;
+                }
+                Ok(Step::TooLarge(bytes)) => {
+                    self.reject_discarded(bytes);
+                    continue;
+                }
+                Err(protocol_error) => {
+                    self.end_with_protocol_error(&format!("ERR {protocol_error}"));
+                    return None;
+                }
+            };
+            if let Some(request) = self.parse_command(bytes, inline_args.as_ref(), is_subscribed) {
+                return Some(request);
+            }
+        }
+        None
+    }
+
+    /// Consumes the complete command in the first `bytes` of the input, and returns its request and estimated size. `None` if the command
+    /// is empty, or has been answered with an error. The parser has the arguments, unless the command is inline.
+    fn parse_command(
+        &mut self,
+        bytes: usize,
+        inline_args: Option<&OwnedArgs>,
+        is_subscribed: bool,
+    ) -> Option<(Request, usize)> {
+        let args = match inline_args {
+            Some(inline_args) => inline_args.args(),
+            None => Args::new(&self.input, self.parser.args()),
+        };
+        if args.len() == 0 {
+            self.slice.spend(ITEM_STEPS);
+            self.consume(bytes);
+            return None;
+        }
+        if MultiAndLogin::is_http(args) {
+            self.end_with_protocol_error(
+                "ERR this is a request of HTTP on a connection that speaks the Redis protocol",
+            );
+            return None;
+        }
+        let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
+        let limits =
+            Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.clock_offset()) };
+        let parsed = self.multi_and_login.parse_request(args, is_subscribed, limits);
+        let size = bytes + args.len() * ARG_BYTES;
+        // Copy what is needed of the arguments, before their input is consumed.
+        if size <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request)) {
+            self.raw_args = Some(Arc::new(OwnedArgs::copy(args)));
+        }
+        self.head.set(args);
+        if parsed.is_err() {
+            spec_named(args).iter().for_each(|spec| self.shared.statistics.of(spec.name).rejected.add(1));
+        }
+        self.slice.spend(parse_steps(&parsed, bytes));
+        self.consume(bytes);
+        self.session.commands += 1;
+        match parsed {
+            Ok((spec, request)) => {
+                self.session.command = spec.name;
+                self.tallies().calls.add(1);
+                self.span = spans::begin(&self.caller, spec.name);
+                let size = size.max(request.value_bytes());
+                Some((request, size))
+            }
+            Err(refusal) => {
+                self.write_error_line(&refusal);
+                None
+            }
+        }
+    }
+
+    /// Consumes the last `bytes` of a command that was discarded for its size or for lack of memory, and replies with that reason.
+    fn reject_discarded(&mut self, bytes: usize) {
+        let why = self.discard_reason.take().unwrap_or_else(|| self.too_large_error());
+        self.consume(bytes);
+        self.multi_and_login.abort_multi();
+        self.session.commands += 1;
+        self.write_error_line(&why.into());
+    }
+
+    /// Whether the executor may send this request to another node, which needs a copy of its arguments.
+    fn may_be_forwarded(&self, request: &Request) -> bool {
+        let service = self.caller.service();
+        service.peers.get().is_some()
+            && match request {
+                Request::OnKey(_, Single::Write(_, answer)) => {
+                    answer.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
+                }
+                Request::OnKey(_, Single::Edit { .. }) | Request::Alone(Alone::Script(_) | Alone::Keys(_)) => true,
+                _ => false,
+            }
+    }
+
+    fn too_large_error(&self) -> ApiError {
+        ApiError::TooLarge(match self.parser.exceeded_total_limit() {
+            Some(max) => format!("the arguments of a command have at most {max} bytes together: send several commands"),
+            None => format!("an argument exceeds value_size_max = {} bytes", self.value_bytes_max),
+        })
+    }
+
+    /// Ends the input, because the start of the next command is unknown, or that command must not run.
+    fn end_with_protocol_error(&mut self, why: &str) {
+        self.write_error_line(&Refusal::new(why));
+        self.has_protocol_error = true;
+        self.input.advance(self.input.len());
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.input.advance(bytes);
+        self.parser.reset();
+    }
+}
+
+/// The input buffer and its memory.
+impl Connection {
+    /// True if the client has sent part of a command, and the connection waits for the rest.
+    pub(super) fn has_partial_command(&self) -> bool {
+        self.needs_input && !self.input_ended && (self.parser.is_midway() || !self.input.is_empty())
+    }
+
+    /// Reserves memory for the input, and resizes its buffer. If the memory is refused, an open `MULTI` is aborted, and a command that has
+    /// only partly arrived is discarded.
+    pub(super) fn fit_input_to_memory(&mut self) {
+        let reserved = self.reserve_memory();
+        if reserved.is_err() {
+            self.multi_and_login.abort_multi();
+            self.reads_ahead = false;
+        }
+        if let Err(busy) = reserved
+            && self.has_partial_command()
+            && self.discard_reason.is_none()
+        {
+            // The memory budget does not cover the rest of this command, so the rest is discarded.
+            self.parser.skip();
+            self.discard_reason = Some(busy);
+            self.begin_all();
+            // Releases the memory that the command had reserved.
+            let _ = self.reserve_memory();
+        }
+        self.input.resize(self.input_capacity_wanted());
+    }
+
+    /// True if more input should be read from the client.
+    pub(super) fn may_read(&self) -> bool {
+        (self.needs_input || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX)) && !self.input_ended
+    }
+
+    fn input_capacity_wanted(&self) -> usize {
+        self.input.wanted(self.may_read().then(|| self.parser.needed()))
+    }
+
+    /// Reserves memory for the size that the input buffer is about to have, filled or not, minus the size of one read.
+    fn reserve_memory(&mut self) -> Result<(), ApiError> {
+        let input_bytes = self.input_capacity_wanted().saturating_sub(READ_BYTES).max(self.input.len());
+        let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
+        let kept_bytes = held_bytes + self.in_flight.input_bytes + self.multi_and_login.queued_bytes();
+        self.input_memory.resize(input_bytes + self.parser.args_capacity_bytes() + kept_bytes)
+    }
+}

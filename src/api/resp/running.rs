@@ -1,0 +1,150 @@
+//! A connection's commands in flight: starts each as a future, and collects its reply when it has finished.
+//!
+//! Commands may finish in any order. Each reserves a *slot* in the queue of replies when it starts, so that replies are sent in the order
+//! of the commands.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::StreamExt;
+
+use super::connection::{Connection, Ended, Finished, Order};
+use super::context::CommandResponse;
+use super::slow_log::{SLOW_FROM, SlowCommand};
+use super::spans;
+use crate::api::admission::budget::{READ_STEPS, copy_steps};
+use crate::api::admission::connection_in_flight::CommandCost;
+use crate::api::admission::pool::Share;
+use crate::api::error::ApiError;
+use crate::api::execution::command::Address;
+use crate::api::metrics::Class;
+
+impl Connection {
+    /// Called when the client is gone. Completes the writes that it has started, including those that are still queued.
+    pub(super) async fn finish_writes(&mut self) -> Ended {
+        while self.in_flight.writes > 0
+            && let Some(finished) = self.running.next().await
+        {
+            self.in_flight.remove(finished.cost, finished.class);
+        }
+        Ended::Done
+    }
+
+    /// Starts an asynchronous command, and reserves a slot for its reply. `order` says which later commands wait for it, and `class`
+    /// whether it counts as a read or a write.
+    pub(super) fn start(
+        &mut self,
+        order: Order,
+        class: Class,
+        cost: impl Into<CommandCost>,
+        job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
+    ) {
+        let slot = self.replies.reserve();
+        let cost = cost.into();
+        self.in_flight.add(&self.session.keyspace.shard.org, cost, class);
+        match &order {
+            Order::Key(key) => drop(self.busy_keys.insert(key.clone())),
+            Order::Sequence => self.sequence.add(),
+            Order::Alone => self.is_exclusive_running = true,
+        }
+        let (started, version) = (self.caller.monotonic(), self.session.version);
+        let (name, head) = (self.session.command, self.head.clone());
+        let finished = job.map(move |result| {
+            let response = result.unwrap_or_else(|why| CommandResponse::new(version, |reply| reply.failure(&why)));
+            Finished { slot, order, cost, class, started, name, head, response }
+        });
+        self.running.push(spans::around(self.span.take(), finished.boxed(), |finished| finished.response.error));
+    }
+
+    /// Puts the reply of a finished command in its slot, and outputs the replies that are now in order.
+    pub(super) fn finish(&mut self, finished: Finished) {
+        let took = self.caller.monotonic().saturating_sub(finished.started);
+        self.record_statistics(&finished, took);
+        if let Some(database) = finished.response.selects {
+            // This cannot fail: the transaction has already checked its `SELECT`.
+            let _ = self.select(database);
+        }
+        if finished.response.is_last {
+            (self.held_back, self.session.ended) = (None, true);
+        }
+        match &finished.order {
+            Order::Key(key) => self.release_key(key),
+            Order::Sequence => self.sequence.remove(finished.response.out.len(), finished.started + took),
+            Order::Alone => (self.is_exclusive_running, self.reads_ahead) = (false, false),
+        }
+        self.in_flight.remove(finished.cost, finished.class);
+        // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
+        self.slice.spend(READ_STEPS + copy_steps(finished.response.out.len().max(finished.cost.bytes)));
+        // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But a sequence
+        // starts commands by a guess at the size of their replies, so while the output is full, each of those keeps its own.
+        if let Some(reservation) = finished.response.share {
+            if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.is_output_full() {
+                self.sequence.unread.push(reservation);
+            } else {
+                self.keep_reply_memory(reservation);
+            }
+        }
+        self.replies.fill(finished.slot, finished.response.out);
+    }
+
+    fn record_statistics(&self, finished: &Finished, took: Duration) {
+        let tallies = self.shared.statistics.of(finished.name);
+        if !finished.response.has_blocked {
+            self.metrics().seconds(finished.class).record(took);
+            tallies.took(took);
+            if took >= SLOW_FROM {
+                self.log_as_slow(finished, took);
+            }
+        }
+        if finished.response.out.starts_with(b"-") {
+            tallies.failed.add(1);
+        }
+        if let Some(label) = finished.response.error {
+            self.metrics().count_error(label);
+        }
+    }
+
+    fn log_as_slow(&self, finished: &Finished, took: Duration) {
+        let (shard, words_max) = match (&finished.order, self.session.keyspace.only()) {
+            (Order::Key(at), _) => (&at.shard, usize::MAX),
+            (_, Some(shard)) => (shard, usize::MAX),
+            // Log only the command's name. Its keys may belong to shards that readers of this shard must not see.
+            (_, None) => (&self.session.keyspace.shard, 1),
+        };
+        let [address, _] = self.shared.clients.addresses(&self.client);
+        let command = SlowCommand {
+            shard: shard.clone(),
+            unix_seconds: self.caller.clock_offset().date_at(self.caller.time()) / 1_000_000_000,
+            took,
+            words: finished.head.words(words_max),
+            address: address.clone(),
+            client_name: self.session.name.clone(),
+        };
+        self.shared.slow_log.lock().add(command);
+    }
+
+    /// Records that one command on the key has ended. The key stays busy while further edits of it are in flight.
+    fn release_key(&mut self, key: &Address) {
+        if let Some(queued) = self.queued_edits.get_mut(key) {
+            *queued -= 1;
+            if *queued > 0 {
+                return;
+            }
+            self.queued_edits.remove(key);
+        }
+        self.busy_keys.remove(key);
+    }
+
+    /// Keeps the memory reservation of the largest reply until all replies are sent. Smaller ones are released, because unread replies also
+    /// count against the limit of the connection's backlog.
+    pub(super) fn keep_reply_memory(&mut self, reservation: Share) {
+        self.reply_memory = self.reply_memory.take().into_iter().chain([reservation]).max_by_key(Share::taken);
+    }
+
+    /// Collects all other commands that have finished in the meantime, so that their replies are sent in one write.
+    pub(super) fn finish_all_ready(&mut self) {
+        while let Some(Some(finished)) = self.running.next().now_or_never() {
+            self.finish(finished);
+        }
+    }
+}

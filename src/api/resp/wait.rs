@@ -1,0 +1,55 @@
+//! Describes a blocking command, such as `BLPOP` or `XREAD BLOCK`: what it waits for, and what it runs once that is there. Pure.
+//!
+//! The waiting itself is done in `executor/blocking.rs`.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::workspace::Program;
+use crate::collections::stream::StreamId;
+use crate::types::{Key, ValueType};
+
+/// What a blocking command waits for.
+pub(super) struct Wait {
+    /// One of these keys has to have what is `awaited`.
+    pub(super) keys: Vec<Key>,
+    pub(super) awaited: Awaited,
+    /// The key to which the command moves the element.
+    pub(super) target: Option<Key>,
+    /// The Redis command that puts a popped element back if its client has left. `None` if there is a `target`.
+    pub(super) put_back: Option<&'static str>,
+    /// `None` means no timeout.
+    pub(super) timeout: Option<Duration>,
+}
+
+/// What ends a blocking command's wait. A *try* is one run of the command's non-blocking form.
+pub(super) enum Awaited {
+    /// An element of a list or a sorted set. One try takes from one key.
+    Element(ValueType),
+    /// A stream entry after the id that is given for its key. The id for `$` is set when the wait begins. A try only reads.
+    EntryAfter(Arc<[OnceLock<StreamId>]>),
+    /// An entry not yet delivered to the group, or the deletion of the group. A try takes up to `count` entries from each key.
+    Undelivered { group: Vec<u8>, count: usize },
+}
+
+impl Awaited {
+    pub(super) fn is_element_of(&self, kind: ValueType) -> bool {
+        matches!(self, Self::Element(wanted) if *wanted == kind)
+    }
+
+    pub(super) fn is_of_streams(&self) -> bool {
+        !matches!(self, Self::Element(_))
+    }
+
+    /// Whether the command writes nothing, as `XREAD` does.
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::EntryAfter(_))
+    }
+}
+
+/// A blocking command. Blocking reads of streams count as pops too.
+pub(super) struct BlockingPop {
+    pub(super) wait: Wait,
+    /// The non-blocking form of the command. Returns false if it has found nothing.
+    pub(super) program: Program<bool>,
+}

@@ -1,0 +1,132 @@
+//! A [`Workspace`] is everything that a running command may access. Pure.
+//!
+//! - The *transaction buffer* is a private copy of the rows, which records what is read and written.
+//! - The *budget* counts CPU work, in *steps* of about a nanosecond. Work is charged before it is done.
+//! - A large collection is *paged*: its key holds only a *head*, and its elements are in further rows, the *pages*.
+//! - A `Stop` ends the current attempt to run the command: it has failed, or it first needs pages, memory or time.
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
+use super::key_encoding::key_of;
+use super::keyspace::{Keyspace, several_shards};
+use super::reply::Reply;
+use crate::api::admission::budget::{Budget, Stop, copy_steps};
+use crate::api::admission::work_memory::MemoryUse;
+use crate::api::error::ApiError;
+use crate::api::execution::pages::{PageReader, PageSupply};
+use crate::api::execution::transaction_buffer::TransactionBuffer;
+use crate::store::update::InvalidChange;
+use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value};
+
+/// The implementation of a command. It may run many times, and charges long work to its budget before doing it. A command's own error
+/// goes into the reply, whereas a [`Stop`] ends the whole transaction.
+pub(super) type Program<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
+
+/// Loads the row of an *undeclared* key into the transaction buffer. That is a key which is not among the command's key arguments, such as
+/// one that `SORT ... BY` derives from its pattern.
+pub(super) type Fetch<'a> = &'a dyn Fn(&Key, &mut TransactionBuffer) -> Result<(), Stop>;
+
+pub(super) struct Workspace<'a> {
+    pub(super) buffer: &'a mut TransactionBuffer,
+    pub(super) budget: &'a Budget,
+    pub(super) keyspace: &'a Keyspace,
+    /// The shard of the transaction buffer, and the function that loads undeclared keys. `None` if the command may not use any.
+    pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    /// Provides the pages of large collections, and accounts for the command's memory.
+    pub(super) supply: &'a Arc<PageSupply>,
+    /// The key that a blocking pop is trying, outside a transaction.
+    pub(super) source: Option<&'a Key>,
+    /// The page reader of the current command, created when the command first opens a paged collection.
+    pages: OnceCell<Rc<PageReader>>,
+}
+
+impl<'a> Workspace<'a> {
+    pub(super) fn new(
+        buffer: &'a mut TransactionBuffer,
+        budget: &'a Budget,
+        keyspace: &'a Keyspace,
+        supply: &'a Arc<PageSupply>,
+        unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    ) -> Self {
+        Self { buffer, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
+    }
+
+    /// Runs one command, and adds the pages that it wrote to the buffer. If a page that it needed was missing, its result is discarded.
+    pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
+        let result = run(self);
+        // Without a reader, the command has opened no paged collection.
+        let Some(written_pages) = self.pages.take().map(|reader| reader.finish(self.budget)) else { return result };
+        match written_pages {
+            Ok(written_pages) => {
+                let output = result?;
+                self.buffer.write_pages(written_pages)?;
+                Ok(output)
+            }
+            // Report the missing pages together with the heads of their collections. A page has the same generation as its head.
+            Err(Stop::NeedsPages(mut missing)) => {
+                missing.heads =
+                    self.buffer.heads(|generation| missing.pages.iter().any(|page| page.life == generation));
+                Err(Stop::NeedsPages(missing))
+            }
+            Err(stop) => Err(stop),
+        }
+    }
+
+    /// Accounts for memory that the command is about to allocate.
+    pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+        self.supply.memory.hold(what, bytes)
+    }
+
+    /// The reader through which the current command reads pages. It also collects the pages that the command writes.
+    pub(super) fn page_reader(&self) -> Rc<PageReader> {
+        Rc::clone(
+            self.pages.get_or_init(|| PageReader::new(self.supply, self.buffer.written_pages().clone(), self.budget)),
+        )
+    }
+
+    /// The value of an undeclared key. A name that is not a valid key has no value.
+    pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
+        let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
+        if !self.buffer.covers(&key) {
+            let key_shard = self.keyspace.shard_of(key.as_str())?;
+            let (_, fetch) = self.unnamed.filter(|(shard, _)| **shard == *key_shard).ok_or_else(several_shards)?;
+            fetch(&key, self.buffer)?;
+        }
+        Ok(self.buffer.get(&key))
+    }
+
+    /// Changes the bytes of a value, after padding it with zeros to `length`. The value keeps its expiry.
+    pub(super) fn patch(
+        &mut self,
+        key: &Key,
+        length: usize,
+        reply: &mut Reply<'_>,
+        change: impl FnOnce(&mut BytesMut, &mut Reply<'_>),
+    ) -> Result<(), Stop> {
+        let before = self.buffer.get(key).unwrap_or_default();
+        if reply.wrong_type_if_collection(Some(&before)) {
+            return Ok(());
+        }
+        let length = length.max(before.as_bytes().len());
+        if let Err(why) = self.check_length(length) {
+            reply.failure(&why);
+            return Ok(());
+        }
+        self.budget.pay(copy_steps(length))?;
+        let mut bytes = BytesMut::with_capacity(length);
+        bytes.extend_from_slice(before.as_bytes());
+        bytes.resize(length, 0);
+        change(&mut bytes, reply);
+        self.buffer.replace(key, Value::from(bytes.freeze()));
+        Ok(())
+    }
+
+    pub(super) fn check_length(&self, length: usize) -> Result<(), ApiError> {
+        let max = self.buffer.value_bytes_max();
+        if length > max { Err(ApiError::TooLarge(InvalidChange::TooLarge { max }.to_string())) } else { Ok(()) }
+    }
+}
