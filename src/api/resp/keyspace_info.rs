@@ -43,7 +43,7 @@ impl KeyCountCache {
         if last.len() >= CACHED_SHARDS_MAX {
             last.retain(|_, (until, _)| now < *until);
         }
-        if took >= COSTLY_FROM {
+        if took >= COSTLY_FROM && last.len() < CACHED_SHARDS_MAX {
             last.insert(shard, (now + took * CACHE_TTL_FACTOR, counts));
         }
     }
@@ -101,4 +101,22 @@ async fn cached_or_count(context: &Context, shard: &ShardId) -> Option<KeyCounts
         Ok(counts)
     };
     service.blocking(Some(&shard.org), count).await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cache_takes_a_new_shard_only_once_a_count_has_expired() {
+        let cache = KeyCountCache::default();
+        let shard = |number: usize| ShardId::parse("org", &format!("n{number}")).unwrap();
+        for number in 0..=CACHED_SHARDS_MAX {
+            cache.keep(shard(number), KeyCounts::default(), Duration::ZERO, COSTLY_FROM);
+        }
+        assert_eq!(cache.last.lock().len(), CACHED_SHARDS_MAX);
+        let later = COSTLY_FROM * CACHE_TTL_FACTOR;
+        cache.keep(shard(CACHED_SHARDS_MAX), KeyCounts::default(), later, COSTLY_FROM);
+        assert!(cache.get(&shard(CACHED_SHARDS_MAX), later).is_some());
+    }
 }
