@@ -143,10 +143,10 @@ pub enum ApiError {
     #[error("{0}")]
     RateLimited(String),
     /// Another client holds the lock.
-    #[error("{}", told("the lock", .0, " is held"))]
+    #[error("{}", lock_message("the lock", .0, " is held"))]
     LockHeld(Box<Holder>),
     /// The token is not the lock's latest: the lock has expired since, or another client holds it.
-    #[error("{}", told("this token is not the latest of the lock", .0, ", which is held"))]
+    #[error("{}", lock_message("this token is not the latest of the lock", .0, ", which is held"))]
     LockLost(Box<Holder>),
     /// A request of many writes that stopped partway.
     #[error("{why}; {deleted} keys were deleted before that: ask again to go on")]
@@ -177,7 +177,7 @@ pub struct Holder {
 }
 
 /// The message of a lock error: `what`, the lock's name and then, if it has a holder, `held`, the holder and the expiry.
-fn told(what: &str, Holder { lock, name, expires }: &Holder, held: &str) -> String {
+fn lock_message(what: &str, Holder { lock, name, expires }: &Holder, held: &str) -> String {
     let Some(name) = name else { return format!("{what} {lock:?}, which nobody holds") };
     let until = expires.and_then(date).map_or_else(String::new, |time| format!(" until {time}"));
     format!("{what} {lock:?}{held} by {name:?}{until}")
@@ -475,9 +475,9 @@ mod tests {
     fn a_lost_file_is_busy_only_where_nothing_can_have_been_written() {
         let source = std::sync::Arc::new(ErrorKind::InvalidData.into());
         let lost = StoreError::Io { doing: "looking for", path: "shard.db".into(), source };
-        let told = |is_journalled| ApiError::from_proposal(lost.clone(), Written::Unknown, is_journalled).row();
-        assert_eq!((told(true).resp, told(true).written), ("BUSY", Written::No));
-        assert_eq!((told(false).resp, told(false).written), ("ERR", Written::Unknown));
+        let row_for = |is_journalled| ApiError::from_proposal(lost.clone(), Written::Unknown, is_journalled).row();
+        assert_eq!((row_for(true).resp, row_for(true).written), ("BUSY", Written::No));
+        assert_eq!((row_for(false).resp, row_for(false).written), ("ERR", Written::Unknown));
     }
 
     #[test]

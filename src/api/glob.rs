@@ -59,7 +59,7 @@ impl Glob {
                 (None, None, _) => return Ok(true),
                 (Some(GlobElement::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
                 (Some(GlobElement::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
-                (Some(element), Some(byte), _) if self.is(*element, *byte) => (p, t) = (p + 1, t + 1),
+                (Some(element), Some(byte), _) if self.element_matches(*element, *byte) => (p, t) = (p + 1, t + 1),
                 // A mismatch after a star: let that star take one more byte, and pay for matching the rest again.
                 (_, Some(_), Some((star, from))) => {
                     budget.pay(2 * (p - star))?;
@@ -71,7 +71,7 @@ impl Glob {
     }
 
     /// Whether one element of the pattern matches `byte`.
-    fn is(&self, element: GlobElement, byte: u8) -> bool {
+    fn element_matches(&self, element: GlobElement, byte: u8) -> bool {
         match element {
             GlobElement::Star | GlobElement::Any => true,
             GlobElement::Byte(literal) => literal == byte,

@@ -48,7 +48,7 @@ struct Policy {
 struct Log {
     last: Option<Duration>,
     /// The refusals that were not logged since `last`.
-    untold: u64,
+    suppressed: u64,
 }
 
 impl Authorizer {
@@ -73,9 +73,9 @@ impl Authorizer {
         Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
     }
 
-    /// The consistency with which a key of the shard is read, given what the client `asked` for.
-    pub(in crate::api) fn reads(&self, shard: &ShardId, asked: Consistency) -> Consistency {
-        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
+    /// The consistency with which a key of the shard is read, given what the client `requested` for.
+    pub(in crate::api) fn reads(&self, shard: &ShardId, requested: Consistency) -> Consistency {
+        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { requested }
     }
 
     /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Authorizer::new`] does, and changes
@@ -156,9 +156,9 @@ impl Authorizer {
         let policy = self.policy.read();
         let Err(denial) = rules::check(&policy.rules, &policy.tokens, identity, want) else { return Ok(()) };
         drop(policy);
-        self.log(now(), |untold| {
+        self.log(now(), |suppressed| {
             let (uid, gid) = identity.peer.map(|peer| (peer.uid, peer.gid)).unzip();
-            tracing::warn!(?uid, ?gid, ?denial, refused_to = %want, untold, "refused by the rules of [access]");
+            tracing::warn!(?uid, ?gid, ?denial, refused_to = %want, untold = suppressed, "refused by the rules of [access]");
         });
         Err(match denial {
             Denial::TokenNeeded => ApiError::TokenNeeded(format!("to {want} takes a token")),
@@ -192,7 +192,7 @@ impl Authorizer {
         }
         self.log(
             now,
-            |untold| tracing::warn!(%org, max, untold, "an org asks for more per second than [limits] allow"),
+            |suppressed| tracing::warn!(%org, max, untold = suppressed, "an org asks for more per second than [limits] allow"),
         );
         Err(ApiError::RateLimited(format!("org {org} may ask for {max} operations per second on this node; try again")))
     }
@@ -224,33 +224,40 @@ impl Authorizer {
         self.usage.lock().found(org, bytes, now);
     }
 
-    /// Adds the `more` bytes of a write to the org's last measurement.
-    pub(in crate::api) fn note_stored(&self, org: &Org, more: u64) {
-        self.usage.lock().add(org, more);
+    /// Adds the `added_bytes` of a write to the org's last measurement.
+    pub(in crate::api) fn note_stored(&self, org: &Org, added_bytes: u64) {
+        self.usage.lock().add(org, added_bytes);
     }
 
-    /// Admits a write of `more` bytes, or refuses it if the org, which has `stored` bytes, would exceed its quota of `max`.
-    pub(super) fn let_in(&self, org: &Org, more: u64, stored: u64, max: u64, now: Duration) -> Result<(), ApiError> {
-        if stored.saturating_add(more) <= max {
-            self.note_stored(org, more);
+    /// Admits a write of `added_bytes`, or refuses it if the org, which has `stored` bytes, would exceed its quota of `max`.
+    pub(super) fn let_in(
+        &self,
+        org: &Org,
+        added_bytes: u64,
+        stored: u64,
+        max: u64,
+        now: Duration,
+    ) -> Result<(), ApiError> {
+        if stored.saturating_add(added_bytes) <= max {
+            self.note_stored(org, added_bytes);
             return Ok(());
         }
-        self.log(now, |untold| tracing::warn!(%org, stored, max, untold, "an org has stored all that [limits] allow"));
+        self.log(now, |suppressed| tracing::warn!(%org, stored, max, untold = suppressed, "an org has stored all that [limits] allow"));
         Err(ApiError::QuotaExceeded(format!(
             "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
              The names of deleted keys count until store.tombstone_grace is over. `outrigger status` names its largest shard"
         )))
     }
 
-    /// Calls `say` with the number of refusals that were not logged, unless one was logged too recently.
-    fn log(&self, now: Duration, say: impl FnOnce(u64)) {
+    /// Calls `write_line` with the number of refusals that were not logged, unless one was logged too recently.
+    fn log(&self, now: Duration, write_line: impl FnOnce(u64)) {
         let mut log = self.log.lock();
         if log.last.is_some_and(|last| now.saturating_sub(last) < LOG_EVERY) {
-            log.untold += 1;
+            log.suppressed += 1;
             return;
         }
         log.last = Some(now);
-        say(std::mem::take(&mut log.untold));
+        write_line(std::mem::take(&mut log.suppressed));
     }
 
     /// Rereads the token files every [`TOKENS_REREAD_EVERY`], until `stop`. If a file becomes unreadable, its tokens become invalid.
@@ -258,8 +265,8 @@ impl Authorizer {
         let mut failed: Vec<PathBuf> = Vec::new();
         while stop.run_until_cancelled(tokio::time::sleep(TOKENS_REREAD_EVERY)).await.is_some() {
             let files = files_of(&self.policy.read().rules);
-            let again = files.clone();
-            let read = move || again.into_iter().map(|file| (token::read_digests(&file), file)).collect::<Vec<_>>();
+            let to_read = files.clone();
+            let read = move || to_read.into_iter().map(|file| (token::read_digests(&file), file)).collect::<Vec<_>>();
             let Ok(read) = blocking::spawn(read).await else { continue };
             let failed_before = std::mem::take(&mut failed);
             let mut tokens = Vec::new();
@@ -315,11 +322,11 @@ mod tests {
     fn refusals_do_not_fill_the_log() {
         let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(0), requests_per_second_max: None };
         let authorizer = Authorizer::new(Vec::new(), vec![limit]).unwrap();
-        let mut told = Vec::new();
+        let mut logged = Vec::new();
         for second in 0..25 {
-            authorizer.log(Duration::from_secs(second), |untold| told.push((second, untold)));
+            authorizer.log(Duration::from_secs(second), |suppressed| logged.push((second, suppressed)));
         }
         // One refusal a second: every tenth is logged, with the count of the nine that were not.
-        assert_eq!(told, [(0, 0), (10, 9), (20, 9)]);
+        assert_eq!(logged, [(0, 0), (10, 9), (20, 9)]);
     }
 }

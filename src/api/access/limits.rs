@@ -98,9 +98,9 @@ impl Buckets {
         self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
     }
 
-    /// Takes `count` tokens, and returns whether it did. If `is_used`, the operations have already run, and are charged regardless of the
-    /// level.
-    fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, is_used: bool) -> bool {
+    /// Takes `count` tokens, and returns whether it did. If `already_ran`, the operations have already run, and are charged regardless of
+    /// the level.
+    fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, already_ran: bool) -> bool {
         if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
             // A full bucket is equivalent to no bucket.
             self.0.retain(|_, bucket| bucket.level_at(now) < f64::from(bucket.per_second));
@@ -112,7 +112,7 @@ impl Buckets {
         let bucket = self.0.entry(org.clone()).or_insert_with(full);
         let level = bucket.level_at(now);
         // A request needs its tokens, but never more than a full bucket. The rest becomes debt.
-        let is_allowed = is_used || level >= f64::from(count.min(per_second).max(1));
+        let is_allowed = already_ran || level >= f64::from(count.min(per_second).max(1));
         let level = if is_allowed { level - f64::from(count) } else { level };
         *bucket = Bucket { level, at: now.max(bucket.at), per_second };
         is_allowed
@@ -137,7 +137,7 @@ impl<K> Default for UsageBy<K> {
 struct StoredBytes {
     bytes: u64,
     /// The bytes of the writes admitted since the measurement.
-    let_in: u64,
+    admitted_bytes: u64,
     at: Duration,
 }
 
@@ -166,19 +166,19 @@ impl<K: Clone + Eq + Hash> UsageBy<K> {
             stored.at = now;
             return None;
         }
-        Some(stored.bytes.saturating_add(stored.let_in))
+        Some(stored.bytes.saturating_add(stored.admitted_bytes))
     }
 
     pub(in crate::api) fn found(&mut self, owner: &K, bytes: u64, now: Duration) {
         if self.0.len() >= ORGS_MAX && !self.0.contains_key(owner) {
             self.0.clear();
         }
-        self.0.insert(owner.clone(), StoredBytes { bytes, let_in: 0, at: now });
+        self.0.insert(owner.clone(), StoredBytes { bytes, admitted_bytes: 0, at: now });
     }
 
     pub(in crate::api) fn add(&mut self, owner: &K, bytes: u64) {
         if let Some(stored) = self.0.get_mut(owner) {
-            stored.let_in = stored.let_in.saturating_add(bytes);
+            stored.admitted_bytes = stored.admitted_bytes.saturating_add(bytes);
         }
     }
 }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     /// How many of 100 requests at `now` are admitted, at a limit of 10 per second.
-    fn let_in(buckets: &mut Buckets, org: &Org, now: Duration) -> usize {
+    fn count_admitted(buckets: &mut Buckets, org: &Org, now: Duration) -> usize {
         (0..100).filter(|_| buckets.take(org, 10, now)).count()
     }
 
@@ -200,12 +200,12 @@ mod tests {
     fn a_bucket_holds_a_seconds_worth_and_fills_at_its_rate() {
         let (mut buckets, a, b) = (Buckets::default(), org("a"), org("b"));
         let at = Duration::from_millis;
-        assert_eq!(let_in(&mut buckets, &a, at(0)), 10);
-        assert_eq!(let_in(&mut buckets, &b, at(0)), 10, "each org has its own");
-        assert_eq!(let_in(&mut buckets, &a, at(50)), 0);
-        assert_eq!(let_in(&mut buckets, &a, at(350)), 3);
-        assert_eq!(let_in(&mut buckets, &a, at(60_000)), 10, "never more than a second's worth");
-        assert_eq!(let_in(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
+        assert_eq!(count_admitted(&mut buckets, &a, at(0)), 10);
+        assert_eq!(count_admitted(&mut buckets, &b, at(0)), 10, "each org has its own");
+        assert_eq!(count_admitted(&mut buckets, &a, at(50)), 0);
+        assert_eq!(count_admitted(&mut buckets, &a, at(350)), 3);
+        assert_eq!(count_admitted(&mut buckets, &a, at(60_000)), 10, "never more than a second's worth");
+        assert_eq!(count_admitted(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
     }
 
     /// A request for more tokens than the bucket holds must not be refused forever. At 10 per second, taking 30 leaves a debt of 20, which
@@ -214,9 +214,9 @@ mod tests {
     fn a_request_larger_than_the_bucket_is_admitted_and_leaves_a_debt() {
         let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);
         assert!(buckets.take_many(&a, 30, 10, at(0)));
-        assert_eq!(let_in(&mut buckets, &a, at(2_000)), 0);
+        assert_eq!(count_admitted(&mut buckets, &a, at(2_000)), 0);
         assert!(!buckets.take_many(&a, 30, 10, at(2_500)));
-        assert_eq!(let_in(&mut buckets, &a, at(2_500)), 5, "what was refused cost nothing");
+        assert_eq!(count_admitted(&mut buckets, &a, at(2_500)), 5, "what was refused cost nothing");
     }
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(usage.of(&a, at(900)), Some(107));
         // The measurement is now too old. The first caller is told to measure again, and later ones get the old figure meanwhile.
         assert_eq!(usage.of(&a, at(1100)), None);
-        assert_eq!(usage.of(&a, at(1200)), Some(107), "one looks, others go by what is known");
+        assert_eq!(usage.of(&a, at(1200)), Some(107), "one caller measures again, and the others use the old figure");
         usage.found(&a, 50, at(1100));
         assert_eq!(usage.of(&a, at(1300)), Some(50));
     }

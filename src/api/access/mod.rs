@@ -1,7 +1,7 @@
 //! Access control: what a client may do, and how much its org may use.
 //!
 //! `rules.rs` and [`limits`] decide, and are pure. `authorizer.rs` holds their state: the current rules, the tokens and each org's
-//! usage. `caller.rs` is the service as one client may use it. The dialects send their commands through it, and it asks the
+//! usage. `caller/` is the service as one client may use it. The dialects send their commands through it, and it asks the
 //! authorizer first.
 
 pub(super) mod authorizer;

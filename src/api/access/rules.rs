@@ -139,14 +139,14 @@ impl Rule {
         let is_peer = |ids: &[u32], id: fn(&Peer) -> u32| {
             ids.is_empty() || identity.peer.as_ref().is_some_and(|peer| ids.contains(&id(peer)))
         };
-        let shows = |file: &Path| identity.token.as_ref().is_some_and(|token| token.is_among(tokens.of(file)));
+        let has_token = |file: &Path| identity.token.as_ref().is_some_and(|token| token.is_among(tokens.of(file)));
         is_peer(&self.uids, |peer| peer.uid)
             && is_peer(&self.gids, |peer| peer.gid)
-            && self.token_file.as_deref().is_none_or(shows)
+            && self.token_file.as_deref().is_none_or(has_token)
     }
 
     /// Whether the rule covers the shard.
-    fn names(&self, shard: &ShardId) -> bool {
+    fn covers(&self, shard: &ShardId) -> bool {
         self.orgs.iter().any(|org| org.matches(shard.org.as_str()))
             && self.namespaces.iter().any(|namespace| namespace.matches(shard.namespace.as_str()))
     }
@@ -154,10 +154,10 @@ impl Rule {
     fn allows(&self, want: Want<'_>) -> bool {
         match want {
             Want::Anything => true,
-            Want::Read(shard) => self.allow >= Some(Grant::Read) && self.names(shard),
-            Want::Write(shard) => self.allow >= Some(Grant::Write) && self.names(shard),
+            Want::Read(shard) => self.allow >= Some(Grant::Read) && self.covers(shard),
+            Want::Write(shard) => self.allow >= Some(Grant::Write) && self.covers(shard),
             Want::Govern | Want::KeepSome => self.admin,
-            Want::Keep(shard) => self.admin && (self.orgs.is_empty() || self.names(shard)),
+            Want::Keep(shard) => self.admin && (self.orgs.is_empty() || self.covers(shard)),
         }
     }
 }

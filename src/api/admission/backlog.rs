@@ -41,14 +41,15 @@ pub(in crate::api) struct WaitingReplies {
     connection_max: usize,
     gauge: Gauge,
     /// Counts the connections that were closed at the limit per connection, and at the limit for all.
-    met: [Counter; 2],
+    closed_counters: [Counter; 2],
 }
 
 impl WaitingReplies {
     pub(in crate::api) fn new(connection_max: usize, pool: Arc<Pool>) -> Arc<Self> {
-        let met = ["connection", "all"].map(|bound| counter!(telemetry::REPLIES_BOUND_MET, "bound" => bound));
+        let closed_counters =
+            ["connection", "all"].map(|bound| counter!(telemetry::REPLIES_BOUND_MET, "bound" => bound));
         let gauge = gauge!(telemetry::REPLIES_WAITING);
-        Arc::new(Self { pool, connection_max, gauge, met })
+        Arc::new(Self { pool, connection_max, gauge, closed_counters })
     }
 
     /// Creates an instance whose pool has no parent.
@@ -156,15 +157,15 @@ impl Backlog {
 
     /// Waits until no limit is reached. An error means that the client is stuck, and must be the connection's last reply.
     pub(in crate::api) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
-        // `still` is how long the client has been sending without reading anything.
-        let (mut taken, mut still) = (self.taken(), Duration::ZERO);
+        // A client is stuck while it sends without reading anything.
+        let (mut taken, mut stuck_for) = (self.taken(), Duration::ZERO);
         while let Some(bound) = self.met() {
-            if still >= STUCK_AFTER {
+            if stuck_for >= STUCK_AFTER {
                 return Err(self.end(bound));
             }
             tokio::time::sleep(CHECK_EVERY).await;
-            let is_still = self.is_sending() && self.taken() == taken;
-            still = if is_still { still + CHECK_EVERY } else { Duration::ZERO };
+            let is_stuck = self.is_sending() && self.taken() == taken;
+            stuck_for = if is_stuck { stuck_for + CHECK_EVERY } else { Duration::ZERO };
             taken = self.taken();
         }
         Ok(())
@@ -196,7 +197,7 @@ impl Backlog {
 
     /// Counts, in the metrics, a connection that is closed because of `bound`.
     pub(in crate::api) fn count(&self, bound: Bound) {
-        let [connection, all] = &self.replies.met;
+        let [connection, all] = &self.replies.closed_counters;
         match bound {
             Bound::Connection => connection.increment(1),
             Bound::All => all.increment(1),
@@ -245,7 +246,7 @@ mod tests {
         let slow = replies.backlog();
         slow.queue(200);
         slow.set_sending(true);
-        let room = tokio::spawn(Arc::clone(&slow).room());
+        let waiting_task = tokio::spawn(Arc::clone(&slow).room());
         // A client that is over the limit and sending is not stuck while it reads, however slowly.
         for _ in 0..50 {
             tokio::time::sleep(STUCK_AFTER - 2 * CHECK_EVERY).await;
@@ -254,9 +255,9 @@ mod tests {
         // Nor is one that neither reads nor sends.
         slow.set_sending(false);
         tokio::time::sleep(10 * STUCK_AFTER).await;
-        assert!(!room.is_finished());
+        assert!(!waiting_task.is_finished());
         slow.take(100);
-        room.await.unwrap().unwrap();
+        waiting_task.await.unwrap().unwrap();
         // One that sends and reads nothing is stuck.
         slow.queue(100);
         slow.set_sending(true);

@@ -45,7 +45,7 @@ impl Slice {
         self.0
     }
 
-    /// True if the task has run two slices without yielding, and should start no more work. A [pause](Self::pause) leaves less than one
+    /// True if the task has run two slices without yielding, and should start no more work. `spend_and_yield` leaves less than one
     /// slice counted, so at least one full slice may follow it.
     pub(in crate::api) fn is_overdrawn(&self) -> bool {
         self.0 >= 2 * SLICE_STEPS

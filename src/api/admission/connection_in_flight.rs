@@ -32,10 +32,10 @@ impl From<usize> for CommandCost {
 }
 
 impl CommandCost {
-    /// The cost of a command whose row has `found` bytes, if known. `reply_bytes_max` is given if the reply may contain the value.
-    pub(in crate::api) fn of_row(input_bytes: usize, found: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
+    /// The cost of a command whose row has `row_bytes` bytes, if known. `reply_bytes_max` is given if the reply may contain the value.
+    pub(in crate::api) fn of_row(input_bytes: usize, row_bytes: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
         let guessed = reply_bytes_max.map_or(GUESSED_BYTES, |max| max.min(GUESSED_REPLY_BYTES_MAX));
-        Self::from(input_bytes).at_least(found.unwrap_or(guessed))
+        Self::from(input_bytes).at_least(row_bytes.unwrap_or(guessed))
     }
 
     pub(in crate::api) fn at_least(self, bytes: usize) -> Self {
@@ -57,18 +57,18 @@ impl ConnectionInFlight {
         Self { commands: PipelineShare::new(pipeline_limit), writes: 0, input_bytes: 0, bytes: 0 }
     }
 
-    pub(in crate::api) fn add(&mut self, org: &Org, weight: CommandCost, class: Class) {
+    pub(in crate::api) fn add(&mut self, org: &Org, cost: CommandCost, class: Class) {
         self.commands.add(org);
         self.writes += usize::from(matches!(class, Class::Write));
-        self.input_bytes += weight.input_bytes;
-        self.bytes += weight.bytes;
+        self.input_bytes += cost.input_bytes;
+        self.bytes += cost.bytes;
     }
 
-    pub(in crate::api) fn remove(&mut self, weight: CommandCost, class: Class) {
+    pub(in crate::api) fn remove(&mut self, cost: CommandCost, class: Class) {
         self.commands.remove();
         self.writes -= usize::from(matches!(class, Class::Write));
-        self.input_bytes -= weight.input_bytes;
-        self.bytes -= weight.bytes;
+        self.input_bytes -= cost.input_bytes;
+        self.bytes -= cost.bytes;
     }
 
     /// Whether the connection must start no further command. `is_congested` says whether commands of its org wait for admission.

@@ -58,7 +58,7 @@ impl FairSemaphore {
     /// A semaphore with `count` permits, on a pool of its own.
     #[cfg(test)]
     pub(super) fn of(count: usize) -> Self {
-        Self::new(Pool::new(super::pool::PoolSpec::new("places", count), None))
+        Self::new(Pool::new(super::pool::PoolSpec::new("permits", count), None))
     }
 
     /// Waits for a permit for work of `org`, or of the node itself.
@@ -96,11 +96,11 @@ impl Occupancy {
     /// Grants free permits to waiting jobs, by the rules at the top of this file.
     fn hand_out(&mut self) {
         while let free @ 1.. = self.pool.max().saturating_sub(self.pool.taken()) {
-            let due = self
+            let eligible = self
                 .queues
                 .values_mut()
                 .filter(|queue| queue.held < free.min(self.org_max) && !queue.waiting.is_empty());
-            let Some(queue) = due.min_by_key(|queue| (queue.held, queue.served)) else { return };
+            let Some(queue) = eligible.min_by_key(|queue| (queue.held, queue.served)) else { return };
             let Some((_, (count, grant))) = queue.waiting.pop_first() else { return };
             self.ticks += 1;
             self.pool.add(count);

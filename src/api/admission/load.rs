@@ -7,10 +7,8 @@
 //! An org's limit shrinks while heavy commands are slow, and grows back while they are fast. On a slow link or disk, the full limit would
 //! make rounds resend their values, and so get slower still.
 //!
-//! A batch of commands first takes the latches of its keys, then a permit for commands that change many rows, then its memory
-//! (`attempts.rs`). A command that waits here holds no other permit of this module.
-//!
-//! To *weigh* a command is to estimate its size, and the estimate is its `weight`.
+//! A command must not wait here while it holds an earlier permit of this file. `execution/attempts.rs` has the order in which a batch
+//! acquires this permit and its other resources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +34,7 @@ pub(in crate::api) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load
 const ORG_BYTES_MIN: usize = 512 * 1024;
 /// A command is slow if it takes longer than the default timeout divided by this. For a timeout of 2 s that is 400 ms, the time after which
 /// a round resends its requests.
-const SLOW_PART: u32 = 5;
+const SLOW_TIMEOUT_DIVISOR: u32 = 5;
 /// A command up to this size is light: sending its bytes costs less than the fixed work of its Paxos round.
 const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// The estimate for a row whose size is unknown.
@@ -44,10 +42,10 @@ pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
 /// In a multi-key command, stored bytes count this many times: they are sent in the promises, in the bundle, and often in the new values.
 pub(in crate::api) const BUNDLED_TIMES: usize = 3;
 /// How many threads look up row sizes in slow files. One org gets half of them, which leaves each shard a connection for the driver.
-const WEIGHERS_MAX: usize = 6;
+const SIZE_LOOKUPS_MAX: usize = 6;
 /// How long a heavy write waits while writes to the shard files fall behind, and how often it checks them.
-const BRAKE_MAX: Duration = Duration::from_secs(1);
-const BRAKE_STEP: Duration = Duration::from_millis(10);
+const THROTTLE_WAIT_MAX: Duration = Duration::from_secs(1);
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// See the [module](self).
 pub(in crate::api) struct Load {
@@ -83,7 +81,7 @@ pub(in crate::api) struct LoadPermit {
     /// Only a heavy command holds fair permits.
     permit: Option<FairPermit>,
     /// The time after which replication counts as slow. `None` while the command computes, which says nothing about links and disks.
-    quick: Option<Deadline>,
+    slow_after: Option<Deadline>,
     bytes: usize,
     org_bytes_max: usize,
     /// The time that the command has left after admission.
@@ -104,20 +102,21 @@ impl LoadPermit {
         self.permit = None;
     }
 
-    /// Stops timing the command, because it computes before it proposes. [`Load::grow`] starts the timing again.
+    /// Stops timing the command, because it computes before it proposes. It is timed again when it is about to propose.
     pub(in crate::api) fn untimed(mut self) -> Self {
-        self.quick = None;
+        self.slow_after = None;
         self
     }
 }
 
 impl Drop for LoadPermit {
     fn drop(&mut self) {
-        let Some((permit, quick)) = self.permit.take().zip(self.quick.take()) else { return };
-        let is_slow = quick.left().is_zero();
-        permit.leave(|bound| {
-            // Additive increase, multiplicative decrease of the org's limit.
-            if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, self.org_bytes_max)
+        let Some((permit, slow_after)) = self.permit.take().zip(self.slow_after.take()) else { return };
+        let is_slow = slow_after.left().is_zero();
+        // Additive increase, multiplicative decrease of the org's limit.
+        permit.leave(|limit| {
+            let adjusted = if is_slow { limit / 2 } else { limit + self.bytes / 8 };
+            adjusted.clamp(ORG_BYTES_MIN, self.org_bytes_max)
         });
     }
 }
@@ -136,8 +135,9 @@ impl Load {
         timeout_max: Duration,
     ) -> Self {
         let bytes_max = 2 * store.memory().org_load;
-        let [quorum, local] = ["quorum_load_bytes", "local_load_bytes"].map(|name| pools.permits(name, bytes_max));
-        let size_lookups = pools.permits("weighers", WEIGHERS_MAX);
+        let quorum = pools.permits("quorum_load_bytes", bytes_max);
+        let local = pools.permits("local_load_bytes", bytes_max);
+        let size_lookups = pools.permits("weighers", SIZE_LOOKUPS_MAX);
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, size_lookups }
     }
 
@@ -146,19 +146,23 @@ impl Load {
         self.enter_weighed(demand, None).await
     }
 
-    /// [`Load::enter`] for a caller that may already know how many bytes the keys hold (`found`).
+    /// [`Load::enter`] for a caller that may already know how many bytes the keys hold (`current_bytes`).
     pub(in crate::api) async fn enter_weighed(
         &self,
         demand: Demand<'_>,
-        found: Option<usize>,
+        current_bytes: Option<usize>,
     ) -> Result<LoadPermit, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
-        match found.map(|found| self.weight(demand, found)).or_else(|| self.weigh_at_once(demand)) {
+        let estimate = match current_bytes {
+            Some(current_bytes) => Some(self.estimate_from(demand, current_bytes)),
+            None => self.weigh_at_once(demand),
+        };
+        match estimate {
             Some(bytes) if !is_heavy(bytes) => {
-                Ok(LoadPermit { permit: None, quick: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
+                Ok(LoadPermit { permit: None, slow_after: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
             }
             // Boxed, so that the futures of light commands stay small.
-            weight => Box::pin(self.wait(demand, weight, timeout)).await,
+            _ => Box::pin(self.enter_slowly(demand, estimate, timeout)).await,
         }
     }
 
@@ -169,7 +173,7 @@ impl Load {
             load_permit.permit = None;
             *load_permit = self.enter(demand).await?;
         }
-        load_permit.quick = load_permit.is_heavy().then(|| self.quick());
+        load_permit.slow_after = load_permit.is_heavy().then(|| self.start_timing());
         Ok(())
     }
 
@@ -178,8 +182,8 @@ impl Load {
     }
 
     /// The deadline after which a command's replication counts as slow.
-    fn quick(&self) -> Deadline {
-        Deadline::after(&self.clock, self.timeout_default / SLOW_PART)
+    fn start_timing(&self) -> Deadline {
+        Deadline::after(&self.clock, self.timeout_default / SLOW_TIMEOUT_DIVISOR)
     }
 
     /// Whether any command of `org` is waiting for admission.
@@ -192,25 +196,27 @@ impl Load {
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
         }
-        let found: Option<usize> = demand.keys.iter().map(|key| self.store.value_bytes(demand.shard, key)).sum();
-        Some(self.weight(demand, found?))
+        let local_bytes: Option<usize> = demand.keys.iter().map(|key| self.store.value_bytes(demand.shard, key)).sum();
+        Some(self.estimate_from(demand, local_bytes?))
     }
 
-    /// The size estimate of a command whose keys hold `found` bytes on this node. Without a copy of the shard, their size is guessed.
-    fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
-        // The estimate is the larger of the bytes sent and the bytes stored, plus a cost per key if there are many keys.
-        let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
-        let of_keys = if demand.keys.len() > SMALL_KEYS_MAX { demand.keys.len() * KEY_COST_BYTES } else { 0 };
-        of_keys
-            + demand.bytes.max(if found == 0 && !self.replicator.has_copy(demand.shard) {
-                (GUESSED_BYTES * demand.keys.len()).min(ORG_BYTES_MIN)
-            } else {
-                found
-            })
+    /// The size estimate of a command whose keys hold `local_bytes` on this node.
+    fn estimate_from(&self, demand: Demand<'_>, local_bytes: usize) -> usize {
+        let key_count = demand.keys.len();
+        let stored_bytes = if key_count > 1 && is_heavy(local_bytes) {
+            local_bytes.saturating_mul(BUNDLED_TIMES)
+        } else if local_bytes == 0 && !self.replicator.has_copy(demand.shard) {
+            // Without a copy of the shard, the size of the rows can only be guessed.
+            (GUESSED_BYTES * key_count).min(ORG_BYTES_MIN)
+        } else {
+            local_bytes
+        };
+        let key_overhead = if key_count > SMALL_KEYS_MAX { key_count * KEY_COST_BYTES } else { 0 };
+        demand.bytes.max(stored_bytes) + key_overhead
     }
 
     /// The command's size estimate, reading the shard's file on another thread if necessary.
-    async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
+    async fn estimate_from_file(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
         let open =
             async || self.store.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
         // Open the file before taking a permit, as a locked file takes seconds. Do not hold it while waiting, as few files may be open.
@@ -218,39 +224,45 @@ impl Load {
         if let Some(bytes) = self.weigh_at_once(demand) {
             return Ok(bytes);
         }
-        // For a transaction with very many keys, enlarge the row cache for a while.
+        // A transaction with very many keys, far more than `SMALL_KEYS_MAX`, gets a larger row cache for a while.
         if demand.keys.len() > NARROW_KEYS_MAX {
             self.store.expect_many_rows();
         }
         let permit = self.size_lookups.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
-        let found = crate::blocking::spawn(move || {
+        let local_bytes = crate::blocking::spawn(move || {
             let _permit = permit;
             keys.iter().map(|key| shard.value_bytes_at_once(key).unwrap_or_else(|| shard.value_bytes(key))).sum()
         });
-        Ok(self.weight(demand, found.await.unwrap_or(0)))
+        Ok(self.estimate_from(demand, local_bytes.await.unwrap_or(0)))
     }
 
-    /// The slow path of admission: estimates the size if `weight` is `None`, and waits for permits if the command is heavy.
-    async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<LoadPermit, ApiError> {
+    /// The slow path of admission: estimates the size if `estimate` is `None`, and waits for permits if the command is heavy.
+    async fn enter_slowly(
+        &self,
+        demand: Demand<'_>,
+        estimate: Option<usize>,
+        timeout: Duration,
+    ) -> Result<LoadPermit, ApiError> {
         let _span = crate::traces::span("wait for room");
-        // `client_deadline` is the client's own deadline, if it gave a timeout. `admit_by` is the deadline for admission alone.
         let client_deadline = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
         // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
-        let admit_by =
-            Deadline::after(&self.clock, if client_deadline.is_some() { timeout / 4 * 3 } else { self.timeout_max });
-        let bytes = match weight {
+        let admission_timeout = if client_deadline.is_some() { timeout / 4 * 3 } else { self.timeout_max };
+        let admit_by = Deadline::after(&self.clock, admission_timeout);
+        let bytes = match estimate {
             Some(bytes) => bytes,
             None => {
                 // Looking up a few sizes gets no more than the command's timeout. Many keys may use all the time for admission.
                 let within =
-                    if demand.keys.len() > SMALL_KEYS_MAX { admit_by.within } else { timeout.min(admit_by.within) };
-                tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??
+                    if demand.keys.len() > SMALL_KEYS_MAX { admission_timeout } else { timeout.min(admission_timeout) };
+                tokio::time::timeout(within, self.estimate_from_file(demand))
+                    .await
+                    .map_err(|_| size_lookup_timeout(demand.shard, within))??
             }
         };
-        let permit = if is_heavy(bytes) { Some(self.permit(demand, bytes, &admit_by).await?) } else { None };
+        let permit = if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admit_by).await?) } else { None };
         Ok(LoadPermit {
-            quick: permit.is_some().then(|| self.quick()),
+            slow_after: permit.is_some().then(|| self.start_timing()),
             permit,
             bytes,
             org_bytes_max: self.org_bytes_max(),
@@ -259,27 +271,32 @@ impl Load {
     }
 
     /// Waits for one permit per byte. Fails as busy at the deadline `admit_by`.
-    async fn permit(&self, demand: Demand<'_>, bytes: usize, admit_by: &Deadline) -> Result<FairPermit, ApiError> {
+    async fn acquire_bytes(
+        &self,
+        demand: Demand<'_>,
+        bytes: usize,
+        admit_by: &Deadline,
+    ) -> Result<FairPermit, ApiError> {
         let permits = match demand.consistency {
             Consistency::Quorum => &self.quorum,
             Consistency::Local => &self.local,
         };
         // Capped, so that even the largest command leaves capacity for another org.
-        let taken = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
-        let permit = tokio::time::timeout(admit_by.left(), taken)
+        let acquired = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
+        let permit = tokio::time::timeout(admit_by.left(), acquired)
             .await
             .map_err(|_| permit_timeout(admit_by.within, self.org_bytes_max()))?;
         // Slow down while the store falls behind: once it is overloaded, it refuses the writes of all orgs.
-        let brake = Deadline::after(&self.clock, BRAKE_MAX.min(admit_by.left()));
-        while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
-            tokio::time::sleep(BRAKE_STEP).await;
+        let throttle_deadline = Deadline::after(&self.clock, THROTTLE_WAIT_MAX.min(admit_by.left()));
+        while demand.writes == Writes::Values && self.store.is_falling_behind() && !throttle_deadline.left().is_zero() {
+            tokio::time::sleep(THROTTLE_POLL_INTERVAL).await;
         }
         Ok(permit)
     }
 }
 
 /// The error if the row sizes could not be looked up in time.
-fn unread(shard: &ShardId, within: Duration) -> ApiError {
+fn size_lookup_timeout(shard: &ShardId, within: Duration) -> ApiError {
     ApiError::Busy(format!("the file of {shard} was not read within {within:?}; nothing was written, try again"))
 }
 

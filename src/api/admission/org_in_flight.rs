@@ -13,9 +13,9 @@ use crate::types::Org;
 const FREE_COMMANDS: usize = 2;
 const ORG_COMMANDS_MAX: usize = 2_048;
 const NODE_COMMANDS_MAX: usize = 4 * ORG_COMMANDS_MAX;
-/// A *pipeline* is a connection that has used up its free commands. Even at a limit, each may have limit / pipelines / `SURE_PART` commands
-/// in flight. Otherwise the first pipelines would keep all slots.
-const SURE_PART: usize = 4;
+/// A *pipeline* is a connection that has used up its free commands. Even at a limit, each may have limit / pipelines /
+/// `GUARANTEED_SHARE_DIVISOR` commands in flight. Otherwise the first pipelines would keep all slots.
+const GUARANTEED_SHARE_DIVISOR: usize = 4;
 
 /// The in-flight counters of the node, or of one org.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl PipelineLimit {
     fn has_capacity(&self, counted: usize) -> bool {
         let max = self.commands.max();
         // At the limit, only a connection below its guaranteed share may go on.
-        self.commands.taken() < max || counted < max / SURE_PART / self.pipelines.taken().max(1)
+        self.commands.taken() < max || counted < max / GUARANTEED_SHARE_DIVISOR / self.pipelines.taken().max(1)
     }
 }
 
@@ -126,7 +126,8 @@ mod tests {
         let pipeline_limit = Arc::default();
         let mut shares = ["a", "a", "b", "c", "d", "e"].map(|org| filled(&pipeline_limit, org));
         let counted = shares.each_ref().map(|share| share.len() - FREE_COMMANDS);
-        // Org a's second pipeline, and org e's at the node's limit, get only the guaranteed share: limit / `SURE_PART` / pipelines.
+        // Org a's second pipeline, and org e's at the node's limit, get only the guaranteed share: limit / `GUARANTEED_SHARE_DIVISOR` /
+        // pipelines.
         assert_eq!(counted, [2_048, 2_048 / 4 / 2, 2_048, 2_048, 2_048 - 256, 8_192 / 4 / 6]);
         // Org a is still over its limit after one command has finished, and this connection is above its guaranteed share.
         shares[0].remove();

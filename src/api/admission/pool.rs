@@ -1,7 +1,7 @@
 //! A limit, in bytes or in slots, that all connections of a node share. A pool may have a parent pool, and has a child pool per org.
 //!
 //! Every connection has its own limits, but with a thousand connections those add up. So whatever a connection buffers beyond a small
-//! allowance is reserved as a [`Share`] of a pool. Within the allowance, a share touches no shared state. A request that does not fit into
+//! allowance is reserved as a [`Reservation`] in a pool. Within the allowance, it touches no shared state. A request that does not fit into
 //! the pool is read to its end, discarded, and answered as busy.
 
 use std::collections::HashMap;

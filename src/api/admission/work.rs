@@ -22,7 +22,7 @@ impl Service {
     ) -> Result<T, ApiError> {
         // The token counts the request as in flight.
         let _token = self.begin();
-        let permit = self.store_jobs.take(org).await;
+        let permit = self.permits.store_jobs.take(org).await;
         run(permit, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
@@ -30,8 +30,8 @@ impl Service {
         Deadline::after(&self.clock, within)
     }
 
-    /// Runs a CPU-bound job. Returns by the deadline, even if the job is slow to notice it: with `Stop::Spent` if the job used up the time,
-    /// or with `Stop::Waited` if most of it went on waiting for a permit.
+    /// Runs a CPU-bound job. Returns by the deadline, even if the job is slow to notice it: with `Stop::BudgetExhausted` if the job used up
+    /// the time, or with `Stop::WaitTimedOut` if most of it went on waiting for a permit.
     pub(in crate::api) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
@@ -40,7 +40,11 @@ impl Service {
     ) -> Result<T, Stop> {
         let _token = self.begin();
         // A job that may run for longer than the default timeout takes a separate kind of permit, so that it holds up no short ones.
-        let permits = if deadline.within > self.timeout(None) { &self.long_computations } else { &self.computations };
+        let permits = if deadline.within > self.timeout(None) {
+            &self.permits.long_computations
+        } else {
+            &self.permits.computations
+        };
         let permit = tokio::time::timeout(deadline.left(), permits.take(Some(org)));
         let permit = permit.await.map_err(|_| Stop::Waited)?;
         let (left, until) = (deadline.left(), deadline.clone());

@@ -20,7 +20,7 @@ use crate::types::Org;
 /// How many copies replication makes of a transaction's rows: for the peers, the journal and the file.
 pub(in crate::api) const AGREEMENT_COPIES: usize = 4;
 /// A command that needs no more than the pool's size divided by this does not queue.
-const SMALL_PART: usize = 40;
+const SMALL_DIVISOR: usize = 40;
 /// How long the first command in the queue waits while no other command holds work memory. In that case the memory is used by other
 /// clients' input, replies or subscriptions, which may never be released.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ impl WorkPool {
                 share: self.pool.share(),
                 uses: [0; USES],
                 reserved: 0,
-                lacks: None,
+                refused_bytes: None,
                 has_large_script: false,
             };
             Arc::new((Arc::clone(self), Mutex::new(held)))
@@ -72,7 +72,7 @@ impl WorkPool {
     }
 
     fn is_large(&self, bytes: usize) -> bool {
-        bytes > self.pool.max() / SMALL_PART
+        bytes > self.pool.max() / SMALL_DIVISOR
     }
 }
 
@@ -88,7 +88,7 @@ struct HeldWork {
     reserved: usize,
     /// The size of the reservation that was refused. All further ones fail until the command has waited, so that it cannot ignore a
     /// refusal.
-    lacks: Option<usize>,
+    refused_bytes: Option<usize>,
     /// The script has run out of the small amount of memory that scripts get first.
     has_large_script: bool,
 }
@@ -116,13 +116,13 @@ impl WorkMemory {
         }
         // Reserve the sum of the peaks of all uses, capped at the most that one request may reserve.
         let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
-        if held.lacks.is_none() && total > held.reserved {
+        if held.refused_bytes.is_none() && total > held.reserved {
             // A command that is becoming large must not overtake those in the queue.
             let would_overtake =
                 work.is_large(total) && !work.is_large(held.reserved) && work.queued.load(Ordering::Relaxed) > 0;
-            held.lacks = (would_overtake || held.reserve(total).is_err()).then_some(total);
+            held.refused_bytes = (would_overtake || held.reserve(total).is_err()).then_some(total);
         }
-        held.lacks.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
+        held.refused_bytes.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
     }
 
     /// The bytes by which a script's Lua state may grow, and whether that is the maximum for any script.
@@ -136,7 +136,7 @@ impl WorkMemory {
     pub(in crate::api) fn ask_for_large_script(&self) {
         if let Some((work, held)) = self.0.as_deref() {
             let held = &mut *held.lock();
-            (held.has_large_script, held.lacks) = (true, held.lacks.max(Some(work.bounds.script)));
+            (held.has_large_script, held.refused_bytes) = (true, held.refused_bytes.max(Some(work.bounds.script)));
         }
     }
 
@@ -152,8 +152,8 @@ impl WorkMemory {
 
     /// After [`Stop::NeedsMemory`]: waits for twice what was lacking, so that a command runs again a few times at most.
     pub(in crate::api) async fn wait(&self, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
-        let lacks = self.0.as_deref().and_then(|(_, held)| held.lock().lacks);
-        self.wait_for(lacks.unwrap_or(0).saturating_mul(2), org, deadline).await
+        let refused_bytes = self.0.as_deref().and_then(|(_, held)| held.lock().refused_bytes);
+        self.wait_for(refused_bytes.unwrap_or(0).saturating_mul(2), org, deadline).await
     }
 
     /// Releases the current reservation, and waits for one of `bytes`.
@@ -176,7 +176,7 @@ impl WorkMemory {
             }
         };
         tokio::time::timeout(deadline.left(), reserved).await.map_err(|_| work.pool.refusal())??;
-        held.lock().lacks = None;
+        held.lock().refused_bytes = None;
         Ok(())
     }
 }

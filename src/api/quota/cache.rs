@@ -17,25 +17,33 @@ use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
 use crate::clock::nanos;
 use crate::store::{Footprint, Throttle};
-use crate::types::{Ballot, ShardId};
+use crate::types::{Ballot, NodeId, ShardId};
 
 /// The longest time between two measurements, and between two checks for caches that other nodes write.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 /// A cache that has not changed for this long is left alone, so that its file can be closed.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// The pause after an eviction that has deleted nothing. Writers are not throttled meanwhile.
+/// The pause after an eviction that has deleted nothing, or a measurement that has failed. Writers are not throttled meanwhile.
 const BACK_OFF: Duration = Duration::from_secs(2);
-/// How long a cache's tombstones are kept. A round that takes longer may be refused, and starts again.
+/// While no shard has a limit, how often to check whether one has been configured.
+const NO_LIMITS_POLL_EVERY: Duration = Duration::from_secs(2);
+/// How long a cache's tombstones are kept. Collecting them raises the shard's GC floor. So a write whose Paxos round takes longer than this
+/// may be refused, and then starts again.
 const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
+/// Tombstones are collected early once they take the limit divided by this. Each garbage collection reads all rows.
+const TOMBSTONE_LIMIT_DIVISOR: u64 = 16;
 /// How long to wait for a garbage collection of tombstones before giving up on it.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs until dropped. Starts the maintenance task of each cache whose copy is being written, even if only by clients of other nodes.
 pub(crate) async fn watch_caches(service: Arc<Service>) {
     loop {
-        let has_any = service.quotas.has_any();
-        tokio::time::sleep(if has_any { MEASURE_EVERY } else { BACK_OFF }).await;
-        for shard in if has_any { service.store().shards_being_written() } else { Vec::new() } {
+        if !service.quotas.has_any() {
+            tokio::time::sleep(NO_LIMITS_POLL_EVERY).await;
+            continue;
+        }
+        tokio::time::sleep(MEASURE_EVERY).await;
+        for shard in service.store().shards_being_written() {
             if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(_))) {
                 service.keep_cache(&shard);
             }
@@ -64,9 +72,24 @@ struct CacheTask {
     throttle: Throttle,
 }
 
+/// What a `CacheTask` remembers from one measurement to the next. Times are by the monotonic clock.
+#[derive(Default)]
+struct CacheState {
+    pressure: Pressure,
+    last_footprint: Footprint,
+    /// When the cache last changed its size, used up its credit, or was evicting with success.
+    last_active: Duration,
+    /// Since when a garbage collection of tombstones has been needed.
+    gc_awaited_since: Option<Duration>,
+    /// The running eviction, if any. Its result says whether it has freed anything.
+    eviction: JoinSet<bool>,
+    /// After an eviction that has freed nothing: the time of the next try.
+    back_off_until: Option<Duration>,
+}
+
 impl CacheTask {
     async fn run(self) {
-        if let Err(error) = self.keep().await {
+        if let Err(error) = self.maintain().await {
             tracing::debug!(shard = %self.shard, %error, "a cache is measured again later");
             // Without a measurement, writers get unlimited credit. After the pause this task ends, so that a new one can start.
             self.throttle.set(u64::MAX);
@@ -75,70 +98,83 @@ impl CacheTask {
     }
 
     /// Measures the cache, grants credit and starts evictions, until the cache is idle, is a cache no longer, or the node stops.
-    async fn keep(&self) -> Result<(), ApiError> {
+    async fn maintain(&self) -> Result<(), ApiError> {
         let Self { service, shard, throttle } = self;
-        // `collection_due`: since when a garbage collection of tombstones has been awaited.
-        let (mut pressure, mut eviction, mut collection_due) = (Pressure::default(), JoinSet::new(), None);
-        // `last`: the previous measurement. `changed`: when the cache was last active. `stuck_until`: set after an eviction that freed
-        // nothing, to the time of the next try.
-        let (mut last, mut changed, mut stuck_until) = (Footprint::default(), service.monotonic(), None);
-        while let Some(ShardBound::Evicts(bound)) = service.quotas.bound_of(shard)
+        let mut state = CacheState { last_active: service.monotonic(), ..CacheState::default() };
+        while let Some(ShardBound::Evicts(limit)) = service.quotas.bound_of(shard)
             && !service.is_draining()
-            && service.monotonic() < changed + IDLE_AFTER
+            && service.monotonic() < state.last_active + IDLE_AFTER
         {
-            let (found, now) = (self.measure().await?, service.monotonic());
-            // If the oldest tombstone has changed, a garbage collection has run.
-            collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
-            let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
-            // Collect tombstones early only once they take a sixteenth of the limit, as each garbage collection reads all rows.
-            if found.tombstone_bytes > bound / 16 {
-                // Start the timeout even if the tombstones never become old enough, which happens if versions are ahead of the clock.
-                collection_due.get_or_insert(now);
-                if found.oldest_tombstone.is_some_and(is_old) {
-                    service.replicator.collect_early(shard, TOMBSTONE_GRACE);
-                }
+            let footprint = self.measure().await?;
+            let now = service.monotonic();
+            let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
+            let plan = state.pressure.relief(limit, footprint, is_gc_expected, self.is_home(), now);
+            self.carry_out(&plan, &mut state, limit, now);
+            let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
+            if footprint != state.last_footprint || is_evicting_usefully {
+                state.last_active = now;
             }
-            // Whether tombstones can be expected to go soon. Only then do they count against the writers' credit.
-            let is_collected =
-                self.reaches_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_TIMEOUT);
-            let EvictionPlan { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
-            // While evictions free nothing, waiting would not help writers, so they get ample credit. That ends once no eviction is needed.
-            stuck_until.take_if(|_| evict_to.is_none());
-            throttle.set(if stuck_until.is_some() { bound } else { credit });
-            // Start an eviction if one is needed, none is running, and any back-off is over.
-            if let Some(bytes) =
-                evict_to.filter(|_| eviction.is_empty() && stuck_until.is_none_or(|until| now >= until))
-            {
-                eviction.spawn(Arc::clone(service).evict(shard.clone(), bytes));
-            }
-            // The cache is active if its size has changed, or a useful eviction is running.
-            if std::mem::replace(&mut last, found) != found || (!eviction.is_empty() && stuck_until.is_none()) {
-                changed = now;
-            }
+            state.last_footprint = footprint;
             // Measure again when the eviction ends, when the credit is spent, or after the usual interval.
             tokio::select! {
                 biased;
-                Some(has_freed) = eviction.join_next() => {
-                    stuck_until = (!has_freed.unwrap_or(false)).then(|| service.monotonic() + BACK_OFF);
+                Some(result) = state.eviction.join_next() => {
+                    let has_freed = result.unwrap_or(false);
+                    state.back_off_until = if has_freed { None } else { Some(service.monotonic() + BACK_OFF) };
                 }
-                () = throttle.spent() => changed = service.monotonic(),
+                () = throttle.spent() => state.last_active = service.monotonic(),
                 () = tokio::time::sleep(MEASURE_EVERY) => {}
             }
         }
         Ok(())
     }
 
-    /// Whether this node is the cache's home. `peers.home` names only other nodes, and there are no `peers` without a cluster.
+    /// Requests a garbage collection if tombstones take too much space. Returns whether they can be expected to go soon.
+    fn update_gc(&self, state: &mut CacheState, footprint: Footprint, limit: u64, now: Duration) -> bool {
+        let has_gc_run = footprint.oldest_tombstone != state.last_footprint.oldest_tombstone;
+        if has_gc_run {
+            state.gc_awaited_since = None;
+        }
+        if footprint.tombstone_bytes > limit / TOMBSTONE_LIMIT_DIVISOR {
+            // Start the timeout even if the tombstones never become old enough, which happens if versions are ahead of the clock.
+            state.gc_awaited_since.get_or_insert(now);
+            let is_past_grace = |oldest: Ballot| oldest.nanos() < self.service.store().time() - nanos(TOMBSTONE_GRACE);
+            if footprint.oldest_tombstone.is_some_and(is_past_grace) {
+                self.service.replicator.collect_early(&self.shard, TOMBSTONE_GRACE);
+            }
+        }
+        self.reaches_replicas() && state.gc_awaited_since.is_none_or(|since| now < since + COLLECTION_TIMEOUT)
+    }
+
+    /// Sets the writers' credit, and starts an eviction if the plan has one, none is running, and any back-off is over.
+    fn carry_out(&self, plan: &EvictionPlan, state: &mut CacheState, limit: u64, now: Duration) {
+        if plan.evict_to.is_none() {
+            state.back_off_until = None;
+        }
+        // While evictions free nothing, waiting would not help writers, so they get ample credit.
+        self.throttle.set(if state.back_off_until.is_some() { limit } else { plan.credit });
+        if let Some(target_bytes) = plan.evict_to
+            && state.eviction.is_empty()
+            && state.back_off_until.is_none_or(|until| now >= until)
+        {
+            state.eviction.spawn(Arc::clone(&self.service).evict(self.shard.clone(), target_bytes));
+        }
+    }
+
+    /// Whether this node is the cache's home.
     fn is_home(&self) -> bool {
-        self.service.peers.get().is_none_or(|peers| peers.home(&self.shard, |_| true).is_none())
+        // Without a cluster there are no peers.
+        let Some(peers) = self.service.peers.get() else { return true };
+        let any_replica = |_: &NodeId| true;
+        let home_on_other_node = peers.home(&self.shard, any_replica);
+        home_on_other_node.is_none()
     }
 
     /// Whether this node is a replica and reaches all others. Only then can tombstones be garbage-collected promptly.
     fn reaches_replicas(&self) -> bool {
-        self.service.peers.get().is_none_or(|peers| {
-            peers.is_replica(&self.shard)
-                && peers.other_replicas(&self.shard).iter().all(|node| peers.round_trip(node).is_some())
-        })
+        let Some(peers) = self.service.peers.get() else { return true };
+        let is_connected = |node: &NodeId| peers.round_trip(node).is_some();
+        peers.is_replica(&self.shard) && peers.other_replicas(&self.shard).iter().all(is_connected)
     }
 
     /// Measures the shard's file, once it has all committed writes. A shard without a file is empty.

@@ -19,10 +19,10 @@ use super::execution::service::Service;
 use crate::types::ShardId;
 
 impl Service {
-    /// Refuses a write of `more` bytes if it would take the shard above its limit of `max` bytes.
-    pub(super) async fn check_shard_bound(&self, shard: &ShardId, more: u64, max: u64) -> Result<(), ApiError> {
+    /// Refuses a write of `added_bytes` if it would take the shard above its limit of `max` bytes.
+    pub(super) async fn check_shard_bound(&self, shard: &ShardId, added_bytes: u64, max: u64) -> Result<(), ApiError> {
         let stored = self.shard_bytes(shard).await?;
-        if stored.saturating_add(more) <= max {
+        if stored.saturating_add(added_bytes) <= max {
             return Ok(());
         }
         Err(ApiError::QuotaExceeded(format!(
@@ -46,12 +46,12 @@ impl Service {
         Ok(stored)
     }
 
-    /// The shard, if it is stored here. First waits, up to `within`, until its file has all committed writes.
-    async fn filed(&self, shard: &ShardId, within: Duration) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
+    /// The shard, if it is stored here. First waits, up to `timeout`, until its file has all committed writes.
+    async fn filed(&self, shard: &ShardId, timeout: Duration) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
         let found = self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         if let Some(open) = &found {
             // Ignore a timeout: a size that lacks the latest writes is better than none.
-            let _ = open.applied(Some(within)).await;
+            let _ = open.applied(Some(timeout)).await;
         }
         Ok(found)
     }

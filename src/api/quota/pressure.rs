@@ -38,25 +38,26 @@ pub(super) struct EvictionPlan {
 }
 
 impl Pressure {
-    /// Decides on credit and eviction from the measurement `found`. `bound` is the cache's limit in bytes. `is_collected` says whether its
+    /// Decides on credit and eviction from a measurement. `limit` is the cache's limit in bytes. `is_gc_expected` says whether its
     /// tombstones are being garbage-collected. If not, they do not reduce the credit, because writers would then wait for ever.
     pub(super) fn relief(
         &mut self,
-        bound: u64,
-        found: Footprint,
-        is_collected: bool,
+        limit: u64,
+        footprint: Footprint,
+        is_gc_expected: bool,
         is_home: bool,
         now: Duration,
     ) -> EvictionPlan {
-        let live = found.used_bytes.saturating_sub(found.tombstone_bytes);
-        let is_full = live > bound / 10 * 9;
+        let live = footprint.used_bytes.saturating_sub(footprint.tombstone_bytes);
+        let is_full = live > limit / 10 * 9;
         let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
         // Shrinking restarts the timer: it shows that the home is evicting, so other nodes need not.
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
-        let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });
+        let free =
+            limit.saturating_add(limit / 4).saturating_sub(if is_gc_expected { footprint.used_bytes } else { live });
         // The credit is this node's share of the space below 125 % of the limit, and at most an eighth of the limit.
-        EvictionPlan { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
+        EvictionPlan { credit: (free / WRITING_NODES).min(limit / 8), evict_to: is_due.then_some(limit / 4 * 3) }
     }
 }
 
@@ -64,22 +65,23 @@ impl Pressure {
 mod tests {
     use super::*;
 
-    fn found(used_bytes: u64, tombstone_bytes: u64) -> Footprint {
+    fn footprint(used_bytes: u64, tombstone_bytes: u64) -> Footprint {
         Footprint { used_bytes, tombstone_bytes, oldest_tombstone: None }
     }
 
     #[test]
     fn tombstones_evict_nothing_and_hold_writers_back_while_they_are_collected() {
         // The limit is 1,000 bytes, and this node is the home. `used` includes the tombstones.
-        for (used, tombstones, is_collected, credit, evict_to) in [
+        for (used, tombstones, is_gc_expected, credit, evict_to) in [
             (0, 0, true, 125, None),
             (950, 0, true, 100, Some(750)),
             (1_300, 0, true, 0, Some(750)),
             (1_300, 500, true, 0, None),
             (9_800, 9_000, false, 125, None),
         ] {
-            let relief = Pressure::default().relief(1_000, found(used, tombstones), is_collected, true, Duration::ZERO);
-            assert_eq!(relief, EvictionPlan { credit, evict_to }, "{used}, {tombstones}");
+            let plan =
+                Pressure::default().relief(1_000, footprint(used, tombstones), is_gc_expected, true, Duration::ZERO);
+            assert_eq!(plan, EvictionPlan { credit, evict_to }, "{used}, {tombstones}");
         }
     }
 
@@ -88,7 +90,7 @@ mod tests {
         let mut pressure = Pressure::default();
         // Each pair is a second and the bytes used then. The cache last shrinks at second 2, so the timeout ends at second 4.
         let evicts = [(0, 950), (1, 990), (2, 960), (3, 990), (4, 990), (5, 700), (9, 950)].map(|(second, used)| {
-            pressure.relief(1_000, found(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
+            pressure.relief(1_000, footprint(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
         });
         assert_eq!(evicts, [false, false, false, false, true, false, false]);
     }

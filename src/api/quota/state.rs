@@ -51,10 +51,10 @@ impl ShardQuotas {
         Some(if evict { ShardBound::Evicts(bytes_max) } else { ShardBound::Refuses(bytes_max) })
     }
 
-    /// Adds `more` bytes to the shard's usage without checking its limit, for a write that can no longer be refused.
-    pub(in crate::api) fn note_stored(&self, shard: &ShardId, more: u64) {
+    /// Adds `added_bytes` bytes to the shard's usage without checking its limit, for a write that can no longer be refused.
+    pub(in crate::api) fn note_stored(&self, shard: &ShardId, added_bytes: u64) {
         if self.has_any() {
-            self.usage.lock().add(shard, more);
+            self.usage.lock().add(shard, added_bytes);
         }
     }
 }
@@ -93,8 +93,8 @@ impl LimitUse {
 }
 
 impl ShardQuotas {
-    /// The lines for `status`: one for each limit whose shard `shows` accepts.
-    pub(in crate::api) fn lines(&self, shows: impl Fn(&ShardId) -> bool) -> Vec<String> {
-        self.uses.lock().iter().filter(|used| shows(&used.largest.0)).map(LimitUse::line).collect()
+    /// The lines for `status`: one for each limit whose shard `is_visible` accepts.
+    pub(in crate::api) fn lines(&self, is_visible: impl Fn(&ShardId) -> bool) -> Vec<String> {
+        self.uses.lock().iter().filter(|used| is_visible(&used.largest.0)).map(LimitUse::line).collect()
     }
 }

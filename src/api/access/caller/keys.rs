@@ -1,0 +1,194 @@
+//! A caller's reads and writes of single keys, and of batches. Each is checked, and then passed on to the `Service`.
+//!
+//! `Want` is the permission that a request needs. To *admit* a request is to check that permission, and to charge the org's rate limit
+//! and, for a write, its storage quota.
+
+use std::sync::Arc;
+
+use super::Caller;
+use super::quota::QuotaLimit;
+use crate::api::access::limits::growth;
+use crate::api::access::rules::Want;
+use crate::api::admission::pool::Share;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::batch::Replaced;
+use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, Write};
+use crate::api::execution::service::Service;
+use crate::store::update::{Change, Outcome, Row};
+use crate::store::{Page, PageQuery, ROW_OVERHEAD_BYTES, Shard};
+use crate::types::{Key, Org, ShardId};
+
+impl Caller {
+    /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
+    pub(crate) fn reads_of(&self, shard: &ShardId, requested: Consistency) -> Consistency {
+        self.authorizer.reads(shard, requested)
+    }
+
+    pub(crate) fn consistency_of(&self, get: &Get) -> Consistency {
+        self.reads_of(&get.at.shard, get.consistency)
+    }
+
+    /// Checks rights and rate for a read, and raises its consistency if the settings require that.
+    pub(crate) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
+        get.consistency = self.consistency_of(get);
+        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)
+    }
+
+    pub(crate) async fn get(&self, mut get: Get) -> Result<Option<Row>, ApiError> {
+        self.admit_get(&mut get)?;
+        self.service.get(get).await
+    }
+
+    /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
+    pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
+        self.admit_get(&mut get)?;
+        self.read_within_budget(&get, || self.service.get(get.clone())).await
+    }
+
+    /// [`Caller::get_to_send`] with a custom `read` function.
+    pub(crate) async fn read_within_budget<F: Future<Output = Result<Option<Row>, ApiError>>>(
+        &self,
+        get: &Get,
+        read: impl Fn() -> F,
+    ) -> Result<(Option<Row>, Share), ApiError> {
+        let (mut reservation, mut deadline) = (self.answer_share(&get.at.shard.org), None);
+        loop {
+            let row = read().await?;
+            let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
+            if reservation.resize(bytes).is_ok() {
+                return Ok((row, reservation));
+            }
+            drop(row);
+            // The timeout starts at the first wait.
+            let deadline = deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)));
+            reservation.resize_by(bytes, deadline).await?;
+        }
+    }
+
+    pub(crate) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// A write for a caller that has already looked up the key's [size](Self::value_bytes).
+    pub(crate) async fn write_weighed(&self, write: Write, current_bytes: Option<usize>) -> Result<Outcome, ApiError> {
+        self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
+        self.service.write_weighed(write, current_bytes).await
+    }
+
+    /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
+    pub(crate) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        self.check(Want::Read(shard))?;
+        let is_local =
+            self.reads_of(shard, Consistency::Local) == Consistency::Local && !self.service.replicator.is_behind();
+        Ok(self.service.open_shard(shard).filter(|_| is_local))
+    }
+
+    /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller without rights on the shard.
+    pub(crate) fn value_bytes(&self, at: &Address) -> Option<usize> {
+        if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
+    }
+
+    /// Whether large commands of `org` are waiting for admission.
+    pub(crate) fn is_congested(&self, org: &Org) -> bool {
+        self.service.load.is_congested(org)
+    }
+
+    /// Checks rights, rate and quota for a request that is a single write.
+    pub(crate) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+        let mut has_waited = false;
+        self.admit_one_write(shard, key, change, &mut has_waited).await
+    }
+
+    /// Checks rights, rate and quota for one write. If the shard's writers are throttled, only the first write of a request waits,
+    /// and sets `has_waited`.
+    async fn admit_one_write(
+        &self,
+        shard: &ShardId,
+        key: &Key,
+        change: &Change,
+        has_waited: &mut bool,
+    ) -> Result<(), ApiError> {
+        self.admit(Want::Write(shard), &shard.org)?;
+        let Some(added_bytes) = growth(key, change) else { return Ok(()) };
+        if !*has_waited {
+            *has_waited = true;
+            self.service.wait_for_credit(shard).await;
+        }
+        self.reserve_bytes_within(shard, added_bytes, QuotaLimit::Exact).await
+    }
+
+    /// Checks rights, rate and quota for `operations` on `shard` that together add `added_bytes`, if any. Then returns the service.
+    pub(crate) async fn let_through(
+        &self,
+        want: Want<'_>,
+        shard: &ShardId,
+        operations: usize,
+        added_bytes: Option<u64>,
+    ) -> Result<&Service, ApiError> {
+        self.check(want)?;
+        self.charge_requests(&shard.org, operations)?;
+        if let Some(added_bytes) = added_bytes {
+            self.reserve_bytes_within(shard, added_bytes, QuotaLimit::Exact).await?;
+        }
+        Ok(&self.service)
+    }
+
+    /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
+    /// outcomes of writes have versions but no values. `reservation` grows by the values that are read.
+    pub(crate) async fn batch(&self, mut batch: Batch, reservation: &mut Share) -> Vec<Result<Outcome, ApiError>> {
+        batch.reads = self.authorizer.reads(&batch.shard, batch.reads);
+        let can_be_refused = !self.authorizer.is_open() || self.service.quotas.has_any() || self.service.is_filling();
+        // The fast path: no operation needs a check of its own, and only the shard's throttle applies.
+        if !can_be_refused {
+            if let Some(added_bytes) = growth_of_batch(&batch) {
+                self.service.wait_for_credit(&batch.shard).await;
+                self.service.store().throttles().spend(&batch.shard, added_bytes);
+            }
+            return self.service.batch_within(batch, reservation, Replaced::Versions).await;
+        }
+        let Batch { shard, ops, reads, writes, timeout } = batch;
+        // `refusals` gets one entry for each operation: its error, or `None` if it is admitted.
+        let (mut admitted, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
+        let mut has_waited = false;
+        for op in ops {
+            let admission = match &op {
+                BatchOp::Get(_) => self.admit(Want::Read(&shard), &shard.org),
+                BatchOp::Write(key, update) => self.admit_one_write(&shard, key, &update.change, &mut has_waited).await,
+            };
+            if admission.is_ok() {
+                admitted.push(op);
+            }
+            refusals.push(admission.err());
+        }
+        let admitted = Batch { shard, ops: admitted, reads, writes, timeout };
+        let mut results = self.service.batch_within(admitted, reservation, Replaced::Versions).await.into_iter();
+        let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
+        let refusal_or_next_result = |refusal| match refusal {
+            Some(error) => Err(error),
+            None => results.next().unwrap_or_else(lost),
+        };
+        refusals.into_iter().map(refusal_or_next_result).collect()
+    }
+}
+
+/// The bytes that the writes of a batch add to storage. `None` if they add nothing.
+fn growth_of_batch(batch: &Batch) -> Option<u64> {
+    let growths = batch.ops.iter().filter_map(|op| match op {
+        BatchOp::Write(key, update) => growth(key, &update.change),
+        BatchOp::Get(_) => None,
+    });
+    growths.reduce(|sum, bytes| sum + bytes + ROW_OVERHEAD_BYTES)
+}
+
+/// The steps of deleting all keys of a shard (`execution/clear.rs`). They need the right to write, and are not charged to the rate limit.
+impl Caller {
+    pub(crate) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
+        self.check(Want::Write(shard))?;
+        self.service.catch_up(shard, writes).await
+    }
+
+    pub(crate) async fn page_to_clear(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+        self.check(Want::Write(shard))?;
+        self.service.page(shard, query).await
+    }
+}

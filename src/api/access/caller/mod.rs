@@ -1,0 +1,275 @@
+//! The service as seen by one caller. This folder is the only place where commands are checked against access rules and limits.
+//!
+//! A dialect makes every request through a [`Caller`]. The [`Authorizer`] checks the caller's rights, the org's rate limit and its
+//! storage quota, and the request then goes to the [`Service`]. Methods named `check…` only test rights. Those named `admit…` also charge
+//! the rate limit and, for a write, the quota.
+//!
+//! A [`Want`] is the permission that a request needs:
+//!
+//! - `Read` and `Write`: to read or write one shard.
+//! - `Anything`: any rule at all admits the caller. That is enough for lists that are filtered by shard.
+//! - `Govern`: to administer the cluster.
+//!
+//! This file has the caller's identity, and the checks of rights and rates. `keys.rs`, `lists.rs` and `admin.rs` have the requests, and
+//! `quota.rs` the storage quotas.
+
+mod admin;
+mod keys;
+mod lists;
+mod quota;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::authorizer::Authorizer;
+use super::rules::{ClientIdentity, Peer, Want};
+use crate::api::admission::budget::{Budget, Deadline, Stop};
+use crate::api::admission::fair::FairPermit;
+use crate::api::admission::pool::Share;
+use crate::api::error::ApiError;
+use crate::api::execution::command::Scope;
+use crate::api::execution::key_locks::KeyLocks;
+use crate::api::execution::service::{Service, ServiceConfig};
+use crate::api::listening::presence::Presence;
+use crate::api::messages::Hub;
+use crate::api::metrics::Metrics;
+use crate::clock::ClockOffset;
+use crate::cluster::status::{ClusterReport, ClusterStatus};
+use crate::token::TokenDigest;
+use crate::traces::Tracer;
+use crate::types::{Org, ShardId};
+
+/// How long a connection that no rule admits may take to present a token.
+pub(crate) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A caller's handle to the service, with the caller's identity.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    service: Arc<Service>,
+    authorizer: Arc<Authorizer>,
+    identity: ClientIdentity,
+    presence: Presence,
+    /// The operations of the current command are already charged to the org's rate limit.
+    is_prepaid: bool,
+}
+
+/// Methods that reveal nothing about any tenant, and so check no rights. Most just call the `Service` method of the same name.
+impl Caller {
+    pub(crate) fn new(
+        service: Arc<Service>,
+        authorizer: Arc<Authorizer>,
+        peer: Option<Peer>,
+        presence: Presence,
+    ) -> Self {
+        Self { service, authorizer, identity: ClientIdentity { peer, token: None }, presence, is_prepaid: false }
+    }
+
+    /// A handle that detects whether the client is still connected.
+    pub(crate) fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
+    /// The same caller with another token, or with none.
+    pub(crate) fn showing(&self, token: Option<TokenDigest>) -> Self {
+        Self { identity: ClientIdentity { token, ..self.identity }, ..self.clone() }
+    }
+
+    /// True if the caller is unauthenticated: no rule matches anything that is known about it.
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        !self.may(Want::Anything)
+    }
+
+    pub(crate) fn has_known_token(&self) -> bool {
+        self.identity.token.is_some_and(|token| self.authorizer.knows(&token))
+    }
+
+    /// Whether the key browser's web page is served.
+    pub(crate) fn has_page(&self) -> bool {
+        self.service.has_page()
+    }
+
+    pub(crate) fn tracer(&self) -> Option<&Arc<Tracer>> {
+        self.service.tracer.get()
+    }
+
+    pub(crate) fn config(&self) -> &ServiceConfig {
+        self.service.config()
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.service.metrics
+    }
+
+    /// The time by which values expire, in Unix nanoseconds.
+    pub(crate) fn time(&self) -> i64 {
+        self.service.store().time()
+    }
+
+    /// The clock offset: how far that time is ahead of the dates that clients send and receive.
+    pub(crate) fn clock_offset(&self) -> ClockOffset {
+        self.service.store().clock_offset()
+    }
+
+    pub(crate) fn is_time_in_doubt(&self) -> bool {
+        self.service.store().is_time_in_doubt()
+    }
+
+    pub(crate) fn monotonic(&self) -> Duration {
+        self.service.monotonic()
+    }
+
+    pub(crate) fn deadline(&self, timeout: Duration) -> Deadline {
+        self.service.deadline(timeout)
+    }
+
+    /// Runs a long computation on another thread, where it blocks no other client.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        org: &Org,
+        deadline: &Deadline,
+        work: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
+    ) -> Result<T, Stop> {
+        self.service.compute(org, deadline, work).await
+    }
+
+    /// The same caller, for undoing its command after it has disconnected. Undoing is not charged as an operation.
+    pub(crate) fn for_undoing(&self) -> Self {
+        Self { presence: Presence::InMemory, is_prepaid: true, ..self.clone() }
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.service.is_draining()
+    }
+
+    /// The error for a list that has timed out.
+    pub(crate) fn late(&self, scope: &Scope, timeout: Duration) -> ApiError {
+        self.service.late(scope, timeout)
+    }
+
+    pub(crate) fn timeout(&self, requested: Option<Duration>) -> Duration {
+        self.service.timeout(requested)
+    }
+
+    /// The pub/sub hub. Code that uses it must check the caller's rights first.
+    pub(crate) fn messages(&self) -> &Arc<Hub> {
+        &self.service.messages
+    }
+
+    pub(crate) fn lock_queues(&self) -> &KeyLocks {
+        &self.service.lock_queues
+    }
+
+    /// The unchecked service, for code that does its own checks: `transact.rs` and the executor. Dialects must use the checked methods.
+    pub(crate) fn service(&self) -> &Arc<Service> {
+        &self.service
+    }
+
+    /// An empty reservation in the memory pool for input.
+    pub(crate) fn share(&self) -> Share {
+        self.service.pools.input.share()
+    }
+
+    /// An empty reservation in the memory pool for replies.
+    pub(crate) fn answer_share(&self, org: &Org) -> Share {
+        self.service.pools.answers.share_for(org)
+    }
+
+    /// Waits for the org's permit to parse a large body.
+    pub(crate) async fn parser_permit(&self, org: &Org) -> FairPermit {
+        self.service.permits.parsers.take(Some(org)).await
+    }
+
+    /// The nodes and statistics that the admin port shows to everybody, and the shards that this caller may see.
+    pub(crate) fn cluster(&self) -> ClusterStatus {
+        let mut cluster = self.service.observe().cluster();
+        let is_visible = |shard: &ShardId| self.may(Want::Govern) || self.can_read(shard);
+        cluster.notes.extend(self.service.quotas.lines(is_visible));
+        if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
+    }
+
+    pub(crate) fn cluster_report(&self) -> ClusterReport {
+        self.service.observe().report(self.cluster())
+    }
+
+    pub(crate) fn health(&self) -> Result<(), ApiError> {
+        self.service.observe().health().map_err(ApiError::Unhealthy)
+    }
+}
+
+/// The error message for clients while a new cluster restores itself from its backups.
+pub(crate) const FILLING: &str =
+    "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
+
+/// Rights and rates.
+impl Caller {
+    /// Refuses what this caller may not do. Every command checks for itself; a dialect calls this to fail before it reads a large body.
+    pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
+        self.check_right(want)?;
+        if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
+            return Err(ApiError::Busy(FILLING.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// [`Caller::check`] for pub/sub, which also works while the cluster restores itself. So does a Redis that is loading, and the
+    /// client library ioredis exits if it cannot resubscribe.
+    pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
+        self.authorizer.check(&self.identity, want, || self.monotonic())
+    }
+
+    /// Charges one operation to the rate limit of `org`.
+    pub(crate) fn charge_request(&self, org: &Org) -> Result<(), ApiError> {
+        self.charge_requests(org, 1)
+    }
+
+    fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
+        if self.is_prepaid { Ok(()) } else { self.authorizer.spend(org, operations, || self.monotonic()) }
+    }
+
+    /// Charges all operations of one command, or refuses all. This handle must belong to that command alone: it is not charged again.
+    pub(crate) fn prepay(&mut self, shard: &ShardId, operations: usize) -> Result<(), ApiError> {
+        // A caller without rights on the shard must not use up the org's rate limit.
+        if self.can_read(shard) {
+            self.charge_requests(&shard.org, operations)?;
+            self.is_prepaid = true;
+        }
+        Ok(())
+    }
+
+    /// Checks the permission, and charges one operation to the rate limit.
+    fn admit(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
+        self.check(want)?;
+        self.charge_request(org)
+    }
+
+    /// Whether this caller has the permission. Unlike `check`, it logs no refusal.
+    pub(crate) fn may(&self, want: Want<'_>) -> bool {
+        self.authorizer.shows(&self.identity, want)
+    }
+
+    /// Whether lists show a shard to this caller.
+    fn can_read(&self, shard: &ShardId) -> bool {
+        self.may(Want::Read(shard))
+    }
+
+    /// Authenticates with `token`, for using `shard` if one is given. Returns the authenticated caller. An unknown token is ignored if the
+    /// caller needs no token, because some clients always have to send a password.
+    pub(crate) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
+        let is_known = self.authorizer.knows(&token);
+        let caller = self.showing(is_known.then_some(token));
+        let is_allowed = match shard {
+            Some(shard) => caller.can_read(shard),
+            None => is_known || !self.authorizer.takes_tokens(),
+        };
+        match shard {
+            _ if is_allowed => Ok(caller),
+            // The check yields the exact error, and logs it.
+            Some(shard) => Err(self.showing(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token)),
+            None => Err(unknown_token()),
+        }
+    }
+}
+
+fn unknown_token() -> ApiError {
+    ApiError::TokenUnknown("this token is unknown here".to_owned())
+}
