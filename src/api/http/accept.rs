@@ -23,7 +23,7 @@ impl Range {
     }
 
     /// How specifically the range matches `kind`, or `None` if it does not match.
-    fn closeness(&self, kind: &str) -> Option<u8> {
+    fn specificity(&self, kind: &str) -> Option<u8> {
         match self.kind.strip_suffix('*') {
             None => (self.kind == kind).then_some(2),
             Some("*/") => Some(0),
@@ -38,10 +38,11 @@ pub(super) fn preferred<T: Copy>(headers: &HeaderMap, offers: &[(&str, T)]) -> O
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let ranges: Vec<_> = accepted.flat_map(|value| value.split(',')).map(Range::parse).collect();
     let rated = offers.iter().filter_map(|(kind, offer)| {
-        let found = ranges.iter().zip(0..).filter_map(|(range, at)| Some((range.closeness(kind)?, Reverse(at), range)));
+        let found =
+            ranges.iter().zip(0..).filter_map(|(range, at)| Some((range.specificity(kind)?, Reverse(at), range)));
         // Only the most specific range determines a type's weight.
-        let (closeness, at, range) = found.max_by_key(|(closeness, at, _)| (*closeness, *at))?;
-        (range.weight > 0.0).then_some(((range.weight, closeness, at), *offer))
+        let (specificity, at, range) = found.max_by_key(|(specificity, at, _)| (*specificity, *at))?;
+        (range.weight > 0.0).then_some(((range.weight, specificity, at), *offer))
     });
     rated.reduce(|best, next| if next.0 > best.0 { next } else { best }).map(|(_, offer)| offer)
 }

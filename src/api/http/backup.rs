@@ -56,8 +56,8 @@ pub(super) async fn list(caller: Caller, request: Request) -> Result<Response, A
     let org = options.org.map(|org| named_org(&org)).transpose()?;
     let shards = caller.shards_to_copy(org, consistency).await?;
     let shards: Vec<_> = shards.iter().map(|shard| json!({ "org": shard.org, "namespace": shard.namespace })).collect();
-    let about = caller.cluster();
-    let (cluster, node, version) = (about.cluster, about.node, about.version);
+    let cluster_info = caller.cluster();
+    let (cluster, node, version) = (cluster_info.cluster, cluster_info.node, cluster_info.version);
     Ok(json(&json!({ "cluster": cluster, "node": node, "version": version, "shards": shards })))
 }
 
@@ -83,8 +83,8 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
     }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
     // After an error the body ends before its announced length, so no client mistakes it for complete.
-    let pieces = futures_util::stream::try_unfold((copied, 0), |(copied, at)| piece(copied, at));
-    let mut response = Body::from_stream(pieces).into_response();
+    let chunks = futures_util::stream::try_unfold((copied, 0), |(copied, at)| read_chunk(copied, at));
+    let mut response = Body::from_stream(chunks).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/vnd.sqlite3"));
     headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
@@ -95,12 +95,12 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
 }
 
 /// The chunk of a copy at offset `at`, and the next offset. `None` at the end.
-async fn piece(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
+async fn read_chunk(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
     let read = blocking::spawn(move || {
         let bytes = PIECE_BYTES.min(copied.copy.bytes().saturating_sub(at));
-        let mut piece = vec![0; usize::try_from(bytes).unwrap_or(0)];
-        let read = copied.copy.read_at(&mut piece, at);
-        read.map(|()| (bytes > 0).then(|| (Bytes::from(piece), (copied, at + bytes))))
+        let mut chunk = vec![0; usize::try_from(bytes).unwrap_or(0)];
+        let read = copied.copy.read_at(&mut chunk, at);
+        read.map(|()| (bytes > 0).then(|| (Bytes::from(chunk), (copied, at + bytes))))
     });
     read.await.map_err(io::Error::other)?.map_err(io::Error::other)
 }

@@ -104,7 +104,7 @@ struct DelBody {
     if_upd: Option<Ballot>,
 }
 
-/// The envelope of the response. `entries::answer` writes the results where the placeholder is.
+/// The envelope of the response. `entries::list_response` writes the results where the placeholder is.
 #[derive(Debug, Serialize)]
 struct ResultsBody {
     results: Placeholder,
@@ -156,8 +156,8 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         return Err(not_blind());
     }
     // The memory reservation for the response. It grows by the values that are read.
-    let mut share = caller.answer_share(&shard.org);
-    let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
+    let mut reservation = caller.answer_share(&shard.org);
+    let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
     // Only a batch without writes is cancelled if its client disconnects.
     let mut results = if is_get.contains(&false) { run.await } else { caller.presence().unless_left(run).await? };
     // Convert the collections that were read to their JSON form.
@@ -166,7 +166,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         caller.metrics().http.count_error(error.row().label);
     }
     let results = result_bodies(results, &is_get, caller.clock_offset());
-    Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, share))
+    Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, reservation))
 }
 
 fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, ApiError> {
@@ -218,7 +218,7 @@ pub(super) fn result_bodies(
 }
 
 fn result_body(result: Result<Outcome, ApiError>, is_get: bool, clock_offset: ClockOffset) -> ResultBody {
-    // `check` turns a write that was not applied into an error.
+    // `check_applied` turns a write that was not applied into an error.
     let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {

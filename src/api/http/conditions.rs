@@ -46,9 +46,9 @@ impl Conditions {
 
     /// Evaluates the conditions for a read that found version `upd`. They do not apply to a read that finds nothing (section 13.2.1).
     pub(super) fn of_read(&self, upd: Ballot) -> ReadVerdict {
-        if self.if_match.as_ref().is_some_and(|wanted| !wanted.have(upd)) {
+        if self.if_match.as_ref().is_some_and(|wanted| !wanted.contains(upd)) {
             ReadVerdict::Failed
-        } else if self.if_none_match.as_ref().is_some_and(|known| known.have(upd)) {
+        } else if self.if_none_match.as_ref().is_some_and(|known| known.contains(upd)) {
             ReadVerdict::NotModified
         } else {
             ReadVerdict::SendValue
@@ -82,7 +82,7 @@ impl Conditions {
 }
 
 impl TaggedVersions {
-    fn have(&self, upd: Ballot) -> bool {
+    fn contains(&self, upd: Ballot) -> bool {
         match self {
             Self::Any => true,
             Self::Listed(upds) => upds.contains(&upd),

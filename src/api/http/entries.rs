@@ -3,7 +3,7 @@
 //! A long response is encoded chunk by chunk, at the client's pace. So no step holds a thread for long, a disconnected client causes no
 //! more work, and memory holds only the values, not their encoding too. The response still has a `Content-Length`.
 //!
-//! The *envelope* is the part of a response around the list. The code calls it `frame`, which has nothing to do with the store's frames.
+//! The *envelope* is the part of a response around the list.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written};
 
 /// A chunk ends once it reaches this many bytes.
-const PIECE_BYTES_SOFT_MAX: usize = 256 * 1024;
+const CHUNK_BYTES_SOFT_MAX: usize = 256 * 1024;
 /// How MessagePack begins a list of up to 15 entries, of up to 65,535, and of more.
 const FIXARRAY: u8 = 0x90;
 const ARRAY_16: u8 = 0xdc;
@@ -35,10 +35,15 @@ pub(super) trait ListEntry: Serialize + Send + 'static {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Placeholder([(); 0]);
 
-/// Responds with the envelope `frame`, with `entries` in its [`Placeholder`]. The memory reservation `share` is released once the last
+/// Responds with `envelope`, with `entries` in its [`Placeholder`]. The memory reservation `reservation` is released once the last
 /// entry is encoded.
-pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl ListEntry>, share: Share) -> Response {
-    let begun = BodyChunks::new(format, frame, entries, share).and_then(BodyChunks::into_response);
+pub(super) fn answer(
+    format: Format,
+    envelope: &impl Serialize,
+    entries: Vec<impl ListEntry>,
+    reservation: Share,
+) -> Response {
+    let begun = BodyChunks::new(format, envelope, entries, reservation).and_then(BodyChunks::into_response);
     accept::varying(begun.unwrap_or_else(|why| {
         let detail = format!("the answer cannot be encoded: {why}");
         ApiError::Internal { detail, written: Written::Unknown }.into_response()
@@ -57,16 +62,16 @@ struct BodyChunks<T> {
 }
 
 impl<T: ListEntry> BodyChunks<T> {
-    fn new(format: Format, frame: &impl Serialize, entries: Vec<T>, share: Share) -> io::Result<Self> {
+    fn new(format: Format, envelope: &impl Serialize, entries: Vec<T>, reservation: Share) -> io::Result<Self> {
         let mut head = Vec::new();
-        format.write(&mut head, frame)?;
-        let no_gap = || io::Error::other("its frame has no place for the entries");
+        format.write(&mut head, envelope)?;
+        let no_placeholder = || io::Error::other("its frame has no place for the entries");
         // The envelope was encoded with an empty list. In JSON, split it after the `[`. In MessagePack, replace the empty list's header
         // with one that has the real length.
         let tail = match format {
-            Format::Json => head.split_off(memchr::memchr(b'[', &head).ok_or_else(no_gap)? + 1),
+            Format::Json => head.split_off(memchr::memchr(b'[', &head).ok_or_else(no_placeholder)? + 1),
             Format::MsgPack => {
-                head.pop_if(|last| *last == FIXARRAY).ok_or_else(no_gap)?;
+                head.pop_if(|last| *last == FIXARRAY).ok_or_else(no_placeholder)?;
                 match u32::try_from(entries.len()).map_err(io::Error::other)?.to_be_bytes() {
                     [0, 0, 0, count @ 0..16] => head.push(FIXARRAY | count),
                     [0, 0, high, low] => head.extend([ARRAY_16, high, low]),
@@ -75,7 +80,7 @@ impl<T: ListEntry> BodyChunks<T> {
                 Vec::new()
             }
         };
-        Ok(Self { format, head, entries: entries.into_iter(), tail, _share: share })
+        Ok(Self { format, head, entries: entries.into_iter(), tail, _share: reservation })
     }
 
     fn is_done(&self) -> bool {
@@ -84,7 +89,7 @@ impl<T: ListEntry> BodyChunks<T> {
 
     fn next_chunk(&mut self) -> io::Result<Vec<u8>> {
         let mut chunk = std::mem::take(&mut self.head);
-        while chunk.len() < PIECE_BYTES_SOFT_MAX
+        while chunk.len() < CHUNK_BYTES_SOFT_MAX
             && let Some(entry) = self.entries.next()
         {
             self.format.write(&mut chunk, &entry)?;
@@ -174,16 +179,16 @@ mod tests {
                 let mut whole = Vec::new();
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
-                let frame = Frame { is_good: true, entries: Placeholder::default() };
+                let envelope = Frame { is_good: true, entries: Placeholder::default() };
                 let mut chunks =
-                    BodyChunks::new(format, &frame, entries, Pool::new(PoolSpec::new("answers", 0), None).share())
+                    BodyChunks::new(format, &envelope, entries, Pool::new(PoolSpec::new("answers", 0), None).share())
                         .unwrap();
                 let mut all = vec![chunks.next_chunk().unwrap()];
                 assert_eq!(all[0].len() + chunks.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
                 while !chunks.is_done() {
                     all.push(chunks.next_chunk().unwrap());
                 }
-                assert!(all.iter().all(|chunk| chunk.len() < 2 * PIECE_BYTES_SOFT_MAX));
+                assert!(all.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES_SOFT_MAX));
                 assert!(all.concat() == whole, "{format:?}, {count}");
             }
         }

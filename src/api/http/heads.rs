@@ -48,9 +48,9 @@ impl Traffic {
 }
 
 /// A request under way: ends with its answer's body.
-struct Underway(Arc<Traffic>);
+struct InFlightRequest(Arc<Traffic>);
 
-impl Drop for Underway {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Ordering::Relaxed);
     }
@@ -62,7 +62,7 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
     answer: F,
 ) -> impl Future<Output = Result<Response<impl HttpBody<Data = Bytes, Error = axum::Error>>, Infallible>> {
     traffic.begun.fetch_add(1, Ordering::Relaxed);
-    let underway = Underway(traffic);
+    let underway = InFlightRequest(traffic);
     // Boxed, or every idle connection would hold memory for this future.
     Box::pin(async move {
         let mut answer = answer.await?;
@@ -85,7 +85,7 @@ pub(super) struct Tap<'a, S> {
     traffic: Arc<Traffic>,
     /// The request count at the last flush, if every response had been written by then. While it equals the current count, no request is in
     /// flight.
-    quiet_at: Option<u64>,
+    idle_at_request_count: Option<u64>,
     /// The error that replaces hyper's response. Once it is set, whatever hyper writes is discarded.
     refusal: Option<ApiError>,
     /// True once the request line of the current request has been read to its end.
@@ -104,7 +104,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         Self {
             inner,
             traffic,
-            quiet_at: Some(0),
+            idle_at_request_count: Some(0),
             refusal: None,
             has_line: false,
             unwritten: Bytes::new(),
@@ -120,12 +120,12 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
     }
 
     /// Detects a response that hyper generated itself, and prepares its replacement. `written` begins with the status line.
-    fn is_replaced(&mut self, written: &[u8]) -> bool {
+    fn intercept_hyper_response(&mut self, written: &[u8]) -> bool {
         if self.refusal.is_some() {
             return true;
         }
         // A request is in flight, so these bytes are a handler's response.
-        if self.quiet_at != Some(self.traffic.begun()) {
+        if self.idle_at_request_count != Some(self.traffic.begun()) {
             return false;
         }
         let own = String::from_utf8_lossy(written);
@@ -151,7 +151,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
 
     /// Reserves memory for the head read so far, before more is read. On error, the connection ends with an error response.
     fn count_head(&mut self) -> io::Result<()> {
-        if self.quiet_at != Some(self.traffic.begun()) || self.head_bytes <= self.longest_head_bytes {
+        if self.idle_at_request_count != Some(self.traffic.begun()) || self.head_bytes <= self.longest_head_bytes {
             return Ok(());
         }
         self.longest_head_bytes = self.head_bytes;
@@ -190,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.is_replaced(buf) {
+        if self.intercept_hyper_response(buf) {
             return Poll::Ready(Ok(buf.len()));
         }
         Pin::new(&mut *self.inner).poll_write(context, buf)
@@ -201,7 +201,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
         context: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_replaced(bufs.first().map_or(&[][..], |first| first)) {
+        if self.intercept_hyper_response(bufs.first().map_or(&[][..], |first| first)) {
             return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
         }
         Pin::new(&mut *self.inner).poll_write_vectored(context, bufs)
@@ -215,9 +215,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_unwritten(context))?;
         // If all responses are now written, the next bytes read begin a new request head.
-        let quiet_at = self.traffic.all_ended();
-        if quiet_at != self.quiet_at {
-            (self.quiet_at, self.has_line, self.head_bytes) = (quiet_at, false, 0);
+        let idle_at_request_count = self.traffic.all_ended();
+        if idle_at_request_count != self.idle_at_request_count {
+            (self.idle_at_request_count, self.has_line, self.head_bytes) = (idle_at_request_count, false, 0);
         }
         Pin::new(&mut *self.inner).poll_flush(context)
     }

@@ -23,7 +23,7 @@ fn check(request: &Request) -> Result<(), ApiError> {
     check_host(headers, request.version())?;
     check_target(request.uri())?;
     for coding in headers.get_all(CONTENT_ENCODING) {
-        if !is_each(coding, "identity") {
+        if !all_items_are(coding, "identity") {
             return Err(ApiError::UnsupportedMediaType(format!(
                 "Content-Encoding: {}: bodies are kept as they are; send it without this header, or decoded",
                 String::from_utf8_lossy(coding.as_bytes())
@@ -31,7 +31,7 @@ fn check(request: &Request) -> Result<(), ApiError> {
         }
     }
     // hyper decodes `chunked`, which comes last, and no other transfer coding.
-    if headers.get_all(TRANSFER_ENCODING).iter().any(|coding| !is_each(coding, "chunked")) {
+    if headers.get_all(TRANSFER_ENCODING).iter().any(|coding| !all_items_are(coding, "chunked")) {
         return Err(ApiError::NotSupported("Transfer-Encoding: want chunked and no other".to_owned()));
     }
     if request.method() == Method::PUT && headers.contains_key(CONTENT_RANGE) {
@@ -41,7 +41,7 @@ fn check(request: &Request) -> Result<(), ApiError> {
 }
 
 /// Whether every item of a comma-separated header is `word`.
-fn is_each(list: &HeaderValue, word: &str) -> bool {
+fn all_items_are(list: &HeaderValue, word: &str) -> bool {
     list.as_bytes().split(|byte| *byte == b',').all(|one| one.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
 }
 

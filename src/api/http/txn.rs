@@ -146,7 +146,7 @@ struct KeyBody {
     key: String,
 }
 
-/// The response's envelope. `entries::answer` encodes the results in place of the placeholder.
+/// The response's envelope. `entries::list_response` encodes the results in place of the placeholder.
 #[derive(Debug, Serialize)]
 struct TransactedBody {
     succeeded: bool,
@@ -185,17 +185,17 @@ pub(super) async fn handle(
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     // Build the response: complete the large collections, convert collections to JSON, and reserve memory for the values.
-    let (frame, mut results) = split_results(transacted, &is_get);
-    let mut share = caller.answer_share(&shard.org);
-    Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut share)).await;
+    let (envelope, mut results) = split_results(transacted, &is_get);
+    let mut reservation = caller.answer_share(&shard.org);
+    Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut reservation)).await;
     JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
     let mut results = result_bodies(results, &is_get, caller.clock_offset());
-    let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
+    let counted = reservation.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
     if !is_get.contains(&false) {
         counted?;
     }
-    Ok(entries::answer(answer_format, &frame, results, share))
+    Ok(entries::answer(answer_format, &envelope, results, reservation))
 }
 
 /// Replaces each large collection that a get has found, so far only its head row, by the full value. `gets` has the key of each operation
@@ -205,7 +205,7 @@ async fn assemble(
     mut assembler: VersionAssembler<'_>,
     gets: &[Option<Key>],
     results: &mut [Result<Outcome, ApiError>],
-    share: &mut Share,
+    reservation: &mut Share,
 ) {
     // Retain the pages of all collections first, because assembling one takes time in which the others may change.
     let found =
@@ -224,7 +224,7 @@ async fn assemble(
         };
         if let Ok(value) = &whole {
             bytes += value.as_bytes().len();
-            capacity = check_read(bytes).and_then(|()| share.resize(bytes));
+            capacity = check_read(bytes).and_then(|()| reservation.resize(bytes));
         }
         match capacity.clone().and(whole) {
             Ok(value) => row.value = value,

@@ -85,14 +85,14 @@ pub(super) struct JsonView<'a> {
     /// The size of all JSON made so far.
     bytes: usize,
     /// The reservation for those bytes. Each converted value holds a reference to it.
-    share: Option<Arc<Mutex<Share>>>,
+    reservation: Option<Arc<Mutex<Share>>>,
     /// After one value is refused, no more are converted.
     refusal: Option<ApiError>,
 }
 
 impl<'a> JsonView<'a> {
     pub(super) fn new(caller: &'a Caller, org: &'a Org) -> Self {
-        Self { caller, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
+        Self { caller, org, slice: Slice::default(), bytes: 0, reservation: None, refusal: None }
     }
 
     /// Replaces the bytes of a flat collection by its JSON. Its type and its expiry stay.
@@ -104,7 +104,7 @@ impl<'a> JsonView<'a> {
         Ok(())
     }
 
-    /// Like `show`, but leaves a paged collection as it is. Lists and watches omit its value, or each change would send the whole
+    /// Like `convert`, but leaves a paged collection as it is. Lists and watches omit its value, or each change would send the whole
     /// collection.
     pub(super) async fn show_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_paged() { Ok(()) } else { self.show(value).await }
@@ -154,8 +154,9 @@ impl<'a> JsonView<'a> {
             return Err(ApiError::too_large_to_assemble(kind));
         }
         self.bytes += json.len();
-        let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.caller.answer_share(self.org))));
-        share.lock().resize(self.bytes)?;
-        Ok(keeping(json, Arc::clone(share)))
+        let reservation =
+            self.reservation.get_or_insert_with(|| Arc::new(Mutex::new(self.caller.answer_share(self.org))));
+        reservation.lock().resize(self.bytes)?;
+        Ok(keeping(json, Arc::clone(reservation)))
     }
 }

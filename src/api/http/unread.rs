@@ -32,8 +32,8 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let (give_back, returned) = oneshot::channel();
-    let is_waiting = request.headers().contains_key(EXPECT);
-    let lend = |body| Body::new(Lent { body: Some(body), give_back: Some(give_back), is_waiting });
+    let awaits_continue = request.headers().contains_key(EXPECT);
+    let lend = |body| Body::new(ReturnedOnDrop { body: Some(body), give_back: Some(give_back), awaits_continue });
     let mut response = next.run(request.map(lend)).await;
     // The channel closes without a message if the handler has read the whole body.
     let has_ended = match returned.await {
@@ -60,15 +60,15 @@ async fn drain(mut body: Body) -> bool {
 }
 
 /// A body that is sent back to the middleware when it is dropped, unless it was read to the end.
-struct Lent {
+struct ReturnedOnDrop {
     body: Option<Body>,
     /// The way back to the middleware. It carries `None` if the rest of the body cannot be read.
     give_back: Option<oneshot::Sender<Option<Body>>>,
     /// The client is waiting for `100 Continue`, which the first poll of the body triggers. Until then it sends no body.
-    is_waiting: bool,
+    awaits_continue: bool,
 }
 
-impl HttpBody for Lent {
+impl HttpBody for ReturnedOnDrop {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -76,7 +76,7 @@ impl HttpBody for Lent {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.is_waiting = false;
+        self.awaits_continue = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(context);
         match &polled {
@@ -96,11 +96,11 @@ impl HttpBody for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for ReturnedOnDrop {
     fn drop(&mut self) {
         if let Some(give_back) = self.give_back.take() {
             // There is no receiver if the request itself was cancelled.
-            let _ = give_back.send(self.body.take().filter(|_| !self.is_waiting));
+            let _ = give_back.send(self.body.take().filter(|_| !self.awaits_continue));
         }
     }
 }

@@ -28,7 +28,7 @@ const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PortionOptions {
+struct ChunkOptions {
     #[serde(rename = "type")]
     kind: ValueType,
     offset: usize,
@@ -62,9 +62,9 @@ fn upload_in(uri: &Uri, timeout: Option<&str>, caller: &Caller) -> Result<Upload
     Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, caller)? })
 }
 
-/// `POST`: adds one chunk, which the code and the errors call a portion.
+/// `POST`: adds one chunk, which error messages call a portion.
 pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, ApiError> {
-    let PortionOptions { kind, offset, timeout } = request::query(request.uri())?;
+    let ChunkOptions { kind, offset, timeout } = request::query(request.uri())?;
     let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
     if kind.is_string() {
         return Err(ApiError::Invalid("type=string: want hash, list, set, zset or stream".to_owned()));
@@ -76,12 +76,12 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
     // `max` limits the parsed chunk. Its JSON may be several times as long, because of escapes.
     let sent = request::body(&caller, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
     let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, element_max);
-    let (portion, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
-    if portion.as_bytes().len() > max {
+    let (chunk, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
+    if chunk.as_bytes().len() > max {
         let why = format!("the portion takes more than {max} bytes; nothing was added: send fewer elements at once");
         return Err(ApiError::TooLarge(why));
     }
-    let length = Box::pin(caller.add_portion(&upload, offset, &portion)).await?;
+    let length = Box::pin(caller.add_portion(&upload, offset, &chunk)).await?;
     Ok(json(&json!({ "length": length })))
 }
 

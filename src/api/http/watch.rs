@@ -37,7 +37,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
-use super::entries::ListEntry as _;
 use super::kv::ItemBody;
 use super::request;
 use super::typed::JsonView;
@@ -45,7 +44,7 @@ use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
-use crate::api::execution::watch::WatchEvent;
+use crate::api::execution::watch::{WatchEvent, Watching};
 use crate::clock::ClockOffset;
 use crate::store::Item;
 use crate::store::feed::EventId;
@@ -54,7 +53,7 @@ use crate::types::ShardId;
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
 /// Bytes of a value that are encoded at once. A multiple of three, so that base64 needs no padding in between.
-const PIECE_BYTES: usize = 24 * 1024;
+const VALUE_CHUNK_BYTES: usize = 24 * 1024;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -83,36 +82,55 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         let why = "a watch tells what this node commits; consistency=quorum is not supported";
         return Err(ApiError::NotSupported(why.to_owned()));
     }
-    let begin = caller.watch(&shard, &options.prefix, since);
+    let starting = caller.watch(&shard, &options.prefix, since);
     let watching = match request::timeout(options.timeout.as_deref(), &caller)? {
-        Some(timeout) => tokio::time::timeout(timeout, begin).await.map_err(|_| ApiError::Timeout(Written::No))??,
-        None => begin.await?,
+        Some(timeout) => {
+            tokio::time::timeout(timeout, starting).await.map_err(|_| ApiError::Timeout(Written::No))??
+        }
+        None => starting.await?,
     };
-    // Each step waits for the next events and encodes them. The stream ends if the client leaves, or after an `error` event.
-    let parts = futures_util::stream::unfold(Some((watching, caller, shard)), |state| async {
-        let (mut watching, caller, shard) = state?;
-        let events = caller.presence().unless_left(watching.next()).await.ok()??;
-        Some(match shown(events, &caller, &shard).await {
-            Ok(events) => (written(events, caller.clock_offset()), Some((watching, caller, shard))),
-            Err(error) => (vec![WatchChunk::Text(error_event(&error))], None),
-        })
-    });
-    let parts = parts.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
+    let state = EventStream { watching, caller, shard };
+    let batches = futures_util::stream::unfold(Some(state), |state| async { state?.next_chunks().await });
+    let chunks = batches.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
-    Ok((headers, Body::from_stream(parts)).into_response())
+    Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
-/// The changes with their collections as JSON, if the client may still see them: its token may have been revoked meanwhile.
-async fn shown(
-    events: Result<Vec<WatchEvent>, ApiError>,
+/// The state of a response between two batches of events.
+struct EventStream {
+    watching: Watching,
+    caller: Caller,
+    shard: ShardId,
+}
+
+impl EventStream {
+    /// Waits for the next events. Returns their chunks, and the state after them unless they end the stream with an error. `None` if the
+    /// client has disconnected, or the watch has ended.
+    async fn next_chunks(mut self) -> Option<(Vec<WatchChunk>, Option<Self>)> {
+        let Ok(Some(events)) = self.caller.presence().unless_left(self.watching.next()).await else { return None };
+        let events = match events {
+            Ok(events) => authorize_and_convert(events, &self.caller, &self.shard).await,
+            Err(error) => Err(error),
+        };
+        Some(match events {
+            Ok(events) => (encode_events(events, self.caller.clock_offset()), Some(self)),
+            Err(error) => (vec![WatchChunk::Text(error_event(&error))], None),
+        })
+    }
+}
+
+/// Checks that the client may still read the shard, as its token may have been revoked. Then converts the events' collections to JSON.
+/// A *paged* collection, one that is too large for a single row, is not converted: its event has only its length.
+async fn authorize_and_convert(
+    mut events: Vec<WatchEvent>,
     caller: &Caller,
     shard: &ShardId,
 ) -> Result<Vec<WatchEvent>, ApiError> {
-    let (mut events, mut view) = (events?, JsonView::new(caller, &shard.org));
     caller.check(Want::Read(shard))?;
-    for change in &mut events {
-        if let WatchEvent::Put { value, .. } = change {
-            view.show_unless_paged(value).await?;
+    let mut converter = JsonView::new(caller, &shard.org);
+    for event in &mut events {
+        if let WatchEvent::Put { value, .. } = event {
+            converter.show_unless_paged(value).await?;
         }
     }
     Ok(events)
@@ -137,7 +155,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
 /// A part of the stream.
 enum WatchChunk {
     Text(Bytes),
-    /// Part of a large value. All watchers share these bytes until their clients have read them.
+    /// Part of a large value, not yet in base64. All watchers share these bytes until their clients have read them.
     Value(Bytes),
 }
 
@@ -154,47 +172,51 @@ impl WatchChunk {
 }
 
 /// Encodes events as Server-Sent Events. A large value becomes separate chunks, which are encoded only as the client reads them.
-fn written(events: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
-    let (mut out, mut parts) = (BytesMut::new(), Vec::new());
-    for events in events {
-        match events {
+fn encode_events(events: Vec<WatchEvent>, clock_offset: ClockOffset) -> Vec<WatchChunk> {
+    let (mut out, mut chunks) = (BytesMut::new(), Vec::new());
+    for event in events {
+        match event {
             WatchEvent::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             WatchEvent::SnapshotEnd(id) => {
                 out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes());
             }
             WatchEvent::Put { key, value, upd, id } => {
                 let mut item = ItemBody::new(Item { key, value: Some(value), upd }, clock_offset);
-                let large =
-                    item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
-                event(&mut out, "put", id, &item);
-                if let Some(large) = large {
+                let large_value = item.take_value_larger_than(VALUE_CHUNK_BYTES);
+                write_event(&mut out, "put", id, &item);
+                if let Some(large_value) = large_value {
                     // The event was written with an empty value. Split it between those two quotes, and put the value's chunks there. They
                     // are the last `""` in the output, as only numbers follow the value.
                     let offset = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
-                    parts.push(WatchChunk::Text(out.split_to(offset).freeze()));
-                    parts.extend(large.chunks(PIECE_BYTES).map(|piece| WatchChunk::Value(large.slice_ref(piece))));
+                    chunks.push(WatchChunk::Text(out.split_to(offset).freeze()));
+                    chunks.extend(
+                        large_value
+                            .chunks(VALUE_CHUNK_BYTES)
+                            .map(|chunk| WatchChunk::Value(large_value.slice_ref(chunk))),
+                    );
                 }
             }
             WatchEvent::Del { key, upd, id, has_expired } => {
                 let mut deleted = ItemBody::new(Item { key, value: None, upd }, clock_offset);
                 deleted.reason = has_expired.then_some("expired");
-                event(&mut out, "del", Some(id), &deleted);
+                write_event(&mut out, "del", Some(id), &deleted);
             }
             WatchEvent::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
         }
     }
-    parts.push(WatchChunk::Text(out.freeze()));
-    parts
+    chunks.push(WatchChunk::Text(out.freeze()));
+    chunks
 }
 
 /// The `error` event that ends a stream.
 fn error_event(error: &ApiError) -> Bytes {
     let mut out = BytesMut::new();
-    event(&mut out, "error", None, &error.problem());
+    write_event(&mut out, "error", None, &error.problem());
     out.freeze()
 }
 
-fn event(out: &mut BytesMut, name: &str, id: Option<EventId>, data: &impl Serialize) {
+/// Appends one event, with `data` as JSON.
+fn write_event(out: &mut BytesMut, name: &str, id: Option<EventId>, data: &impl Serialize) {
     out.put_slice(format!("event: {name}\n").as_bytes());
     if let Some(id) = id {
         out.put_slice(format!("id: {id}\n").as_bytes());
@@ -216,15 +238,15 @@ mod tests {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
         let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
         let mut sent = Vec::new();
-        for piece in written(
+        for chunk in encode_events(
             vec![WatchEvent::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2],
             ClockOffset::NONE,
         ) {
-            sent.push(piece.encoded().await.unwrap());
+            sent.push(chunk.encoded().await.unwrap());
         }
-        assert!(sent.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));
+        assert!(sent.iter().all(|chunk| chunk.len() < 2 * VALUE_CHUNK_BYTES));
         let mut whole = BytesMut::new();
-        event(&mut whole, "put", None, &ItemBody::new(Item { key, value: Some(value), upd }, ClockOffset::NONE));
+        write_event(&mut whole, "put", None, &ItemBody::new(Item { key, value: Some(value), upd }, ClockOffset::NONE));
         assert!(sent.concat() == whole.repeat(2));
     }
 }
