@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn the_first_line_determines_the_dialect() {
-        for (first, told) in [
+        for (first, expected) in [
             ("*", Some(Dialect::Resp)),
             ("PING\r\n", Some(Dialect::Resp)),
             ("get a\n", Some(Dialect::Resp)),
@@ -60,7 +60,7 @@ mod tests {
             ("P", None),
             ("GET /v1/orgs HTTP/1.1\r", None),
         ] {
-            assert_eq!(tell(first.as_bytes()), told, "{first:?}");
+            assert_eq!(tell(first.as_bytes()), expected, "{first:?}");
         }
         let long = |line: &str| tell(format!("{line}{}", "x".repeat(LINE_BYTES_MAX)).as_bytes());
         assert_eq!(long("PUT /"), Some(Dialect::Http));

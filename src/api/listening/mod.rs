@@ -1,7 +1,7 @@
 //! Accepts connections on the Unix socket and the TCP port, and hands each to its dialect.
 //!
 //! ```text
-//!   socket_file ──┬─► listener ──► buffered_stream ──► tls, if the port has it ──► dialect ──► HTTP or RESP
+//!   socket_file ──┬─► listener ──► graceful_stream ──► tls, if the port has it ──► dialect ──► buffered_stream ──► HTTP or RESP
 //!   port ─────────┘
 //! ```
 //!
@@ -11,6 +11,7 @@
 mod buffered_stream;
 pub(super) mod cancel;
 mod dialect;
+mod graceful_stream;
 pub(super) mod in_memory;
 pub(super) mod listener;
 pub(super) mod port;

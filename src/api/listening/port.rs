@@ -16,9 +16,9 @@ const KEEPALIVE: Duration = Duration::from_secs(300);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PortError {
-    /// Other machines could come in without a token.
+    /// The address is reachable from other machines, and the access rules do not require a token of them.
     #[error(
-        "[socket] listen = \"{0}\" is open to other machines: that takes rules of [access] with tokens, and none for anyone"
+        "[socket] listen = \"{0}\" is open to other machines: this requires an [access] rule with a token, and no rule that is open to every client"
     )]
     Unguarded(SocketAddr),
     /// The operating system refused to listen on this address.

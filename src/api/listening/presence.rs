@@ -5,7 +5,7 @@
 //!
 //! TCP cannot distinguish the two cases without sending data. So over TCP, end of input counts as disconnecting, as it does in Redis.
 //!
-//! So there are two tests. A client has *left* once no reply can reach it. It has [hung up](Presence::has_hung_up) once it has left or
+//! So there are two tests. A client has *left* once no reply can reach it. It has [hung up](Presence::has_ended_input) once it has left or
 //! ended its input, on any socket. The second is for a client in a blocking command, which ends its input to stop waiting.
 
 use std::io::ErrorKind;
@@ -71,13 +71,13 @@ impl Presence {
         self.until(Self::has_left, TCP_GRACE).await;
     }
 
-    /// Waits until [`Presence::has_hung_up`] holds.
+    /// Waits until [`Presence::has_ended_input`] holds.
     pub(in crate::api) async fn hung_up(&self) {
         self.until(Self::has_hung_up, Duration::ZERO).await;
     }
 
-    /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `is_so` holds.
-    async fn until(&self, is_so: fn(&Self) -> bool, tcp_grace: Duration) {
+    /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `condition` holds.
+    async fn until(&self, condition: fn(&Self) -> bool, tcp_grace: Duration) {
         let Self::Socket(socket) = self else { return std::future::pending().await };
         if let Some(socket) = socket.upgrade() {
             let _ = socket.input_ended().await;
@@ -85,7 +85,7 @@ impl Presence {
                 tokio::time::sleep(tcp_grace).await;
             }
         }
-        while !is_so(self) {
+        while !condition(self) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
@@ -126,7 +126,7 @@ mod tests {
         for is_half_closed_first in [false, true] {
             let (ours, mut theirs) = UnixStream::pair().unwrap();
             ours.writable().await.unwrap();
-            let writer = Arc::new(Socket::split(SocketStream::Left(ours)).1);
+            let writer = Arc::new(Socket::split(SocketStream::Unix(ours)).1);
             let presence = Presence::of(&writer);
             // Neither unread input nor a full socket is mistaken for a disconnect, or hides one.
             theirs.write_all(b"unread").await.unwrap();

@@ -15,15 +15,28 @@ use tokio::io::{Interest, Ready};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio_util::either::Either;
 
-pub(in crate::api) type SocketStream = Either<UnixStream, TcpStream>;
+/// An accepted connection.
+pub(in crate::api) enum SocketStream {
+    Unix(UnixStream),
+    Tcp(TcpStream),
+}
+
 pub(in crate::api) type ReadHalf = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
+
+/// The reading half, if the connection is over TCP.
+pub(super) fn tcp_reader(reader: &mut ReadHalf) -> Option<&mut tcp::OwnedReadHalf> {
+    match reader {
+        Either::Left(_) => None,
+        Either::Right(reader) => Some(reader),
+    }
+}
 
 /// A shareable handle to a connection, for everything except reading.
 #[derive(Debug)]
 pub(in crate::api) struct Socket {
     writer: Either<unix::OwnedWriteHalf, tcp::OwnedWriteHalf>,
     /// True if the node, not the client, has shut down the input.
-    is_deaf: AtomicBool,
+    is_input_shut_by_node: AtomicBool,
     pub(in crate::api) is_tls: AtomicBool,
 }
 
@@ -40,16 +53,16 @@ macro_rules! on_stream {
 impl Socket {
     pub(in crate::api) fn split(stream: SocketStream) -> (ReadHalf, Self) {
         let (reader, writer) = match stream {
-            Either::Left(stream) => {
+            SocketStream::Unix(stream) => {
                 let (reader, writer) = stream.into_split();
                 (Either::Left(reader), Either::Left(writer))
             }
-            Either::Right(stream) => {
+            SocketStream::Tcp(stream) => {
                 let (reader, writer) = stream.into_split();
                 (Either::Right(reader), Either::Right(writer))
             }
         };
-        (reader, Self { writer, is_deaf: AtomicBool::new(false), is_tls: AtomicBool::new(false) })
+        (reader, Self { writer, is_input_shut_by_node: AtomicBool::new(false), is_tls: AtomicBool::new(false) })
     }
 
     pub(super) fn is_tcp(&self) -> bool {
@@ -62,18 +75,19 @@ impl Socket {
         Some([writer.peer_addr().ok()?, writer.local_addr().ok()?])
     }
 
-    pub(super) fn is_deaf(&self) -> bool {
-        self.is_deaf.load(Ordering::Relaxed)
+    pub(super) fn is_input_shut_by_node(&self) -> bool {
+        self.is_input_shut_by_node.load(Ordering::Relaxed)
     }
 
     /// Shuts down the input. Data that has already arrived can still be read.
     pub(super) fn end_input(&self) {
-        self.is_deaf.store(true, Ordering::Relaxed);
+        self.is_input_shut_by_node.store(true, Ordering::Relaxed);
         // Fails only if the client has gone.
         let _ = SockRef::from(self).shutdown(Shutdown::Read);
     }
 
-    /// Waits until the input is shut down, however much of it is unread.
+    /// Waits until the input is shut down, however much of it is unread. On systems other than Linux, it also returns if there is
+    /// unread data, so check the result with `is_read_closed`.
     pub(in crate::api) async fn input_ended(&self) -> io::Result<Ready> {
         // A wait for `PRIORITY` (urgent data) also ends when the input is closed, but not when ordinary data arrives. The socket is not
         // registered for urgent data, so only the close ends it.
@@ -87,7 +101,7 @@ impl Socket {
     /// Whether the client, and not this node, has shut down the input. Does not wait.
     pub(super) fn has_client_ended_input(&self) -> bool {
         let known = tokio::task::unconstrained(self.input_ended()).now_or_never();
-        matches!(known, Some(Ok(ready)) if ready.is_read_closed()) && !self.is_deaf()
+        matches!(known, Some(Ok(ready)) if ready.is_read_closed()) && !self.is_input_shut_by_node()
     }
 
     pub(super) fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {

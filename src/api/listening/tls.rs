@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::buffered_stream::{GracefulStream, Incoming};
+use super::graceful_stream::{GracefulStream, Incoming};
 use crate::transport::port_identity::{PortIdentity, PortPem};
 use crate::transport::tls::Error;
 use crate::{blocking, telemetry};
@@ -35,11 +35,11 @@ impl PortTls {
     pub(in crate::api) fn load(files: PortIdentity) -> Result<(Arc<Self>, impl Future<Output = ()>), Error> {
         let pem = files.read()?;
         let this = Arc::new(Self { acceptor: RwLock::new(acceptor(&pem)?) });
-        Ok((Arc::clone(&this), this.follow(files, pem)))
+        Ok((Arc::clone(&this), this.reload_loop(files, pem)))
     }
 
     /// Rereads the certificate files regularly. If they become invalid, the previous certificate stays in use.
-    async fn follow(self: Arc<Self>, files: PortIdentity, mut used: PortPem) {
+    async fn reload_loop(self: Arc<Self>, files: PortIdentity, mut used: PortPem) {
         let (outdated, mut last_error) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
         loop {
             tokio::time::sleep(REREAD_EVERY).await;
