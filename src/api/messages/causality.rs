@@ -15,8 +15,8 @@ use crate::replication::Replicator;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 
-/// How many commits are remembered. Older ones need not be listed: they were announced to the peer before the newer ones, on the same
-/// link, so a peer that has the newer ones has those too.
+/// How many commits are remembered. A peer does not wait for older ones. It usually has them once it has the newer ones, because a node
+/// announces its commits in order.
 const REMEMBERED_MAX: usize = 4_096;
 /// The size limit of the list of newest commits that precedes one message.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
@@ -31,22 +31,29 @@ pub(super) struct KeyVersion(pub(super) ShardId, pub(super) Key, pub(super) Ball
 
 impl KeyVersion {
     pub(super) fn org(&self) -> &Org {
-        &self.0.org
+        let Self(shard, ..) = self;
+        &shard.org
     }
 
+    /// The approximate memory that this takes, in bytes.
     pub(super) fn weight(&self) -> usize {
-        size_of::<Self>() + self.1.as_str().len()
+        let Self(_, key, _) = self;
+        size_of::<Self>() + key.as_str().len()
     }
 
     /// Whether local reads see this version. A failing file counts as yes, because reads will not be answered from it.
-    async fn is_shown_by(&self, store: &Store) -> bool {
+    async fn is_visible_in(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
-        // `Ok(None)` means that the version is not known without waiting for the file. In that case read the row first, and ask again.
-        let mut known = if store.has_to_wait(shard, || vec![key.clone()]) { Ok(None) } else { store.known(shard, key) };
-        if matches!(known, Ok(None)) {
-            known = store.read_ahead(shard, vec![key.clone()]).await.and_then(|()| store.known(shard, key));
+        // `Ok(None)` means that the stored version is not known without waiting for the file. Then the row is read ahead first.
+        let would_block = store.has_to_wait(shard, || vec![key.clone()]);
+        let mut stored = if would_block { Ok(None) } else { store.known(shard, key) };
+        if matches!(stored, Ok(None)) {
+            stored = store.read_ahead(shard, vec![key.clone()]).await.and_then(|()| store.known(shard, key));
         }
-        known.ok().flatten().is_none_or(|stored| stored.ballot() >= *version)
+        match stored {
+            Ok(Some(stored)) => stored.ballot() >= *version,
+            Ok(None) | Err(_) => true,
+        }
     }
 }
 
@@ -57,29 +64,44 @@ pub(super) struct RecentCommits {
     committed: Notify,
 }
 
+/// The last `REMEMBERED_MAX` commits of all orgs. A commit's *position* is the number of commits before it.
 #[derive(Debug, Default)]
 struct CommitRing {
     versions: VecDeque<KeyVersion>,
     /// The number of commits so far.
     count: u64,
-    /// For each org, its latest commit that newer ones have pushed out of the history, and how many commits came before it.
-    pushed_out: KeyMap<Org, (u64, KeyVersion)>,
+    /// For each org, the latest of its commits that have left `versions`. Without this, a busy org could push out all commits of a quiet
+    /// one, whose next message would then wait for nothing.
+    evicted: KeyMap<Org, EvictedCommit>,
+}
+
+#[derive(Debug)]
+struct EvictedCommit {
+    position: u64,
+    version: KeyVersion,
 }
 
 impl CommitRing {
     fn push(&mut self, version: KeyVersion) {
-        // Keep the dropped commit aside, unless the next one is of the same org and so stands in for it.
-        if self.versions.len() == REMEMBERED_MAX
-            && let Some(oldest) = self.versions.pop_front()
-            && self.versions.front().is_none_or(|next| next.org() != oldest.org())
-        {
-            if self.pushed_out.len() == REMEMBERED_MAX {
-                self.pushed_out.clear();
-            }
-            self.pushed_out.insert(oldest.org().clone(), (self.count - REMEMBERED_MAX as u64, oldest));
+        if self.versions.len() == REMEMBERED_MAX {
+            self.evict_oldest();
         }
         self.versions.push_back(version);
         self.count += 1;
+    }
+
+    fn evict_oldest(&mut self) {
+        let Some(oldest) = self.versions.pop_front() else { return };
+        // Only an org's latest evicted commit is kept. If the next commit is of the same org, this one would soon be replaced.
+        if self.versions.front().is_some_and(|next| next.org() == oldest.org()) {
+            return;
+        }
+        // Bound the map, if very many orgs write.
+        if self.evicted.len() == REMEMBERED_MAX {
+            self.evicted.clear();
+        }
+        let position = self.count - REMEMBERED_MAX as u64;
+        self.evicted.insert(oldest.org().clone(), EvictedCommit { position, version: oldest });
     }
 }
 
@@ -95,15 +117,16 @@ impl Subscriber for RecentCommits {
 }
 
 impl RecentCommits {
-    /// The org's recent commits that a peer has not been sent yet, newest first. `listed` is the count of all commits at the previous call,
-    /// and is updated. `time` is the cluster's, in nanoseconds.
-    pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
-        let CommitRing { versions, count, pushed_out } = &*self.ring.lock();
-        // If the org's latest dropped commit was never sent, send it too. It stands for all earlier ones, which the peer got before it.
-        let older = pushed_out.get(org).filter(|(position, _)| *position >= *listed).map(|(_, version)| version);
-        // The number of commits, of all orgs, since the previous call.
-        let new = usize::try_from(count - std::mem::replace(listed, *count)).unwrap_or(usize::MAX);
-        let is_due = |KeyVersion(shard, _, version): &&KeyVersion| {
+    /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far. `time` is the
+    /// cluster's, in nanoseconds.
+    pub(super) fn take_since(&self, org: &Org, cursor: &mut u64, time: i64) -> Vec<KeyVersion> {
+        let ring = self.ring.lock();
+        let since = *cursor;
+        *cursor = ring.count;
+        let new_count = usize::try_from(ring.count - since).unwrap_or(usize::MAX);
+        let in_ring = ring.versions.iter().rev().take(new_count);
+        let evicted = ring.evicted.get(org).filter(|commit| commit.position >= since).map(|commit| &commit.version);
+        let is_recent_in_org = |KeyVersion(shard, _, version): &&KeyVersion| {
             shard.org == *org && version.nanos() >= time.saturating_sub(nanos(AGE_MAX))
         };
         let mut bytes = 0;
@@ -111,12 +134,12 @@ impl RecentCommits {
             bytes += version.weight();
             bytes <= LISTED_BYTES_MAX
         };
-        versions.iter().rev().take(new).chain(older).filter(is_due).take_while(fits).cloned().collect()
+        in_ring.chain(evicted).filter(is_recent_in_org).take_while(fits).cloned().collect()
     }
 
-    /// Records a peer's commits, so that they precede the messages that this node forwards. Only those of shards that this node does not
-    /// hold are added. The others were [waited for](Self::shown), and so are recorded already, as this node's own commits.
-    pub(super) fn adopt(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
+    /// Records a peer's commits, for a voter that forwards that peer's messages to other observers. Commits of shards that this node holds
+    /// are skipped: it has waited for them, and so has recorded them already.
+    pub(super) fn add_from_peer(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
         // The store may show a commit before `on_commit` has been called with it. Wait until it has been.
         replicator.wait_for_subscribers();
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.holds(shard)) {
@@ -124,13 +147,13 @@ impl RecentCommits {
         }
     }
 
-    /// Waits until this node's local reads show a peer's commits.
-    pub(super) async fn shown(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
+    /// Waits until a peer's commits are visible to this node's local reads.
+    pub(super) async fn wait_until_visible(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
         // Wait only for shards that this node holds. The first read of any other shard fetches it from a majority.
         for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.holds(shard)) {
             loop {
                 let committed = self.committed.notified();
-                if version.is_shown_by(store).await {
+                if version.is_visible_in(store).await {
                     break;
                 }
                 committed.await;
@@ -154,9 +177,13 @@ mod tests {
 
     #[test]
     fn each_recent_commit_of_the_org_is_listed_once() {
-        let (recent, acme, mut listed) = (RecentCommits::default(), Org::parse("acme").unwrap(), 0);
+        let (recent, acme, mut cursor) = (RecentCommits::default(), Org::parse("acme").unwrap(), 0);
         let mut list = || -> Vec<_> {
-            recent.list(&acme, &mut listed, NOW).iter().map(|KeyVersion(_, key, _)| key.as_str().to_owned()).collect()
+            recent
+                .take_since(&acme, &mut cursor, NOW)
+                .iter()
+                .map(|KeyVersion(_, key, _)| key.as_str().to_owned())
+                .collect()
         };
         // "a" is a minute old, which is within `AGE_MAX`. "old" is beyond it, and "b" is another org's.
         let slow = NOW - nanos(Duration::from_secs(60));
@@ -173,6 +200,10 @@ mod tests {
         // An org's last commit is still listed, once, after another org's commits have pushed it out of the ring.
         commit(&recent, "acme", "price", NOW);
         (0..2 * REMEMBERED_MAX).for_each(|_| commit(&recent, "other", "k", NOW));
-        assert_eq!((list(), list().len()), (vec!["price".to_owned()], 0), "whatever other orgs commit");
+        assert_eq!(
+            (list(), list().len()),
+            (vec!["price".to_owned()], 0),
+            "listed once, although other orgs have filled the ring"
+        );
     }
 }

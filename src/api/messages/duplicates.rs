@@ -5,7 +5,7 @@
 //! A *path* is the peer that a copy arrives from: the publishing node itself, or a voter that forwards between observers. Every voter
 //! forwards, so an observer gets several copies.
 //!
-//! A *call* is one stream from a peer (`relay.rs`). A path that has just started, or has a new call, may begin in mid-sequence. Delivering
+//! A peer's messages arrive on one *stream* (`relay.rs`). A path that is new, or has a new stream, may begin in mid-sequence. Delivering
 //! its message 9 while 7 and 8 are in transit on an older path would make those two look like duplicates. So a forwarded copy from such a
 //! path is dropped as long as another path works, because that path will bring the same message in order.
 
@@ -17,7 +17,7 @@ use crate::types::{KeyMap, NodeId, Org};
 
 /// How long a path counts as working after its last message. On each of its two hops, the next message may be held for up to `WAIT_MAX`,
 /// until the writes that preceded it have arrived.
-const WORKS_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
+const PATH_ACTIVE_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
 /// No copy of a message arrives this much later than another.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// The most pairs of publishing node and org that are tracked. Beyond it, the half that has been silent longest is dropped.
@@ -30,14 +30,22 @@ pub(super) struct MessageId {
     pub(super) origin: u64,
     /// Rises with each message of that process.
     pub(super) number: u64,
-    /// The number of the call on which a voter received the message, or 0 if it comes directly. Messages may be lost between two calls.
-    pub(super) call: u32,
+    /// The id of the stream on which a voter received the message, or 0 if it comes directly. Messages may be lost between two streams.
+    #[serde(rename = "call")]
+    pub(super) stream_id: u32,
+}
+
+impl MessageId {
+    /// Whether this copy comes straight from the publishing node, and not through a voter.
+    pub(super) fn is_direct(self) -> bool {
+        self.stream_id == 0
+    }
 }
 
 #[derive(Debug)]
 struct MessagePath {
     peer: NodeId,
-    call: u32,
+    stream_id: u32,
     /// The number of its last message, and when that came.
     last: u64,
     at: Duration,
@@ -72,16 +80,16 @@ impl DuplicateFilter {
         // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
         // starts when either end becomes a voter, and the voters then stop forwarding.
         // So drop the copy if it was forwarded, does not continue an in-sync path, and another in-sync path was active recently.
-        let leaves_gap = id.call != 0
-            && !before.is_some_and(|path| path.call == id.call && is_in_sync(&path))
-            && paths.iter().any(|other| is_in_sync(other) && now < other.at + WORKS_FOR);
-        paths.push(MessagePath { peer: peer.clone(), call: id.call, last: id.number, at: now });
+        let leaves_gap = !id.is_direct()
+            && !before.is_some_and(|path| path.stream_id == id.stream_id && is_in_sync(&path))
+            && paths.iter().any(|other| is_in_sync(other) && now < other.at + PATH_ACTIVE_FOR);
+        paths.push(MessagePath { peer: peer.clone(), stream_id: id.stream_id, last: id.number, at: now });
         let is_new = id.number > *delivered && !leaves_gap;
         (*delivered, *at) = (if is_new { id.number } else { *delivered }, now);
         is_new
     }
 
-    /// Drops the paths through `peer`, whose call has ended.
+    /// Drops the paths through `peer`, whose stream has ended.
     pub(super) fn end_paths(&mut self, peer: &NodeId) {
         self.sources.values_mut().for_each(|source| source.paths.retain(|path| path.peer != *peer));
     }
@@ -116,7 +124,7 @@ mod tests {
             let arrive = |step| {
                 let path = (order >> step & 1) as usize;
                 let (peer, number) = (NodeId::parse(["a", "b"][path]).unwrap(), *left[path].next().unwrap());
-                let id = MessageId { origin: 0, number, call: 1 };
+                let id = MessageId { origin: 0, number, stream_id: 1 };
                 filter.is_new(Duration::ZERO, &peer, id, &Org::parse("acme").unwrap()).then_some(number)
             };
             (0..steps).filter_map(arrive).collect()
@@ -138,10 +146,10 @@ mod tests {
     #[test]
     fn a_new_path_takes_over_from_one_that_has_ended_or_is_silent() {
         let ([a, b], org) = (["a", "b"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
-        let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { origin: 0, number, call: 1 });
-        assert!(filter.is_new(Duration::ZERO, &a, id(1), &org) && filter.is_new(WORKS_FOR, &b, id(5), &org));
+        let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { origin: 0, number, stream_id: 1 });
+        assert!(filter.is_new(Duration::ZERO, &a, id(1), &org) && filter.is_new(PATH_ACTIVE_FOR, &b, id(5), &org));
         filter.end_paths(&b);
-        assert!(filter.is_new(WORKS_FOR, &a, MessageId { call: 2, ..id(9) }, &org));
+        assert!(filter.is_new(PATH_ACTIVE_FOR, &a, MessageId { stream_id: 2, ..id(9) }, &org));
     }
 
     /// An observer that becomes a voter must not drop direct messages to wait for copies that are no longer forwarded.
@@ -149,7 +157,8 @@ mod tests {
     fn the_direct_path_takes_over_at_once() {
         let ([voter, publisher], org) =
             (["a", "web"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
-        let (mut filter, id) = (DuplicateFilter::default(), |number, call| MessageId { origin: 0, number, call });
+        let (mut filter, id) =
+            (DuplicateFilter::default(), |number, stream_id| MessageId { origin: 0, number, stream_id });
         assert!(filter.is_new(Duration::ZERO, &voter, id(1, 7), &org));
         assert!(filter.is_new(Duration::ZERO, &publisher, id(2, 0), &org));
         assert!(!filter.is_new(Duration::ZERO, &voter, id(2, 7), &org));

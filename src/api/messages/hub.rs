@@ -1,11 +1,12 @@
 //! The pub/sub hub of one node. It routes messages between local publishers, local subscribers and peers.
 //!
-//! A *topic* is a channel or a pattern. Each local subscriber has a *mailbox*, and each peer a *send queue*, which the relay (`relay.rs`)
-//! streams to it. Methods that take a `Slice` add their CPU cost to it, so that the calling task knows when to yield.
+//! - A *topic* is a channel or a pattern. Its *audience* is its subscribers, here and on other nodes.
+//! - Each local subscriber has a *mailbox*. Each peer has a *send queue*, which the relay (`relay.rs`) streams to it.
+//! - A *mark* is a numbered item in that queue. The peer confirms it once it has processed everything before it.
+//! - A `Slice` counts the CPU work of the calling task, in *steps*, so that the task knows when to yield.
 //!
-//! Observers are not connected to each other, so every voter forwards messages between them, and the receiver drops the duplicates. A
-//! *call* is the stream on which one peer's items arrive. A *mark* is a numbered item that the receiver confirms once it has processed all
-//! before it.
+//! In a large cluster, observers are not connected to each other. So every voter forwards messages between them, and the receiver drops
+//! the duplicates.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,33 +19,34 @@ use parking_lot::{Mutex, RwLock};
 use super::causality::RecentCommits;
 use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Posted, Publication};
-use super::remote::{CountOf, RemoteTopics};
-use super::routes::{Routes, Subscribed};
-use super::send_queue::{PeerQueue, RelayItem};
+use super::remote::{RemoteTopics, SubscriberSource};
+use super::routes::{MatchingTopics, Routes};
+use super::send_queue::{CommitSource, PeerQueue, RelayItem};
 use super::table::{By, Topic, TopicEntry};
 use crate::api::admission::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::admission::pool::Pool;
 use crate::api::admission::pools::Pools;
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
-use crate::store::Store;
 use crate::types::{NodeId, ShardId};
 
 /// How many patterns of a namespace may share the prefix before their first wildcard. Each is tried on every message with that prefix.
 const PATTERNS_ALIKE_MAX: usize = 4096;
 /// How many topics are scanned each time the lock is taken.
-const PAGE_TOPICS: usize = 512;
+const TOPICS_PER_PAGE: usize = 512;
 /// The cost of one change to the subscription table, in *steps*, the unit of work that a `Slice` counts.
 const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
+/// The cost of counting one pattern that has the same prefix.
+const PATTERN_STEPS: usize = 32;
 
 #[derive(Debug)]
 pub(crate) struct Hub {
     routes: RwLock<Routes>,
     /// The id of the last message. Locked while the next message goes into the send queues, so that all queues have the same order.
-    last: Mutex<MessageId>,
+    last_id: Mutex<MessageId>,
     duplicates: Mutex<DuplicateFilter>,
     /// Accounts for the messages in all mailboxes.
-    bytes: Arc<Pool>,
+    mailbox_memory: Arc<Pool>,
     /// The limit on the bytes of messages queued for one peer.
     send_queue_bytes_max: usize,
     /// The versions that this node committed last. They are sent ahead of a message, so that it does not overtake those writes.
@@ -64,9 +66,9 @@ impl Hub {
         let remote = RemoteTopics::new(Arc::clone(&pools.peer_subscriptions));
         Arc::new(Self {
             routes: RwLock::new(Routes::new(remote)),
-            last: Mutex::new(MessageId { origin: rand::random(), ..MessageId::default() }),
+            last_id: Mutex::new(MessageId { origin: rand::random(), ..MessageId::default() }),
             duplicates: Mutex::default(),
-            bytes: Arc::clone(&pools.mailboxes),
+            mailbox_memory: Arc::clone(&pools.mailboxes),
             send_queue_bytes_max: memory.peer_messages,
             commits: Arc::default(),
         })
@@ -75,23 +77,23 @@ impl Hub {
     /// Queues the message for the local subscribers, and for the peers that want it.
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
-        let found = routes.matching(&message.channel, slice)?;
-        let (mut id, mut is_congested) = (self.last.lock(), false);
+        let matches = routes.matching(&message.channel, slice)?;
+        let (mut id, mut is_congested) = (self.last_id.lock(), false);
         id.number += 1;
         // Queue the message for each peer that has subscribers, or forwards to some. `id` stays locked to keep one order in all queues.
         for (peer, send_queue) in &routes.send_queues {
-            if let Some(deliveries) = routes.deliveries_through(peer, &found) {
+            if let Some(deliveries) = routes.deliveries_via(peer, &matches) {
                 is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
                 slice.spend(deliveries * ITEM_STEPS);
             }
         }
         drop(id);
-        self.post(message, &found, slice);
-        let subscribers = found.iter().map(|(_, audience)| routes.count(audience)).sum();
+        self.deliver_locally(message, &matches, slice);
+        let subscribers = matches.iter().map(|(_, audience)| routes.subscriber_count(audience)).sum();
         Ok(Published { subscribers, is_congested })
     }
 
-    /// Publishes messages whose [subscriber count](Self::reach) was determined earlier.
+    /// Publishes messages whose subscriber count was determined earlier.
     pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
         let mut slice = Slice::default();
         for message in messages {
@@ -105,15 +107,15 @@ impl Hub {
     /// How many subscribers a message would reach now.
     pub(in crate::api) fn reach(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
         let routes = self.routes.read();
-        Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.count(audience)).sum())
+        Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.subscriber_count(audience)).sum())
     }
 
-    /// Puts the message into the mailbox of each local subscriber in `found`.
-    fn post(&self, message: Publication, found: &Subscribed<'_>, slice: &mut Slice) {
-        let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
+    /// Puts the message into the mailbox of each local subscriber in `matches`.
+    fn deliver_locally(&self, message: Publication, matches: &MatchingTopics<'_>, slice: &mut Slice) {
+        let deliveries: usize = matches.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
-        let posted = Posted::new(message, deliveries, &self.bytes);
-        for (topic, audience) in found {
+        let posted = Posted::new(message, deliveries, &self.mailbox_memory);
+        for (topic, audience) in matches {
             for mailbox in &audience.local {
                 let pattern = (topic.by == By::Pattern).then(|| topic.name.clone());
                 mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
@@ -130,10 +132,10 @@ impl Hub {
     ) -> Result<(), ApiError> {
         let mut routes = self.routes.write();
         let is_new_pattern = topic.by == By::Pattern && routes.table.get(topic).is_none();
-        // Count the patterns with the same *stem*, the prefix before the first wildcard.
-        let alike = if is_new_pattern { routes.table.of_stem(topic).count() } else { 0 };
-        slice.spend(CHANGE_STEPS + topic.weight() + alike * 32);
-        if alike >= PATTERNS_ALIKE_MAX {
+        // Count the patterns with the same prefix before their first wildcard.
+        let same_prefix_count = if is_new_pattern { routes.table.of_stem(topic).count() } else { 0 };
+        slice.spend(CHANGE_STEPS + topic.weight() + same_prefix_count * PATTERN_STEPS);
+        if same_prefix_count >= PATTERNS_ALIKE_MAX {
             return Err(ApiError::Busy(format!(
                 "a namespace may have {PATTERNS_ALIKE_MAX} patterns that are the same up to their first wildcard; put what differs first"
             )));
@@ -156,7 +158,7 @@ impl Hub {
     /// The number of subscribers of exactly this channel or pattern, on all nodes.
     pub(in crate::api) fn subscribers(&self, topic: &Topic) -> usize {
         let routes = self.routes.read();
-        routes.table.get(topic).map_or(0, |audience| routes.count(audience))
+        routes.table.get(topic).map_or(0, |audience| routes.subscriber_count(audience))
     }
 
     /// The topics that have subscribers on any node. The lock is taken for one page of topics at a time.
@@ -165,10 +167,10 @@ impl Hub {
         let mut next = Some(Bound::Included(first.clone()));
         let pages = std::iter::from_fn(move || {
             let mut page = Vec::new();
-            next = self.visit(next.take()?.as_ref(), |_, (topic, _)| page.push(topic.clone()));
+            next = self.visit_page(next.take()?.as_ref(), |_, (topic, _)| page.push(topic.clone()));
             Some(page)
         });
-        pages.flatten().take_while(move |topic| topic.is_beside(&first))
+        pages.flatten().take_while(move |topic| topic.has_same_scope_and_kind(&first))
     }
 }
 
@@ -176,7 +178,7 @@ impl Hub {
 impl Hub {
     /// Opens a send queue for the peer, replacing any earlier one. With `commits`, the queue also tells the peer of this node's recent
     /// commits.
-    pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<PeerQueue> {
+    pub(super) fn open(&self, peer: &NodeId, commits: Option<CommitSource>) -> Arc<PeerQueue> {
         let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, commits));
         self.routes.write().open(peer, Arc::clone(&send_queue));
         send_queue
@@ -188,24 +190,24 @@ impl Hub {
     }
 
     /// Announces one page of this node's subscriptions on a new send queue. Returns where the next page starts.
-    pub(super) fn introduce(
+    pub(super) fn announce_page(
         &self,
         peer: &NodeId,
         send_queue: &Arc<PeerQueue>,
         from: Bound<&Topic>,
     ) -> Option<Bound<Topic>> {
-        self.visit(from, |routes, entry| routes.introduce(peer, send_queue, entry))
+        self.visit_page(from, |routes, entry| routes.announce_topic(peer, send_queue, entry))
     }
 
     /// Calls `visit` for one page of topics, starting at `from`. Returns where the next page starts, or `None` at the end.
-    fn visit(
+    fn visit_page(
         &self,
         from: Bound<&Topic>,
         mut visit: impl FnMut(&Routes, TopicEntry<'_, Arc<Mailbox>>),
     ) -> Option<Bound<Topic>> {
         let routes = self.routes.read();
         let mut entries = routes.table.from(from);
-        entries.by_ref().take(PAGE_TOPICS).for_each(|entry| visit(&routes, entry));
+        entries.by_ref().take(TOPICS_PER_PAGE).for_each(|entry| visit(&routes, entry));
         entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
     }
 
@@ -213,12 +215,11 @@ impl Hub {
     pub(crate) async fn set_voters(&self, me: &NodeId, voters: Vec<NodeId>) {
         let mut next = self.routes.write().set_voters(me, voters).then_some(Bound::Unbounded);
         while let Some(from) = next {
-            next = self.visit(from.as_ref(), |routes, (topic, audience)| {
+            next = self.visit_page(from.as_ref(), |routes, (topic, audience)| {
                 if !audience.remote.is_empty() {
-                    routes.notify_observers(
-                        topic,
-                        routes.send_queues.iter().filter(|(_, send_queue)| send_queue.is_current()),
-                    );
+                    let recipients =
+                        routes.send_queues.iter().filter(|(_, send_queue)| send_queue.supports_forwarding());
+                    routes.notify_observers(topic, recipients);
                 }
             });
             tokio::task::yield_now().await;
@@ -230,22 +231,29 @@ impl Hub {
         self.routes.read().forwards_for(peer)
     }
 
-    /// Processes an item that arrived from `peer` at `now`, on the call numbered `call`.
-    pub(super) fn take_in(&self, now: Duration, peer: &NodeId, call: u32, item: RelayItem, slice: &mut Slice) {
+    /// Processes an item that arrived from `peer` at `now`, on the stream `stream_id`.
+    pub(super) fn on_item(&self, now: Duration, peer: &NodeId, stream_id: u32, item: RelayItem, slice: &mut Slice) {
         match item {
+            // A message from an older node. It has no id, because nobody forwards it.
             RelayItem::Message(message) => {
-                if let Ok(found) = self.routes.read().matching(&message.channel, slice) {
-                    self.post(message, &found, slice);
+                if let Ok(matches) = self.routes.read().matching(&message.channel, slice) {
+                    self.deliver_locally(message, &matches, slice);
                 }
             }
-            RelayItem::Numbered(message, id) => self.receive(now, peer, call, message, id, slice),
-            RelayItem::Subscribers(topic, count) => self.set_remote(peer, CountOf::Peer, &topic, count, slice),
+            // A message with an id, of which several copies may arrive.
+            RelayItem::Numbered(message, id) => self.receive(now, peer, stream_id, message, id, slice),
+            // The number of the peer's own subscribers.
+            RelayItem::Subscribers(topic, count) => self.set_remote(peer, SubscriberSource::Peer, &topic, count, slice),
+            // The number of subscribers to which the peer, a voter, forwards this node's messages.
             RelayItem::OtherObservers(topic, count) => {
-                self.set_remote(peer, CountOf::OtherObservers, &topic, count, slice);
+                self.set_remote(peer, SubscriberSource::OtherObservers, &topic, count, slice);
             }
-            RelayItem::Overflow(is_so) => self.routes.write().set_overflowing(peer, is_so),
+            // Whether the peer, a voter, lacks the memory to track all topics, and so needs every message.
+            RelayItem::Overflow(is_overflowing) => self.routes.write().set_overflowing(peer, is_overflowing),
             RelayItem::Confirmed(mark) => {
-                self.routes.read().send_queues.get(peer).into_iter().for_each(|send_queue| send_queue.confirm(mark));
+                if let Some(send_queue) = self.routes.read().send_queues.get(peer) {
+                    send_queue.confirm(mark);
+                }
             }
             // The relay handles these.
             RelayItem::Mark(_) | RelayItem::Commits(_) => {}
@@ -253,25 +261,32 @@ impl Hub {
     }
 
     /// Delivers a peer's message unless it is a duplicate. A voter also forwards an observer's message to the other observers.
-    fn receive(&self, now: Duration, peer: &NodeId, call: u32, message: Publication, id: MessageId, slice: &mut Slice) {
+    fn receive(
+        &self,
+        now: Duration,
+        peer: &NodeId,
+        stream_id: u32,
+        message: Publication,
+        id: MessageId,
+        slice: &mut Slice,
+    ) {
         let routes = self.routes.read();
-        let Ok(found) = routes.matching(&message.channel, slice) else { return };
-        // A message is never forwarded twice, as two nodes may each consider the other an observer.
-        // `id.call` is 0 only if the message comes straight from its publishing node.
-        if id.call == 0 && routes.forwards_for(peer) {
+        let Ok(matches) = routes.matching(&message.channel, slice) else { return };
+        // Only a direct copy is forwarded. Otherwise two nodes that each consider the other an observer could forward it in a loop.
+        if id.is_direct() && routes.forwards_for(peer) {
             for (other, send_queue) in routes.observers().filter(|(other, _)| *other != peer) {
-                if let Some(deliveries) = routes.deliveries_at(other, &found) {
-                    send_queue.put_message(message.clone(), MessageId { call, ..id }, deliveries);
+                if let Some(deliveries) = routes.deliveries_at(other, &matches) {
+                    send_queue.put_message(message.clone(), MessageId { stream_id, ..id }, deliveries);
                     slice.spend(ITEM_STEPS);
                 }
             }
         }
-        // A message can arrive by several paths, such as through each voter. Only messages with a local subscriber come by all of them, so
-        // only those are deduplicated. The lock is held during delivery, or the next message could overtake this one on another path.
-        if found.iter().any(|(_, audience)| !audience.local.is_empty()) {
+        // Copies of a message may arrive through several voters. The duplicate filter tracks only messages that have a local subscriber,
+        // because only those are sent here on every path. It stays locked during delivery, so that the next message cannot overtake.
+        if matches.iter().any(|(_, audience)| !audience.local.is_empty()) {
             let mut duplicates = self.duplicates.lock();
             if duplicates.is_new(now, peer, id, &message.channel.scope.org) {
-                self.post(message, &found, slice);
+                self.deliver_locally(message, &matches, slice);
             }
         }
     }
@@ -284,37 +299,36 @@ impl Hub {
             others.map(|(_, send_queue)| Arc::clone(send_queue)).collect()
         };
         join_all(others.iter().map(|send_queue| send_queue.flush())).await;
-        self.routes
-            .read()
-            .send_queues
-            .get(peer)
-            .into_iter()
-            .for_each(|send_queue| send_queue.put(RelayItem::Confirmed(mark)));
+        if let Some(send_queue) = self.routes.read().send_queues.get(peer) {
+            send_queue.put(RelayItem::Confirmed(mark));
+        }
     }
 
     /// Records a subscriber count that a peer has announced.
-    fn set_remote(&self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32, slice: &mut Slice) {
+    fn set_remote(&self, peer: &NodeId, source: SubscriberSource, topic: &Topic, count: u32, slice: &mut Slice) {
         let mut routes = self.routes.write();
         slice.spend(CHANGE_STEPS + topic.weight() + routes.send_queues.len() * ITEM_STEPS);
-        routes.set_remote(peer, of, topic, count);
+        routes.set_remote(peer, source, topic, count);
     }
 
-    /// Forgets the subscribers of a peer whose stream has ended.
-    pub(super) async fn forget(&self, peer: &NodeId) {
-        self.routes.write().forget(peer);
+    /// Removes the subscribers of a peer whose stream has ended.
+    pub(super) async fn remove_subscribers_of(&self, peer: &NodeId) {
+        self.routes.write().clear_overflow_of(peer);
         self.duplicates.lock().end_paths(peer);
         let (mut next, mut slice) = (Some(Bound::Unbounded), Slice::default());
         while let Some(from) = next {
             // Collect one page of the peer's topics under the read lock, then set their counts to zero.
             let mut counted = Vec::new();
-            next = self.visit(from.as_ref(), |_, (topic, audience)| {
-                for (of, counts) in [(CountOf::Peer, &audience.remote), (CountOf::OtherObservers, &audience.forwarded)]
-                {
-                    counted.extend(counts.contains_key(peer).then(|| (of, topic.clone())));
+            next = self.visit_page(from.as_ref(), |_, (topic, audience)| {
+                if audience.remote.contains_key(peer) {
+                    counted.push((SubscriberSource::Peer, topic.clone()));
+                }
+                if audience.forwarded.contains_key(peer) {
+                    counted.push((SubscriberSource::OtherObservers, topic.clone()));
                 }
             });
-            for (of, topic) in counted {
-                self.set_remote(peer, of, &topic, 0, &mut slice);
+            for (source, topic) in counted {
+                self.set_remote(peer, source, &topic, 0, &mut slice);
                 slice.pause(0).await;
             }
             tokio::task::yield_now().await;
@@ -338,7 +352,8 @@ mod tests {
             hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
             !send_queue.take().unwrap().is_empty()
         };
-        let subscribe = |name, count| hub.set_remote(&peer, CountOf::Peer, &topic(name), count, &mut Slice::default());
+        let subscribe =
+            |name, count| hub.set_remote(&peer, SubscriberSource::Peer, &topic(name), count, &mut Slice::default());
         for name in ["1", "2", "3", "3"] {
             subscribe(name, 1);
         }
@@ -348,7 +363,7 @@ mod tests {
         subscribe("3", 0);
         assert!(is_sent("2") && !is_sent("3"));
         subscribe("4", 1);
-        hub.forget(&peer).await;
+        hub.remove_subscribers_of(&peer).await;
         assert!(pools.peer_subscriptions.taken() == 0 && !is_sent("4"));
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::queue::WeighedQueue;
+use super::queue::ByteCountedQueue;
 use super::table::Topic;
 use crate::api::admission::pool::Pool;
 use crate::api::error::ApiError;
@@ -15,7 +15,7 @@ use crate::telemetry;
 
 /// One subscriber's messages may take the size of the pool (the node's budget for all waiting messages) divided by this. Without a memory
 /// limit that is 32 MiB, as in Redis.
-const SUBSCRIBER_PART: usize = 8;
+const SUBSCRIBER_SHARE_DIVISOR: usize = 8;
 /// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
 /// A subscriber waits briefly to batch its messages, but only until this many bytes are queued.
@@ -49,7 +49,7 @@ impl Posted {
         let bytes = message.weight() + deliveries * size_of::<Delivery>();
         total.add(bytes);
         let excess = total.excess().saturating_sub(bytes);
-        let ahead_bytes_max = bytes_max(total.max() / SUBSCRIBER_PART, excess);
+        let ahead_bytes_max = bytes_max(total.max() / SUBSCRIBER_SHARE_DIVISOR, excess);
         Arc::new(Self { message, total: Arc::clone(total), bytes, ahead_bytes_max })
     }
 }
@@ -89,7 +89,7 @@ pub(in crate::api) struct Mailbox {
 
 #[derive(Debug, Default)]
 struct Deliveries {
-    queue: WeighedQueue<Delivery>,
+    queue: ByteCountedQueue<Delivery>,
     /// The limit that the subscriber exceeded, if it was cut off.
     cut_at: Option<usize>,
 }

@@ -3,21 +3,21 @@
 use std::collections::VecDeque;
 
 /// A queue that has become empty keeps capacity for this many items.
-const KEPT_MAX: usize = 256;
+const RETAINED_CAPACITY_MAX: usize = 256;
 
 #[derive(Debug)]
-pub(super) struct WeighedQueue<T> {
+pub(super) struct ByteCountedQueue<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
 }
 
-impl<T> Default for WeighedQueue<T> {
+impl<T> Default for ByteCountedQueue<T> {
     fn default() -> Self {
         Self { items: VecDeque::new(), bytes: 0 }
     }
 }
 
-impl<T> WeighedQueue<T> {
+impl<T> ByteCountedQueue<T> {
     pub(super) fn len(&self) -> usize {
         self.items.len()
     }
@@ -34,7 +34,7 @@ impl<T> WeighedQueue<T> {
     /// Removes the oldest items until they add up to `bytes_soft_max`. The last one may exceed that limit.
     pub(super) fn take(&mut self, bytes_soft_max: usize) -> Vec<T> {
         let left = self.bytes.saturating_sub(bytes_soft_max);
-        let mut taken = Vec::with_capacity(self.len().min(KEPT_MAX));
+        let mut taken = Vec::with_capacity(self.len().min(RETAINED_CAPACITY_MAX));
         while self.bytes > left
             && let Some((item, bytes)) = self.items.pop_front()
         {
@@ -42,7 +42,7 @@ impl<T> WeighedQueue<T> {
             taken.push(item);
         }
         if self.items.is_empty() {
-            self.items.shrink_to(KEPT_MAX);
+            self.items.shrink_to(RETAINED_CAPACITY_MAX);
         }
         taken
     }

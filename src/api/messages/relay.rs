@@ -6,6 +6,9 @@
 //!
 //! A message must not overtake earlier writes. So the sender puts the versions of its latest *commits* before the message, and the receiver
 //! holds the message until its own reads show them (`causality.rs`, `held.rs`). The `Hub` is this node's pub/sub state.
+//!
+//! A sender that needs to know that its items were processed, such as a new subscription, queues a *mark*. The receiver confirms the
+//! mark once it has processed everything before it.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -20,7 +23,7 @@ use tokio::task::JoinSet;
 use super::causality::WAIT_MAX;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
-use super::send_queue::{PeerQueue, RelayItem};
+use super::send_queue::{CommitSource, PeerQueue, RelayItem};
 use crate::api::admission::budget::Slice;
 use crate::api::execution::service::Service;
 use crate::transport::{Call, CallError, Transport};
@@ -50,15 +53,17 @@ pub(crate) fn serve_peers(
 async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
     let (hub, mut streams) = (&service.messages, JoinSet::new());
     while let Some(call) = calls.recv().await {
+        // Discard the tasks of streams that have ended.
         while streams.try_join_next().is_some() {}
         if call.request == REQUEST || call.request == OLDER_REQUEST {
             // Older nodes are not sent the versions of commits.
-            let commits = (call.request == REQUEST).then(|| (Arc::clone(&hub.commits), Arc::clone(service.store())));
+            let commits = (call.request == REQUEST)
+                .then(|| CommitSource { recent: Arc::clone(&hub.commits), store: Arc::clone(service.store()) });
             let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node, commits));
             streams.spawn(async move {
                 tokio::select! {
                     biased;
-                    _ = stream(&hub, &call.node, &send_queue, &call.answers) => {}
+                    _ = send_batches(&hub, &call.node, &send_queue, &call.answers) => {}
                     () = call.answers.closed() => {}
                 }
                 hub.close(&send_queue);
@@ -71,12 +76,17 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
 
 /// Sends the peer its send queue in batches, until either end closes. This node's existing subscriptions are announced page by page in
 /// between.
-async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
+async fn send_batches(
+    hub: &Hub,
+    peer: &NodeId,
+    send_queue: &Arc<PeerQueue>,
+    answers: &mpsc::Sender<Bytes>,
+) -> Option<()> {
     // Where the next page of subscriptions to announce starts. `None` once all are announced.
     let mut unannounced = Some(Bound::Unbounded);
     loop {
         if !send_queue.is_congested() {
-            unannounced = unannounced.and_then(|from| hub.introduce(peer, send_queue, from.as_ref()));
+            unannounced = unannounced.and_then(|from| hub.announce_page(peer, send_queue, from.as_ref()));
         }
         let batch = send_queue.take()?;
         if !batch.is_empty() {
@@ -91,36 +101,38 @@ async fn stream(hub: &Hub, peer: &NodeId, send_queue: &Arc<PeerQueue>, answers: 
     }
 }
 
-/// Keeps a call open to each connected peer. `news` changes when a peer connects, and ends with the node.
+/// Keeps a call open to each connected peer. `peers_changed` changes when a peer connects, and ends with the node.
 pub(crate) async fn follow_peers<T>(
     service: Arc<Service>,
     transport: Arc<dyn Transport>,
-    mut news: watch::Receiver<T>,
+    mut peers_changed: watch::Receiver<T>,
 ) {
     let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
     loop {
         for link in transport.links().into_iter().filter(|link| called.insert(link.node.clone())) {
-            calls.spawn(follow(Arc::clone(&service), Arc::clone(&transport), link.node));
+            calls.spawn(call_peer(Arc::clone(&service), Arc::clone(&transport), link.node));
         }
         tokio::time::sleep(CHECK_PAUSE).await;
         tokio::select! {
             Some(ended) = calls.join_next() => {
-                for peer in std::iter::once(ended).chain(std::iter::from_fn(|| calls.try_join_next())).flatten() {
+                // These peers are called again in the next pass, if they are still connected.
+                let also_ended = std::iter::from_fn(|| calls.try_join_next());
+                for peer in std::iter::once(ended).chain(also_ended).flatten() {
                     called.remove(&peer);
                 }
             }
-            news = news.changed() => if news.is_err() { return },
+            changed = peers_changed.changed() => if changed.is_err() { return },
         }
     }
 }
 
 /// Receives one peer's traffic, falling back to the older request if the peer refuses the current one. Returns `peer` when that ends.
-async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
+async fn call_peer(service: Arc<Service>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
     for request in [REQUEST, OLDER_REQUEST] {
         let Ok(answers) = transport.call(&peer, Bytes::from_static(request)).await else { return peer };
-        let StreamEnd { has_heard, is_refused } = listen(&service, &peer, answers).await;
-        if has_heard {
-            service.messages.forget(&peer).await;
+        let StreamEnd { has_received_batch, is_refused } = listen(&service, &peer, answers).await;
+        if has_received_batch {
+            service.messages.remove_subscribers_of(&peer).await;
         }
         if !is_refused {
             return peer;
@@ -133,67 +145,114 @@ async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: Node
 #[derive(Default)]
 struct StreamEnd {
     /// At least one batch arrived, so the peer may have subscriptions to remove.
-    has_heard: bool,
+    has_received_batch: bool,
     /// The peer refused the request: its answer was not a batch.
     is_refused: bool,
 }
 
-/// Processes the batches of one call until it has ended and no message is held any more. A *mark* is a numbered item that the peer wants
-/// confirmed once everything before it is processed.
+/// Processes the batches of one call until it has ended and no message is held any more.
 async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
-    // `held` queues the messages that must not overtake earlier writes, and `waits` has the running waits for those writes. Each pass of
-    // the loop takes one event (a confirmation sent, a wait ended, a batch received), and carries out the `steps` that `held` yields for
-    // it.
-    let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
-    let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
-    // The call's random number goes into the ids of the messages that this node forwards. It lets other observers notice that this stream
-    // was restarted. 0 is reserved for "not forwarded".
-    let (hub, call) = (&service.messages, rand::random_range(1..=u32::MAX));
+    let mut listener = PeerListener::new(service, peer);
+    let mut commit_waits = FuturesUnordered::new();
     // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
-    let (mut confirming, mut mark) = (FuturesUnordered::new(), None);
+    let mut confirming = FuturesUnordered::new();
     loop {
-        if confirming.is_empty() {
-            confirming.extend(mark.take().map(|mark| hub.confirm(peer, mark)));
+        if confirming.is_empty()
+            && let Some(mark) = listener.unconfirmed_mark.take()
+        {
+            confirming.push(service.messages.confirm(peer, mark));
         }
         tokio::select! {
             biased;
-            Some(()) = confirming.next(), if is_open => {}
-            Some(wait) = waits.next() => held.release(&wait, &mut steps),
-            answer = answers.recv(), if is_open => match answer.and_then(Result::ok).map(|answer| messagepack::decode::<Vec<RelayItem>>(&answer)) {
-                Some(Ok(batch)) => {
-                    let now = service.monotonic();
-                    batch.into_iter().for_each(|item| held.push(item, now, &mut steps));
-                    end.has_heard = true;
-                }
-                // The call has ended (`None`), or the answer is no batch, which is how a peer refuses the request.
-                other => (is_open, end.is_refused) = (false, other.is_some()),
-            },
-            else => return end,
+            Some(()) = confirming.next(), if listener.is_open => {}
+            Some(wait) = commit_waits.next() => listener.held.release(&wait, &mut listener.steps),
+            answer = answers.recv(), if listener.is_open => listener.on_answer(answer),
+            else => return listener.end,
         }
-        let now = service.monotonic();
-        for step in steps.drain(..) {
+        listener.run_steps(|wait| commit_waits.push(wait_for_commits(service, peer, wait))).await;
+    }
+}
+
+/// The receiving side of one call.
+struct PeerListener<'a> {
+    service: &'a Service,
+    peer: &'a NodeId,
+    /// A random id of this call, never 0. A voter adds it to the messages that it forwards between observers, so that their receivers
+    /// notice if the call was restarted (`duplicates.rs`).
+    stream_id: u32,
+    /// The messages that wait for earlier writes.
+    held: HeldMessages,
+    /// What `held` has asked for, and `run_steps` has yet to do.
+    steps: Vec<RelayStep>,
+    slice: Slice,
+    /// The latest mark that was reached, if its confirmation has not begun.
+    unconfirmed_mark: Option<u64>,
+    is_open: bool,
+    end: StreamEnd,
+}
+
+impl<'a> PeerListener<'a> {
+    fn new(service: &'a Service, peer: &'a NodeId) -> Self {
+        Self {
+            service,
+            peer,
+            stream_id: rand::random_range(1..=u32::MAX),
+            held: HeldMessages::new(service.memory().peer_messages / 4),
+            steps: Vec::new(),
+            slice: Slice::default(),
+            unconfirmed_mark: None,
+            is_open: true,
+            end: StreamEnd::default(),
+        }
+    }
+
+    /// Takes the call's next answer, or its end.
+    fn on_answer(&mut self, answer: Option<Result<Bytes, CallError>>) {
+        let Some(Ok(answer)) = answer else {
+            self.is_open = false;
+            return;
+        };
+        // A peer refuses the request by answering with something that is not a batch.
+        let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
+            self.is_open = false;
+            self.end.is_refused = true;
+            return;
+        };
+        let now = self.service.monotonic();
+        for item in batch {
+            self.held.push(item, now, &mut self.steps);
+        }
+        self.end.has_received_batch = true;
+    }
+
+    /// Carries out the pending steps. `start_wait` is called for each new wait for commits.
+    async fn run_steps(&mut self, mut start_wait: impl FnMut(CommitWait)) {
+        let now = self.service.monotonic();
+        for step in self.steps.drain(..) {
             match step {
-                RelayStep::TakeIn(RelayItem::Mark(number)) => mark = Some(number),
-                RelayStep::TakeIn(item) => hub.take_in(now, peer, call, item, &mut slice),
-                RelayStep::Wait(wait) => waits.push(wait_for_commits(service, peer, wait)),
-                // Too much was held, so a wait for commits was cut short.
-                RelayStep::Early => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
+                RelayStep::Process(RelayItem::Mark(mark)) => self.unconfirmed_mark = Some(mark),
+                RelayStep::Process(item) => {
+                    self.service.messages.on_item(now, self.peer, self.stream_id, item, &mut self.slice)
+                }
+                RelayStep::Wait(wait) => start_wait(wait),
+                RelayStep::WaitCutShort => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
             }
-            // Yields if `take_in` has used up the time slice.
-            slice.pause(0).await;
+            // Yields if the item has used up the time slice.
+            self.slice.pause(0).await;
         }
     }
 }
 
 /// Waits, for a bounded time, until local reads show the commits that precede a message.
 async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) -> CommitWait {
-    let shown = service.messages.commits.shown(&wait.versions, service.store(), &*service.replicator);
-    if tokio::time::timeout((wait.arrived + WAIT_MAX).saturating_sub(service.monotonic()), shown).await.is_err() {
+    let visible = service.messages.commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator);
+    let time_left = (wait.arrived + WAIT_MAX).saturating_sub(service.monotonic());
+    if tokio::time::timeout(time_left, visible).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
     }
     // This voter forwards the peer's messages to other observers, which must wait for the same commits.
     if service.messages.forwards_for(peer) {
-        service.messages.commits.adopt(&wait.versions, &*service.replicator);
+        service.messages.commits.add_from_peer(&wait.versions, &*service.replicator);
     }
     wait
 }
@@ -221,7 +280,7 @@ mod tests {
                     (send_queue.clone(), Publication { channel: channel.clone(), payload: "m".into() });
                 tokio::spawn(async move { send_queue.put_message(message, Default::default(), 1) });
             }
-            stream(&hub, &peer, &send_queue, &answers).await
+            send_batches(&hub, &peer, &send_queue, &answers).await
         });
         let mut sizes = Vec::new();
         while sizes.iter().sum::<usize>() < PUBLISHERS {

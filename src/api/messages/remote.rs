@@ -14,7 +14,7 @@ use crate::types::NodeId;
 
 /// Whose subscribers a peer has counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum CountOf {
+pub(super) enum SubscriberSource {
     /// The peer's own subscribers.
     Peer,
     /// The subscribers on other observers, to which the peer, a voter, forwards messages.
@@ -44,10 +44,17 @@ impl RemoteTopics {
     }
 
     /// Sets the peer's number of subscribers of the topic. A topic's memory counts once, however many peers have it.
-    pub(super) fn set<C>(&mut self, table: &mut TopicTable<C>, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
+    pub(super) fn set<C>(
+        &mut self,
+        table: &mut TopicTable<C>,
+        peer: &NodeId,
+        source: SubscriberSource,
+        topic: &Topic,
+        count: u32,
+    ) {
         let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(Audience::has_remote);
         let (was_counted, hash) =
-            (is_counted(table), self.hasher.hash_one((of, &topic.scope, topic.by as u8, &topic.name)));
+            (is_counted(table), self.hasher.hash_one((source, &topic.scope, topic.by as u8, &topic.name)));
         // A new topic that does not fit becomes unlisted. Only this pool's own limit is checked, not that of the larger pool it belongs to:
         // a burst of requests can fill that one, and the topic would stay unlisted long after the burst.
         if count > 0 && !was_counted && self.pool.taken() + topic.weight() > self.pool.max() {
@@ -59,7 +66,7 @@ impl RemoteTopics {
             self.forget_unlisted(peer);
         }
         table.change(topic, |audience| {
-            let counts = if of == CountOf::Peer { &mut audience.remote } else { &mut audience.forwarded };
+            let counts = if source == SubscriberSource::Peer { &mut audience.remote } else { &mut audience.forwarded };
             counts.remove(peer);
             counts.extend((count > 0).then(|| (peer.clone(), count)));
         });

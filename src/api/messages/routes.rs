@@ -1,17 +1,19 @@
 //! Pub/sub routing: which peers get a message, and to which peers a subscription is announced.
 //!
-//! Observers (members without a vote) are not connected to each other, so voters forward messages between them. A voter *overflows* if it
-//! lacks the memory to track all topics of its observers. The observers then send it every message.
+//! In a large cluster, observers (members without a vote) are not connected to each other. So voters *forward* messages between them. A
+//! voter *overflows* if it lacks the memory to track all topics of its observers. The observers then send it every message.
 //!
-//! A *topic* is a channel or a pattern. Its `Audience` has the subscribers on this node (`local`), each peer's own count (`remote`), and
-//! each voter's count of the subscribers on other observers (`forwarded`). A send queue `is_current` if its peer is new enough to support
-//! forwarding.
+//! A *topic* is a channel or a pattern. Its `Audience` has three kinds of subscribers:
+//!
+//! - `local`: those on this node.
+//! - `remote`: for each peer, the number on that peer.
+//! - `forwarded`: for each voter, the number on the other observers, to which it forwards this node's messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::mailbox::Mailbox;
-use super::remote::{CountOf, RemoteTopics};
+use super::remote::{RemoteTopics, SubscriberSource};
 use super::send_queue::{PeerQueue, RelayItem};
 use super::table::{Audience, Topic, TopicEntry, TopicTable};
 use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
@@ -22,33 +24,32 @@ use crate::types::NodeId;
 const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
 
 /// The topics that match one message, each with its subscribers.
-pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
+pub(super) type MatchingTopics<'a> = [TopicEntry<'a, Arc<Mailbox>>];
 
 /// The routing state. It is under one lock, so that a peer receives the changes of a topic in order.
 #[derive(Debug)]
 pub(super) struct Routes {
     pub(super) table: TopicTable<Arc<Mailbox>>,
     pub(super) send_queues: BTreeMap<NodeId, Arc<PeerQueue>>,
-    /// Enters the topics of peers into `table`. A peer whose topics do not all fit `wants_all` messages.
+    /// Limits the memory of the peers' topics in `table`. If some topic of a peer does not fit, that peer is sent every message.
     remote: RemoteTopics,
     voters: Vec<NodeId>,
     is_voter: bool,
     /// The voters that cannot track all of their observers' topics, and so want every message.
-    overflowing: BTreeSet<NodeId>,
+    overflowing_voters: BTreeSet<NodeId>,
     /// Whether this node is such a voter, as last announced to the observers.
     is_overflowing: bool,
 }
 
 impl Routes {
     pub(super) fn new(remote: RemoteTopics) -> Self {
-        let (send_queues, voters, overflowing) = Default::default();
         Self {
             table: TopicTable::new(),
-            send_queues,
+            send_queues: BTreeMap::new(),
             remote,
-            voters,
+            voters: Vec::new(),
             is_voter: false,
-            overflowing,
+            overflowing_voters: BTreeSet::new(),
             is_overflowing: false,
         }
     }
@@ -58,15 +59,15 @@ impl Routes {
         let has_changed = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
         self.announce_overflow();
-        self.share_bounds();
+        self.divide_queue_limit();
         has_changed
     }
 
     /// The send queues of all observers together get the limit of one queue.
-    fn share_bounds(&self) {
+    fn divide_queue_limit(&self) {
         let others = self.observers().count().saturating_sub(1);
         for (peer, send_queue) in &self.send_queues {
-            send_queue.share_with(if self.voters.contains(peer) { 0 } else { others });
+            send_queue.set_sibling_count(if self.voters.contains(peer) { 0 } else { others });
         }
     }
 
@@ -75,9 +76,11 @@ impl Routes {
         self.is_voter && !self.voters.contains(peer)
     }
 
-    /// The send queues of the observers that can deduplicate messages.
+    /// The send queues of the observers, except those too old to take part in forwarding.
     pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
-        self.send_queues.iter().filter(|(peer, send_queue)| send_queue.is_current() && !self.voters.contains(peer))
+        self.send_queues
+            .iter()
+            .filter(|(peer, send_queue)| send_queue.supports_forwarding() && !self.voters.contains(peer))
     }
 
     /// The subscribed topics that match `channel`. The work counts against the caller's time `slice`. Fails if the patterns take too long
@@ -88,9 +91,9 @@ impl Routes {
         slice: &mut Slice,
     ) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>>>, ApiError> {
         let budget = Budget::of_steps(MATCH_STEPS_MAX);
-        let found = self.table.matching(channel, &budget);
+        let matches = self.table.matching(channel, &budget);
         slice.spend(MATCH_STEPS_MAX - budget.steps_left());
-        found.map_err(|_| {
+        matches.map_err(|_| {
             ApiError::TooLarge(format!(
                 "the subscribed patterns take more than {MATCH_STEPS_MAX} steps over this channel's name, so nothing was published: \
                  use a shorter name, or fewer or simpler patterns"
@@ -106,51 +109,47 @@ impl Routes {
         }
     }
 
-    /// The number of a topic's subscribers on all nodes. A voter's `forwarded` count includes any observers that this node is connected to
-    /// itself, so the two counts of observers are not added.
-    pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
-        // All voters report the same observers, so take the largest report, not the sum. A voter counts the observers itself.
-        let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
+    /// The number of a topic's subscribers on all nodes.
+    pub(super) fn subscriber_count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
         // Count only the voters that can be sent a message. A peer gets its send queue when it calls this node (`relay.rs`), and its
         // subscriptions may arrive before that.
-        let reached = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
-        let on_voters: usize = reached.map(|voter| audience.at(voter)).sum();
-        audience.local.len() + on_voters + self.on_observers(audience).max(forwarded)
+        let reachable_voters = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
+        let on_reachable_voters: usize = reachable_voters.map(|voter| audience.at(voter)).sum();
+        // Observers can be counted in two ways: by their own reports, if they are connected to this node, or by a voter's report. Both
+        // may cover the same observers, so the larger count is taken. A voter relies on the observers' own reports.
+        let reported_by_observers = self.count_on_observers(audience);
+        let reported_by_voters = if self.is_voter { 0 } else { forwarded_count(audience) };
+        audience.local.len() + on_reachable_voters + reported_by_observers.max(reported_by_voters)
     }
 
-    fn on_voters(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
-        self.voters.iter().map(|voter| audience.at(voter)).sum()
-    }
-
-    fn on_observers(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
-        audience.remote.values().map(|count| *count as usize).sum::<usize>() - self.on_voters(audience)
+    /// The subscribers that observers have announced to this node themselves.
+    fn count_on_observers(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
+        let on_all_peers: usize = audience.remote.values().map(|count| *count as usize).sum();
+        let on_voters: usize = self.voters.iter().map(|voter| audience.at(voter)).sum();
+        on_all_peers - on_voters
     }
 
     /// How many subscribers of a message the peer has, or `None` if the peer is not to get the message.
-    pub(super) fn deliveries_at(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
-        let there = found.iter().map(|(_, audience)| audience.at(peer)).sum();
-        (there > 0 || self.remote.wants_all(peer)).then_some(there)
+    pub(super) fn deliveries_at(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
+        let on_peer = matches.iter().map(|(_, audience)| audience.at(peer)).sum();
+        (on_peer > 0 || self.remote.wants_all(peer)).then_some(on_peer)
     }
 
     /// Like `deliveries_at`, for a message published on this node. It also counts the subscribers on other observers, to which the peer may
     /// have to forward the message.
-    pub(super) fn deliveries_through(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
-        let forwarded: usize = found
-            .iter()
-            .filter_map(|(_, audience)| audience.forwarded.values().max())
-            .map(|count| *count as usize)
-            .sum();
+    pub(super) fn deliveries_via(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
+        let forwarded: usize = matches.iter().map(|(_, audience)| forwarded_count(audience)).sum();
         // An observer sends to every peer if other observers subscribe, or if an overflowing voter cannot tell whether they do.
-        let is_forwarded = (forwarded > 0 || !self.overflowing.is_empty()) && !self.is_voter;
-        let there = self.deliveries_at(peer, found);
-        if is_forwarded { Some(there.unwrap_or(0) + forwarded) } else { there }
+        let is_forwarded = (forwarded > 0 || !self.overflowing_voters.is_empty()) && !self.is_voter;
+        let on_peer = self.deliveries_at(peer, matches);
+        if is_forwarded { Some(on_peer.unwrap_or(0) + forwarded) } else { on_peer }
     }
 
-    /// Records a subscriber count that a peer has announced: its own (`CountOf::Peer`), or that of the other observers. A voter passes an
-    /// observer's change on to the other observers.
-    pub(super) fn set_remote(&mut self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
-        self.remote.set(&mut self.table, peer, of, topic, count);
-        if of == CountOf::Peer && self.forwards_for(peer) {
+    /// Records a subscriber count that a peer has announced: its own (`SubscriberSource::Peer`), or that of the other observers. A voter
+    /// passes an observer's change on to the other observers.
+    pub(super) fn set_remote(&mut self, peer: &NodeId, source: SubscriberSource, topic: &Topic, count: u32) {
+        self.remote.set(&mut self.table, peer, source, topic, count);
+        if source == SubscriberSource::Peer && self.forwards_for(peer) {
             self.notify_observers(topic, self.observers().filter(|(other, _)| *other != peer));
             self.announce_overflow();
         }
@@ -163,16 +162,17 @@ impl Routes {
         recipients: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
     ) {
         let audience = self.table.get(topic);
-        let all = audience.map_or(0, |audience| self.on_observers(audience));
+        let on_all_observers = audience.map_or(0, |audience| self.count_on_observers(audience));
         for (peer, send_queue) in recipients {
             // The subscribers on all observers but the peer itself. Zero if this node does not forward for the peer.
-            let others = audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| all - audience.at(peer));
+            let others =
+                audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| on_all_observers - audience.at(peer));
             send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
         }
     }
 
     /// Announces one topic on a new send queue.
-    pub(super) fn introduce(
+    pub(super) fn announce_topic(
         &self,
         peer: &NodeId,
         send_queue: &Arc<PeerQueue>,
@@ -181,41 +181,50 @@ impl Routes {
         if !audience.local.is_empty() {
             send_queue.put(RelayItem::subscribers(topic, audience.local.len()));
         }
-        if self.forwards_for(peer) && send_queue.is_current() && self.on_observers(audience) > 0 {
+        if self.forwards_for(peer) && send_queue.supports_forwarding() && self.count_on_observers(audience) > 0 {
             self.notify_observers(topic, std::iter::once((peer, send_queue)));
         }
     }
 
     /// Sets the peer's send queue, replacing any earlier one.
     pub(super) fn open(&mut self, peer: &NodeId, send_queue: Arc<PeerQueue>) {
-        if self.is_overflowing && send_queue.is_current() {
+        if self.is_overflowing && send_queue.supports_forwarding() {
             send_queue.put(RelayItem::Overflow(true));
         }
-        if let Some(before) = self.send_queues.insert(peer.clone(), send_queue) {
-            before.close();
+        if let Some(replaced) = self.send_queues.insert(peer.clone(), send_queue) {
+            replaced.close();
         }
-        self.share_bounds();
+        self.divide_queue_limit();
     }
 
     /// Announces to the peers that this node has begun or ceased to overflow, if it has.
     fn announce_overflow(&mut self) {
-        let is_so = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
-        if std::mem::replace(&mut self.is_overflowing, is_so) != is_so {
-            let recipients = self.send_queues.values().filter(|send_queue| send_queue.is_current());
-            recipients.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_so)));
+        let is_overflowing = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
+        if self.is_overflowing != is_overflowing {
+            self.is_overflowing = is_overflowing;
+            let recipients = self.send_queues.values().filter(|send_queue| send_queue.supports_forwarding());
+            recipients.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_overflowing)));
         }
     }
 
     /// Records that a voter has announced the start or the end of its overflow.
-    pub(super) fn set_overflowing(&mut self, voter: &NodeId, is_so: bool) {
-        self.overflowing.remove(voter);
-        self.overflowing.extend(is_so.then(|| voter.clone()));
+    pub(super) fn set_overflowing(&mut self, voter: &NodeId, is_overflowing: bool) {
+        if is_overflowing {
+            self.overflowing_voters.insert(voter.clone());
+        } else {
+            self.overflowing_voters.remove(voter);
+        }
     }
 
-    /// Drops what the peer has announced, other than its topics.
-    pub(super) fn forget(&mut self, peer: &NodeId) {
+    /// Ends both reasons for sending every message to a peer: that its topics did not fit here, and that it overflows itself.
+    pub(super) fn clear_overflow_of(&mut self, peer: &NodeId) {
         self.remote.forget_unlisted(peer);
-        self.overflowing.remove(peer);
+        self.overflowing_voters.remove(peer);
         self.announce_overflow();
     }
+}
+
+/// The subscribers on other observers, as the voters report them. All voters report the same observers, so the reports are not added.
+fn forwarded_count(audience: &Audience<Arc<Mailbox>>) -> usize {
+    audience.forwarded.values().max().map_or(0, |count| *count as usize)
 }

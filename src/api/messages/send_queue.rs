@@ -1,10 +1,17 @@
 //! The send queue of pub/sub traffic for one peer: messages and changes of subscriptions, in order.
 //!
-//! A *mark* is a numbered item that the peer confirms once it has processed everything before it.
+//! Back-pressure has three stages as the queue grows:
 //!
-//! Back-pressure has three stages as the queue grows. First a publisher *flushes*: it queues a mark and waits for the confirmation. At the
-//! limit, messages are dropped. Far beyond it the queue is closed. Each message is preceded by the versions that this node has committed
-//! lately, so that the peer can keep the message from overtaking those writes.
+//! 1. A publisher *flushes*. It queues a *mark*, a numbered item that the peer confirms once it has processed everything before it, and
+//!    waits for that confirmation.
+//! 2. At the queue's limit, messages are dropped.
+//! 3. Far beyond the limit, the queue is closed.
+//!
+//! Each message is preceded by this node's recent *commits*, the versions that it has written, so that the peer can keep the message from
+//! overtaking those writes (`causality.rs`).
+//!
+//! Voters also *forward* messages between observers, which may not be connected to each other. So a voter announces to each observer how
+//! many subscribers the other observers have (`routes.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +24,7 @@ use tokio::sync::{Notify, watch};
 use super::causality::{KeyVersion, RecentCommits};
 use super::duplicates::MessageId;
 use super::mailbox::Publication;
-use super::queue::WeighedQueue;
+use super::queue::ByteCountedQueue;
 use super::table::Topic;
 use crate::store::Store;
 use crate::telemetry;
@@ -25,11 +32,13 @@ use crate::types::{KeyMap, Org};
 
 /// With this many bytes queued, a publisher lets the peer catch up before it continues.
 const CONGESTED_BYTES: usize = 1024 * 1024;
+/// Sharing never lowers a queue's limit below this, so that publishers pause well before messages are dropped.
+const SHARED_LIMIT_BYTES_MIN: usize = 4 * CONGESTED_BYTES;
 /// A publisher also pauses once the peer has this many deliveries to make, because all other messages wait behind those.
 const CONGESTED_DELIVERIES: usize = 8 * 1024;
 /// Changes of subscriptions must not be dropped. So at this multiple of the limit for messages, the stream is closed, and all subscriptions
 /// are announced again on the next one.
-const CLOSED_TIMES: usize = 4;
+const CLOSE_AT_LIMIT_MULTIPLE: usize = 4;
 /// The approximate size of one batch that is taken from the queue.
 const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
 /// For this many orgs, the queue remembers which commits it has sent to the peer.
@@ -55,7 +64,7 @@ pub(super) enum RelayItem {
     Numbered(Publication, MessageId),
     /// The number of subscribers to which the sender, a voter, now forwards the receiver's messages.
     OtherObservers(Topic, u32),
-    /// Whether there are further topics, which the sender lacks the memory to track.
+    /// Whether the sender, a voter, lacks the memory to track all topics of its observers. If so, it needs every message.
     Overflow(bool),
 }
 
@@ -85,112 +94,121 @@ impl RelayItem {
 /// The send queue for one peer.
 #[derive(Debug, Default)]
 pub(super) struct PeerQueue {
-    /// With this many bytes queued, further messages are dropped.
+    /// The limit on queued bytes, before it is divided among sibling queues.
     bytes_max: usize,
-    waiting: Mutex<Items>,
+    state: Mutex<PeerQueueState>,
     /// Notified when an item is queued, or the queue is closed.
     pub(super) notifier: Notify,
     /// The latest mark that the peer has confirmed.
     confirmed: watch::Sender<u64>,
     /// The peer did not confirm a mark in time, so flushes do not wait for it.
     is_lagging: AtomicBool,
-    /// The source of the commits that precede messages, and of the time. `None` if the peer does not support them.
-    commits: Option<(Arc<RecentCommits>, Arc<Store>)>,
+    /// `None` if the peer is too old to understand `RelayItem::Commits`.
+    commits: Option<CommitSource>,
+}
+
+/// Where a queue gets the commits that precede its messages.
+#[derive(Debug)]
+pub(super) struct CommitSource {
+    pub(super) recent: Arc<RecentCommits>,
+    /// Only for the cluster's time, by which commits count as recent.
+    pub(super) store: Arc<Store>,
 }
 
 /// The part of a `PeerQueue` that is under its lock.
 #[derive(Debug, Default)]
-struct Items {
-    queue: WeighedQueue<RelayItem>,
+struct PeerQueueState {
+    queue: ByteCountedQueue<RelayItem>,
     /// The deliveries that the peer must make for the messages since the last confirmation.
     deliveries: usize,
-    /// The number of the latest mark.
-    marks: u64,
+    last_mark: u64,
     /// The number of other send queues that share this one's limit.
-    sharing: usize,
+    sibling_count: usize,
     /// Something has been queued since the last mark.
-    is_unmarked: bool,
-    /// For each org, the commit count when its commits were last sent.
-    listed: KeyMap<Org, u64>,
+    has_items_after_mark: bool,
+    /// For each org, the position in `RecentCommits` up to which its commits were sent.
+    commit_cursors: KeyMap<Org, u64>,
     is_closed: bool,
 }
 
 impl PeerQueue {
-    pub(super) fn new(bytes_max: usize, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
+    pub(super) fn new(bytes_max: usize, commits: Option<CommitSource>) -> Self {
         Self { bytes_max, commits, ..Self::default() }
     }
 
-    /// Whether the peer speaks the current relay protocol. An older one knows only plain messages, its sender's own subscribers, and marks.
-    pub(super) fn is_current(&self) -> bool {
+    /// Whether the peer knows forwarding, message ids and commits. An older one knows only plain messages, `Subscribers` and marks.
+    pub(super) fn supports_forwarding(&self) -> bool {
         self.commits.is_some()
     }
 
     /// Sets how many other queues share the limit with this one. The queues of all observers share one limit.
-    pub(super) fn share_with(&self, others: usize) {
-        self.waiting.lock().sharing = others;
+    pub(super) fn set_sibling_count(&self, others: usize) {
+        self.state.lock().sibling_count = others;
     }
 
-    /// This queue's share of the limit. Publishers pause well before it is reached.
-    fn share(&self, waiting: &Items) -> usize {
-        (self.bytes_max / (1 + waiting.sharing)).max(self.bytes_max.min(4 * CONGESTED_BYTES))
+    /// With this many bytes queued, further messages are dropped.
+    fn byte_limit(&self, state: &PeerQueueState) -> usize {
+        let equal_part = self.bytes_max / (1 + state.sibling_count);
+        equal_part.max(SHARED_LIMIT_BYTES_MIN).min(self.bytes_max)
     }
 
     pub(super) fn is_congested(&self) -> bool {
-        self.waiting.lock().queue.bytes() > CONGESTED_BYTES
+        self.state.lock().queue.bytes() > CONGESTED_BYTES
     }
 
     pub(super) fn put(&self, item: RelayItem) {
-        self.put_into(&mut self.waiting.lock(), item);
+        self.put_into(&mut self.state.lock(), item);
     }
 
     /// Queues a message that has `deliveries` subscribers at the peer. Returns true if its publisher should [flush](Self::flush).
     pub(super) fn put_message(&self, message: Publication, id: MessageId, deliveries: usize) -> bool {
-        let waiting = &mut *self.waiting.lock();
+        let state = &mut *self.state.lock();
         // Under the same lock, or another publisher's message could overtake the commits.
-        self.put_commits(waiting, &message.channel.scope.org);
-        self.put_into(
-            waiting,
-            if self.is_current() { RelayItem::Numbered(message, id) } else { RelayItem::Message(message) },
-        );
-        waiting.deliveries += deliveries;
-        waiting.queue.bytes() > CONGESTED_BYTES || waiting.deliveries >= CONGESTED_DELIVERIES
+        self.put_commits(state, &message.channel.scope.org);
+        let item =
+            if self.supports_forwarding() { RelayItem::Numbered(message, id) } else { RelayItem::Message(message) };
+        self.put_into(state, item);
+        state.deliveries += deliveries;
+        state.queue.bytes() > CONGESTED_BYTES || state.deliveries >= CONGESTED_DELIVERIES
     }
 
     /// Queues the org's commits that the peer has not been sent yet, so that the next message does not overtake those writes.
-    fn put_commits(&self, waiting: &mut Items, org: &Org) {
-        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= self.share(waiting))
-        else {
+    fn put_commits(&self, state: &mut PeerQueueState, org: &Org) {
+        let Some(CommitSource { recent, store }) = &self.commits else { return };
+        // Above the limit, the message is about to be dropped.
+        if state.queue.bytes() > self.byte_limit(state) {
             return;
-        };
-        if waiting.listed.len() >= ORGS_MAX && !waiting.listed.contains_key(org) {
-            waiting.listed.clear();
         }
-        let versions = recent.list(org, waiting.listed.entry(org.clone()).or_default(), store.time());
+        if state.commit_cursors.len() >= ORGS_MAX && !state.commit_cursors.contains_key(org) {
+            state.commit_cursors.clear();
+        }
+        let cursor = state.commit_cursors.entry(org.clone()).or_default();
+        let versions = recent.take_since(org, cursor, store.time());
         if !versions.is_empty() {
-            self.put_into(waiting, RelayItem::Commits(versions));
+            self.put_into(state, RelayItem::Commits(versions));
         }
     }
 
     /// Queues an item. Beyond the limit messages are dropped, and far beyond it the queue is closed.
-    fn put_into(&self, waiting: &mut Items, item: RelayItem) {
-        waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.share(waiting);
-        if item.message().is_some() && waiting.queue.bytes() > self.share(waiting) {
+    fn put_into(&self, state: &mut PeerQueueState, item: RelayItem) {
+        state.is_closed |= state.queue.bytes() > CLOSE_AT_LIMIT_MULTIPLE * self.byte_limit(state);
+        if item.message().is_some() && state.queue.bytes() > self.byte_limit(state) {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
-        } else if !waiting.is_closed {
-            waiting.is_unmarked |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));
-            waiting.queue.push(item.weight(), item);
+        } else if !state.is_closed {
+            state.has_items_after_mark |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));
+            state.queue.push(item.weight(), item);
             self.notifier.notify_one();
         }
     }
 
     /// The next batch, which may be empty. None once the stream is to end.
     pub(super) fn take(&self) -> Option<Vec<RelayItem>> {
-        let mut waiting = self.waiting.lock();
-        (!waiting.is_closed).then(|| waiting.queue.take(BATCH_BYTES_SOFT_MAX))
+        let mut state = self.state.lock();
+        (!state.is_closed).then(|| state.queue.take(BATCH_BYTES_SOFT_MAX))
     }
 
     pub(super) fn close(&self) {
-        self.waiting.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.notifier.notify_one();
         // End all flushes that are still waiting.
         self.confirm(u64::MAX);
@@ -199,23 +217,23 @@ impl PeerQueue {
     /// Waits until the peer has processed everything queued so far, unless the peer is lagging.
     pub(super) async fn flush(&self) {
         let mark = {
-            let waiting = &mut *self.waiting.lock();
-            if std::mem::take(&mut waiting.is_unmarked) {
-                waiting.marks += 1;
-                self.put_into(waiting, RelayItem::Mark(waiting.marks));
+            let state = &mut *self.state.lock();
+            if std::mem::take(&mut state.has_items_after_mark) {
+                state.last_mark += 1;
+                self.put_into(state, RelayItem::Mark(state.last_mark));
             }
-            waiting.marks
+            state.last_mark
         };
-        let mut confirmed = self.confirmed.subscribe();
-        let confirmed = tokio::time::timeout(CONFIRM_WITHIN, confirmed.wait_for(|confirmed| *confirmed >= mark));
-        if !self.is_lagging.load(Ordering::Relaxed) && confirmed.await.is_err() {
+        let mut confirmed_marks = self.confirmed.subscribe();
+        let confirmation = tokio::time::timeout(CONFIRM_WITHIN, confirmed_marks.wait_for(|latest| *latest >= mark));
+        if !self.is_lagging.load(Ordering::Relaxed) && confirmation.await.is_err() {
             self.is_lagging.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records the peer's confirmation of `mark`, which ends the flushes that wait for it.
     pub(super) fn confirm(&self, mark: u64) {
-        self.waiting.lock().deliveries = 0;
+        self.state.lock().deliveries = 0;
         self.is_lagging.store(false, Ordering::Relaxed);
         self.confirmed.send_replace(mark);
     }

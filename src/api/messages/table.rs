@@ -42,7 +42,7 @@ impl Topic {
     }
 
     /// Whether both topics are of the same kind and namespace.
-    pub(super) fn is_beside(&self, other: &Self) -> bool {
+    pub(super) fn has_same_scope_and_kind(&self, other: &Self) -> bool {
         self.by == other.by && self.scope == other.scope
     }
 }
@@ -114,7 +114,7 @@ impl<C> TopicTable<C> {
     pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         let first = Topic { name: Bytes::new(), ..pattern.clone() };
         self.from(Bound::Included(&first))
-            .take_while(move |(topic, _)| topic.stem == first.stem && topic.is_beside(&first))
+            .take_while(move |(topic, _)| topic.stem == first.stem && topic.has_same_scope_and_kind(&first))
     }
 
     /// The channel itself, then the patterns that match it.
@@ -136,7 +136,8 @@ impl<C> TopicTable<C> {
                     found.push((pattern, audience));
                 }
             }
-            let before = self.topics.range(..&probe).next_back().filter(|(topic, _)| topic.is_beside(&probe));
+            let before =
+                self.topics.range(..&probe).next_back().filter(|(topic, _)| topic.has_same_scope_and_kind(&probe));
             let Some((before, _)) = before else { return Ok(found) };
             let shared = before.stem.iter().zip(&probe.stem).take_while(|(one, other)| one == other).count();
             probe.stem.truncate(shared);
