@@ -44,7 +44,7 @@ impl Scripts {
         Self { known, script_bytes_max: bytes_max.saturating_sub(1024 * 1024) }
     }
 
-    /// Caches a script, and returns its digest. Unlike `learn`, it refuses a script that is too long to cache.
+    /// Caches a script, and returns its digest. Unlike `get_or_insert`, it refuses a script that is too long to cache.
     pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
         let max = self.script_bytes_max;
         if text.len() > max {
@@ -53,11 +53,11 @@ impl Scripts {
             );
             return Err(ApiError::TooLarge(why).into());
         }
-        Ok(String::from_utf8_lossy(&self.learn(org, text).digest).into_owned())
+        Ok(String::from_utf8_lossy(&self.get_or_insert(org, text).digest).into_owned())
     }
 
     /// The script for a text. A cached script already has its compiled code. A script that is too long is not cached.
-    fn learn(&self, org: &Org, text: Bytes) -> Arc<Script> {
+    fn get_or_insert(&self, org: &Org, text: Bytes) -> Arc<Script> {
         let name = (org.clone(), digest_of(&text));
         if let Some(known) = self.known.lock().get(&name) {
             return Arc::clone(known);
@@ -91,7 +91,7 @@ impl Scripts {
         let script = if call.is_digest {
             self.script(org, &call.script).ok_or_else(no_script)?
         } else {
-            self.learn(org, call.script)
+            self.get_or_insert(org, call.script)
         };
         Ok(ScriptCall { script: script.text.clone(), is_digest: false, found: Some(script), ..call })
     }

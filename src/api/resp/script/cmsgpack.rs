@@ -16,32 +16,32 @@ const NIL: u8 = 0xc0;
 /// offset)`. The offset is optional.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
-    library.add("unpack", |given| unpack(given, 0, 0))?;
-    library.add("unpack_one", |given| unpack(given, 1, given.integer_or(2, 0)?))?;
-    library.add("unpack_limit", |given| unpack(given, given.integer(2)?, given.integer_or(3, 0)?))?;
+    library.add("unpack", |args| unpack(args, 0, 0))?;
+    library.add("unpack_one", |args| unpack(args, 1, args.integer_or(2, 0)?))?;
+    library.add("unpack_limit", |args| unpack(args, args.integer(2)?, args.integer_or(3, 0)?))?;
     library.table.raw_set("_NAME", "cmsgpack")?;
     library.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")
 }
 
-fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
-    if given.values.is_empty() {
-        return Err(given.bad(0, "MessagePack pack needs input."));
+fn pack(args: CallArguments<'_>) -> mlua::Result<LuaString> {
+    if args.values.is_empty() {
+        return Err(args.bad(0, "MessagePack pack needs input."));
     }
-    let mut packer = Packer { given, out: Vec::new() };
-    given.values.iter().try_for_each(|value| packer.value(value, 0))?;
-    given.lua.create_string(packer.out)
+    let mut packer = Packer { args, out: Vec::new() };
+    args.values.iter().try_for_each(|value| packer.value(value, 0))?;
+    args.lua.create_string(packer.out)
 }
 
 struct Packer<'a> {
-    given: CallArguments<'a>,
+    args: CallArguments<'a>,
     out: Vec<u8>,
 }
 
 impl Packer<'_> {
     /// Writes a marker, followed by the lowest `width` bytes of `number`, big-endian.
     fn head(&mut self, marker: u8, number: u64, width: usize) -> mlua::Result<()> {
-        self.given.append(&mut self.out, &[marker])?;
-        self.given.append(&mut self.out, number.to_be_bytes().get(8 - width..).unwrap_or_default())
+        self.args.append(&mut self.out, &[marker])?;
+        self.args.append(&mut self.out, number.to_be_bytes().get(8 - width..).unwrap_or_default())
     }
 
     fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
@@ -82,7 +82,7 @@ impl Packer<'_> {
             _ => (0xdb, 4),
         };
         self.head(marker, text.len() as u64, width)?;
-        self.given.append(&mut self.out, text)
+        self.args.append(&mut self.out, text)
     }
 
     /// Writes the header of an array or a map, given its markers for a 4-bit count and for a 16-bit count.
@@ -95,14 +95,14 @@ impl Packer<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        // A table whose keys are exactly 1 to n is an array, and any other is a map. `places` returns the highest key and the number of
-        // keys, if all keys are list indexes.
-        if let Some((length, _)) = self.given.places(table)?.filter(|(last, count)| last == count) {
+        // A table whose keys are exactly 1 to n is an array, and any other is a map. `array_extent` returns the highest key and the number
+        // of keys, if all keys are list indexes.
+        if let Some((length, _)) = self.args.places(table)?.filter(|(last, count)| last == count) {
             self.count((0x90, 0xdc), length)?;
-            return (1..=length).try_for_each(|place| self.value(&table.raw_get(place)?, depth));
+            return (1..=length).try_for_each(|position| self.value(&table.raw_get(position)?, depth));
         }
         let count =
-            table.pairs::<Value, Value>().try_fold(0, |count, _| self.given.meter.charge(1).map(|()| count + 1))?;
+            table.pairs::<Value, Value>().try_fold(0, |count, _| self.args.meter.charge(1).map(|()| count + 1))?;
         self.count((0x80, 0xde), count)?;
         table.pairs().try_for_each(|entry| {
             let (key, value) = entry?;
@@ -114,22 +114,20 @@ impl Packer<'_> {
 
 /// Returns the next offset (-1 at the end), followed by `limit` values from `offset` on. If both are 0, returns all values and no
 /// offset.
-fn unpack(given: CallArguments<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
-    let text = given.text(1)?;
+fn unpack(args: CallArguments<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
     let (is_all, length) = (limit == 0 && offset == 0, text.len());
     let (Ok(limit), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
         // Redis' message shows the length instead of the limit.
-        return Err(given.error(format!("Invalid request to unpack with offset of {offset} and limit of {length}.")));
+        return Err(args.error(format!("Invalid request to unpack with offset of {offset} and limit of {length}.")));
     };
-    let beyond = || given.error(format!("Start offset {offset} greater than input length {length}."));
-    let mut unpacker = LuaUnpacker { given, rest: text.get(from..).ok_or_else(beyond)? };
+    let beyond = || args.error(format!("Start offset {offset} greater than input length {length}."));
+    let mut unpacker = LuaUnpacker { args, rest: text.get(from..).ok_or_else(beyond)? };
     let mut values = MultiValue::new();
     while !unpacker.rest.is_empty() && (is_all || values.len() < limit) {
         if values.len() == RESULTS_MAX {
-            return Err(
-                given.error(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit"))
-            );
+            return Err(args.error(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit")));
         }
         values.push_back(unpacker.value()?);
     }
@@ -176,7 +174,7 @@ impl UnpackingTable {
 }
 
 struct LuaUnpacker<'a> {
-    given: CallArguments<'a>,
+    args: CallArguments<'a>,
     rest: &'a [u8],
 }
 
@@ -188,7 +186,7 @@ impl<'a> LuaUnpacker<'a> {
         loop {
             item = match item {
                 Marked::Open(_) if above.len() == DEPTH_MAX => {
-                    return Err(self.given.error(format!("the input is nested more than {DEPTH_MAX} deep")));
+                    return Err(self.args.error(format!("the input is nested more than {DEPTH_MAX} deep")));
                 }
                 Marked::Open(open) if open.entries == open.length => Marked::Whole(Value::Table(open.table)),
                 Marked::Open(open) => {
@@ -224,12 +222,12 @@ impl<'a> LuaUnpacker<'a> {
             // From 2^63 on it is negative in Redis, too.
             0xcc..=0xcf => Value::Integer(self.number(1 << (marker & 3))?.cast_signed()),
             0xd0..=0xd3 => Value::Integer(signed(self.bytes(1 << (marker & 3))?)),
-            0xa0..=0xbf | 0xd9..=0xdb => Value::String(self.given.lua.create_string(self.bytes(length)?)?),
+            0xa0..=0xbf | 0xd9..=0xdb => Value::String(self.args.lua.create_string(self.bytes(length)?)?),
             0x80..=0x9f | 0xdc..=0xdf => {
-                let (table, is_map) = (self.given.lua.create_table()?, !(0x90..=0xdd).contains(&marker));
+                let (table, is_map) = (self.args.lua.create_table()?, !(0x90..=0xdd).contains(&marker));
                 return Ok(Marked::Open(UnpackingTable { table, is_map, entries: 0, length, key: None }));
             }
-            _ => return Err(self.given.error("Bad data format in input.")),
+            _ => return Err(self.args.error("Bad data format in input.")),
         }))
     }
 
@@ -239,7 +237,7 @@ impl<'a> LuaUnpacker<'a> {
 
     fn bytes(&mut self, count: u64) -> mlua::Result<&'a [u8]> {
         let bytes = usize::try_from(count).ok().and_then(|count| self.rest.split_off(..count));
-        let bytes = bytes.ok_or_else(|| self.given.error("Missing bytes in input."))?;
-        self.given.meter.charge(bytes.len()).map(|()| bytes)
+        let bytes = bytes.ok_or_else(|| self.args.error("Missing bytes in input."))?;
+        self.args.meter.charge(bytes.len()).map(|()| bytes)
     }
 }

@@ -10,12 +10,13 @@ use super::meter::Meter;
 /// How much text the compiler gets between two checks of the time. Compile time can be quadratic in the length, as in `a or a or …`.
 const CHUNK_BYTES: usize = 2 * 1024;
 /// Lua treats input that begins with this byte as compiled code.
-const COMPILED: u8 = 0x1b;
+const BYTECODE_MARKER: u8 = 0x1b;
 /// How many instructions are charged for compiling one byte of a short text.
 const BYTE_INSTRUCTIONS: usize = 16;
 
-/// Like [`text`], for source that a running script compiles: the work is charged to its `meter`. A run on an async task has a budget of
-/// steps and none of time, so it is stopped if the text is longer than a chunk. It is then run again with a budget of time (`mod.rs`).
+/// Like `compile_source`, for source that a running script compiles: the work is charged to its `meter`. A run on an async task has a
+/// budget of steps and none of time, so it is stopped if the text is longer than a chunk. It is then run again with a budget of time
+/// (`mod.rs`).
 pub(super) fn metered(
     lua: &Lua,
     source: &[u8],
@@ -37,7 +38,7 @@ pub(super) fn text(
     has_time: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
     // A short text is compiled in one go. Bytecode goes this way too, because `ChunkMode::Text` refuses it and Lua's `load` would not.
-    if text.len() <= CHUNK_BYTES || text.first() == Some(&COMPILED) {
+    if text.len() <= CHUNK_BYTES || text.first() == Some(&BYTECODE_MARKER) {
         return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
             Err(mlua::Error::SyntaxError { message, .. }) => Ok(Err(message)),
             compiled => compiled.map(Ok),

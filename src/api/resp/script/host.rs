@@ -1,4 +1,10 @@
 //! The script host: runs the commands that a script issues with `redis.call`.
+//!
+//! A command is parsed into the same `Request` as a client's. Its variants say how a connection orders the command among others, which
+//! does not matter in a script. Here they only tell the kinds of commands apart.
+//!
+//! Work is charged to a `Budget`, in *steps* of about a nanosecond. A script first runs on a small budget of steps. If that is exhausted,
+//! it runs again on another thread, with a budget of time that allows long work.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +28,7 @@ use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
-/// The cost of getting one argument from Lua, apart from its bytes. A step is the unit of a `Budget`: about a nanosecond of work.
+/// The cost of getting one argument from Lua, apart from its bytes.
 const ARGUMENT_STEPS: usize = 64;
 /// Larger buffers are not kept for the next run.
 const KEPT_BYTES_MAX: usize = 32 * 1024;
@@ -45,20 +51,22 @@ impl CallBuffers {
     }
 }
 
-/// A script's access to keys. Commands act on `buffer`, a private copy of the rows that takes effect only if the batch's write is agreed
-/// on. `copy` loads further rows into it from this node's copy of the shard, and `supply` provides the pages of large collections.
+/// A script's access to keys.
 pub(super) struct ScriptHost<'a> {
+    /// Loads the rows of undeclared keys from this node's copy of the shard.
     pub(super) copy: &'a LocalCopy,
     pub(super) caller: &'a Caller,
     pub(super) is_read_only: bool,
+    /// The private copy of the rows on which commands act. It takes effect only if the batch's write is agreed on.
     pub(super) buffer: &'a mut TransactionBuffer,
     pub(super) keyspace: &'a Keyspace,
-    pub(super) supply: &'a Arc<PageSupply>,
+    /// The request's memory reservation, and the pages of large collections.
+    pub(super) resources: &'a Arc<PageSupply>,
 }
 
 impl ScriptHost<'_> {
     /// Runs one command, and leaves its reply in the buffers, encoded as for a client.
-    pub(super) fn serve(
+    pub(super) fn run_command(
         &mut self,
         arguments: &MultiValue,
         version: Version,
@@ -67,32 +75,41 @@ impl ScriptHost<'_> {
     ) -> Result<(), Stop> {
         // The same string may be passed many times, and is copied each time.
         let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
-        let bytes_max = self.supply.memory_bounds().script;
+        let bytes_max = self.resources.memory_bounds().script;
         if bytes > bytes_max {
             return Err(out_of_memory(bytes_max));
         }
         // Reserve memory for two copies of the arguments, and charge the budget for copying them.
-        self.supply.memory.hold(MemoryUse::Copies, 2 * bytes)?;
+        self.resources.memory.hold(MemoryUse::Copies, 2 * bytes)?;
         budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
         let mut reply = Reply::new(&mut buffers.reply, version);
         // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
         match request {
+            // A command on one key, such as `GET`.
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
+            // A command on several keys, such as `RENAME`.
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
-            Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                // Listing keys reads files, at a cost that is unknown in advance. That needs a budget with a deadline, not one of steps.
+            // A command that lists keys, such as `KEYS`.
+            Ok(Request::Alone(Alone::Job(Job { in_script: Some(list_keys), .. }))) => {
+                // Listing keys reads files, at a cost that is unknown in advance. On a budget of steps, the script has to run again.
                 if !budget.has_time() {
                     return Err(Stop::Spent);
                 }
-                search(self.copy, &Workspace::new(self.buffer, budget, self.keyspace, self.supply, None), &mut reply)?;
+                list_keys(
+                    self.copy,
+                    &Workspace::new(self.buffer, budget, self.keyspace, self.resources, None),
+                    &mut reply,
+                )?;
             }
             Ok(Request::Publish(publish)) => {
                 // The message is not sent now. It is kept in the buffer with the script's writes.
-                budget.pay(publish.defer(self.buffer, self.keyspace, self.caller, &mut reply)?)?;
+                let steps = publish.defer(self.buffer, self.keyspace, self.caller, &mut reply)?;
+                budget.pay(steps)?;
             }
-            Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
+            // The remaining commands use no key. The reply to this kind follows from its arguments.
+            Ok(Request::AtOnce(AtOnce::Constant(write_reply))) => write_reply(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
             Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
             Ok(Request::AtOnce(AtOnce::Select(_))) => reply.failure(&one_database("a script")),
@@ -118,7 +135,7 @@ impl ScriptHost<'_> {
             ranges.push(start..words.len());
         }
         let args = Args::new(words, ranges);
-        let spec = self.check(args)?;
+        let spec = self.permitted_spec(args)?;
         let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.buffer.value_bytes_max());
         let clock = || (self.buffer.time(), self.buffer.clock_offset());
         (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
@@ -132,6 +149,7 @@ impl ScriptHost<'_> {
             }
             match self.keyspace.shard_of(key.as_str()) {
                 Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.buffer, budget)?,
+                // The key belongs to another shard, or to none.
                 other => {
                     reply.failure(&other.err().unwrap_or_else(several_shards));
                     return Ok(());
@@ -140,12 +158,13 @@ impl ScriptHost<'_> {
         }
         // Lets the operation load further keys while it runs, which its arguments do not name.
         let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
-        let unnamed = Some((&self.copy.shard, fetch));
-        operation.apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.supply, unnamed), reply)
+        let extra_key_loader = Some((&self.copy.shard, fetch));
+        operation
+            .apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.resources, extra_key_loader), reply)
     }
 
     /// Looks the command up, and refuses it if this script may not use it.
-    fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
+    fn permitted_spec(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args).map_err(|refusal| {
             if refusal.line.starts_with("ERR wrong number") {
                 return Refusal::new("ERR Wrong number of args calling Redis command from script");

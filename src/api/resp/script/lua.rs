@@ -1,4 +1,10 @@
 //! Runs a script in a Lua state, within its limits on instructions, time and memory.
+//!
+//! A script starts with small limits, and is run again with larger ones if it exceeds them:
+//!
+//! 1. It runs on its async task, on a budget of *steps*, the unit in which work is counted, and with very little memory.
+//! 2. It runs on another thread, on a budget of time, and with an initial memory limit.
+//! 3. It runs like that again, with the full memory limit.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -12,25 +18,23 @@ use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
 use super::meter::NAME;
 use super::source::{Script, failed, not_compiled, out_of_memory};
-use super::state::{LuaState, NEW_STATE_STEPS};
+use super::state::{LuaState, NEW_STATE_STEPS, RunMode};
 use super::{tools, values};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::resp::key_encoding::bytes_of;
+use crate::types::Org;
 
 /// The cost in steps of starting and ending a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;
 
 /// Runs the script that was looked up for `call` on the transaction buffer, and writes its reply. Returns an error if the script was
 /// stopped, in which case none of its writes may take effect.
-///
-/// A script first runs on its async task, on a budget of *steps*, the unit in which work is counted. If it needs more steps or memory than
-/// that allows, it ends with [`Stop::Spent`], and the caller runs it again on another thread, on a budget of time.
 pub(in super::super) fn run(
     call: &ScriptCall,
-    Workspace { buffer, budget, keyspace, supply, .. }: &mut Workspace<'_>,
+    Workspace { buffer, budget, keyspace, supply: resources, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     caller: &Caller,
     reply: &mut Reply<'_>,
@@ -48,56 +52,79 @@ pub(in super::super) fn run(
         }
     };
     budget.pay(RUN_STEPS)?;
-    // A script first gets a low memory limit. `has_all_memory` is true if it has the full one.
-    let (org, (bytes_max, has_all_memory)) = (&keyspace.shard.org, supply.memory.for_script());
+    let (bytes_max, has_full_memory_limit) = resources.memory.for_script();
     // A run on a budget of steps reserves no memory: it is small, and each async worker thread runs only one at a time.
     if budget.has_time() {
-        supply.memory.hold(MemoryUse::Script, bytes_max)?;
+        resources.memory.hold(MemoryUse::Script, bytes_max)?;
     }
-    // Reuse this thread's idle Lua state of the org, if there is one. Then load the script and call it, under the meter.
-    let mut state = match LuaState::take(org) {
-        Some(state) => state,
-        None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
-    };
-    let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, supply };
+    let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
+    let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, resources };
     let has_panicked = Cell::new(false);
-    state.meter.has_all_memory.set(has_all_memory);
-    let ended =
+    state.meter.has_full_memory_limit.set(has_full_memory_limit);
+    let lua_result =
         state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.prepare(script, bytes_max)? {
-            Ok(()) => perform(&state, (call, script), host, budget, &has_panicked, reply),
-            Err(why) => {
-                reply.error(&not_compiled(&why).line);
+            Ok(()) => call_script(&state, (call, script), host, budget, &has_panicked, reply),
+            Err(syntax_error) => {
+                reply.error(&not_compiled(&syntax_error).line);
                 Ok(())
             }
         });
-    // Lua ran out of memory. On a budget of time, `ran_short` asks for another run if this one had only the low limit.
-    let is_on_steps = state.meter.is_on_steps();
-    if !is_on_steps && matches!(ended, Err(mlua::Error::MemoryError(_))) {
+
+    let mode = if state.meter.has_step_budget() { RunMode::OnAsyncTask } else { RunMode::OnOwnThread };
+    if mode == RunMode::OnOwnThread && matches!(lua_result, Err(mlua::Error::MemoryError(_))) {
         state.meter.ran_short();
     }
-    // The script has exceeded the low limit, so its next run gets the full one.
-    if state.meter.wants_all_memory.take() {
-        supply.memory.ask_for_large_script();
+    // The meter sets this if the script has exceeded the initial memory limit, whether or not the script has caught that error.
+    if state.meter.needs_full_memory_limit.take() {
+        resources.memory.ask_for_large_script();
     }
-    // `is_sound` is false after an unexpected error of Lua itself, which may have left the state unfit for reuse.
-    let (ended, is_sound) = match (state.meter.end(budget), ended) {
-        (Some(stop), _) => (Err(stop), true),
-        (None, Ok(())) => (Ok(()), true),
-        (None, Err(mlua::Error::MemoryError(_))) => {
-            (Err(if is_on_steps { Stop::Spent } else { out_of_memory(bytes_max) }), true)
-        }
-        (None, Err(why)) => (Err(if is_on_steps { Stop::Spent } else { failed(&why) }), false),
+    let RunEnd { result, is_state_reusable } = classify_end(state.meter.end(budget), lua_result, mode, bytes_max);
+
+    // An idle state is not charged to any memory pool, so it is kept only if it is within the initial memory limit.
+    let bounds = resources.memory_bounds();
+    let initial_bytes_max = bounds.script_first;
+    let is_small = mode == RunMode::OnAsyncTask || state.lua.used_memory() <= initial_bytes_max;
+    if is_state_reusable && is_small && !has_panicked.get() {
+        state.put_back(mode, bounds.idle_scripts);
+    }
+    result
+}
+
+/// This thread's idle Lua state of the org, or else a new one.
+fn take_or_create_state(org: &Org, budget: &Budget) -> Result<Box<LuaState>, Stop> {
+    if let Some(state) = LuaState::take(org) {
+        return Ok(state);
+    }
+    budget.pay(NEW_STATE_STEPS)?;
+    LuaState::new(org).map_err(|why| failed(&why))
+}
+
+/// How a run has ended.
+struct RunEnd {
+    result: Result<(), Stop>,
+    /// False after an unexpected error of Lua itself, which may have damaged the state.
+    is_state_reusable: bool,
+}
+
+/// Combines the meter's reason for stopping the run, if it has one, with Lua's own result.
+fn classify_end(stopped: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMode, bytes_max: usize) -> RunEnd {
+    let error = match (stopped, lua_result) {
+        (Some(stop), _) => return RunEnd { result: Err(stop), is_state_reusable: true },
+        (None, Ok(())) => return RunEnd { result: Ok(()), is_state_reusable: true },
+        (None, Err(error)) => error,
     };
-    // An idle state is not charged to any memory pool, so only a small one is kept.
-    let is_small = is_on_steps || state.lua.used_memory() <= supply.memory_bounds().script_first;
-    if is_sound && is_small && !has_panicked.get() {
-        state.put_back(!is_on_steps, supply.memory_bounds().idle_scripts);
-    }
-    ended
+    let is_out_of_memory = matches!(error, mlua::Error::MemoryError(_));
+    let stop = match mode {
+        // The small limits may have caused the error, so the script runs again on another thread.
+        RunMode::OnAsyncTask => Stop::Spent,
+        RunMode::OnOwnThread if is_out_of_memory => out_of_memory(bytes_max),
+        RunMode::OnOwnThread => failed(&error),
+    };
+    RunEnd { result: Err(stop), is_state_reusable: is_out_of_memory }
 }
 
 /// Calls the loaded script with `KEYS`, `ARGV` and its `redis.call`, and writes its result or its error as the reply.
-fn perform(
+fn call_script(
     state: &LuaState,
     (call, script): (&ScriptCall, &Script),
     mut host: ScriptHost<'_>,
@@ -109,31 +136,33 @@ fn perform(
     let keys = values::list(lua, meter, call.keys.iter().map(bytes_of))?;
     let arguments = values::list(lua, meter, call.arguments.iter().map(|argument| Cow::from(&**argument)))?;
     // The implementation of `redis.call` and `redis.pcall`.
-    let serve = |lua: &Lua, mut arguments: MultiValue| {
-        // `redis.pcall` returns an error as a value, whereas `redis.call` raises it.
-        let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
+    let redis_call = |lua: &Lua, mut arguments: MultiValue| {
+        // `redis.pcall` returns an error as a value, whereas `redis.call` raises it. It passes a marker as its first argument.
+        let is_pcall = arguments.pop_front_if(|first| *first == tools::PCALL_MARKER).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
-        // The command charges the budget itself, so the meter lends it for that time.
+        // The command charges the budget directly, not through the meter.
         meter.lend(budget, || {
             // Lua would turn a panic into an error, which a script can catch.
-            let served = catch_unwind(AssertUnwindSafe(|| host.serve(&arguments, version.get(), buffers, budget)));
-            served.unwrap_or_else(|_| {
+            let result =
+                catch_unwind(AssertUnwindSafe(|| host.run_command(&arguments, version.get(), buffers, budget)));
+            result.unwrap_or_else(|_| {
                 has_panicked.set(true);
                 Err(failed(&mlua::Error::runtime("a command panicked")))
             })
         })?;
         // The command's reply is encoded in RESP, where `-` begins an error.
         match &*buffers.reply {
-            [b'-', line @ .., b'\r', b'\n'] if !is_quiet => Err(tools::refused(String::from_utf8_lossy(line))),
+            [b'-', line @ .., b'\r', b'\n'] if !is_pcall => Err(tools::error_reply(String::from_utf8_lossy(line))),
             reply => values::of_reply(lua, meter, reply),
         }
     };
-    // The only function that is created for each run, because it borrows the transaction buffer.
-    let (is_done, value): (bool, Value) = lua
-        .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
-    // `guard` has called the script in protected mode: `value` is its result if `is_done`, and otherwise its error.
-    match (is_done, &value) {
-        (true, value) => values::write(value, version.get(), meter, &host.supply.memory, reply),
+    // `redis.call` is the only function that is created anew for each run, because it borrows the transaction buffer.
+    let (has_succeeded, value): (bool, Value) = lua.scope(|scope| {
+        state.run_protected.call((state.loaded(script)?, scope.create_function_mut(redis_call)?, keys, arguments))
+    })?;
+    // As with Lua's `pcall`, `value` is the script's result if it has succeeded, and otherwise its error.
+    match (has_succeeded, &value) {
+        (true, value) => values::write(value, version.get(), meter, &host.resources.memory, reply),
         (false, Value::Table(why)) => {
             reply.error(&error_line(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())

@@ -1,9 +1,15 @@
 //! Meters a script's instructions and time, stops the script at its limits, and finds the line that it is executing.
 //!
-//! A *run* is one execution of a script. It has either a budget of *steps*, units of processor work (a small run on an async task), or
-//! a budget of time (on a thread for long work). A script that spends its steps is stopped, and started again with a budget of time.
+//! A *run* is one execution of a script. It has one of two kinds of budget:
 //!
-//! Lua calls a *hook* at intervals of a few instructions. The hook counts them, and checks the limits.
+//! - A budget of *steps*, units of processor work, for a small run on an async task. The meter converts instructions to steps.
+//! - A budget of time, for a run on a thread of its own.
+//!
+//! A run that exhausts its steps is stopped, and started again with a budget of time. That run may have a reduced memory limit. If it
+//! exceeds that, it is started once more with the full limit.
+//!
+//! Lua calls a *hook* at intervals of some instructions. The hook counts them, and checks the limits. Functions that are written in Rust
+//! count their own work as instructions, with `charge`.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -19,51 +25,53 @@ use crate::api::error::ApiError;
 /// The most instructions of one run. Each step of matching a Lua string pattern counts as one.
 const INSTRUCTIONS_MAX: usize = 500_000_000;
 
-/// The most instructions between two checks of the time.
-const INSTRUCTIONS_CHECKED: u32 = 512;
-/// The instructions between two checks at the start of a run, and while instructions are slow. On a long string, a single instruction
-/// may take many milliseconds.
-const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
-/// The instructions between two checks on a budget of steps, under which no string can be long.
-const SMALL_INSTRUCTIONS_CHECKED: u32 = 64;
+/// The limits are checked whenever this many instructions have been counted.
+const CHECK_INTERVAL: usize = 512;
+/// On a budget of time, the hook's interval starts at the minimum, and doubles up to the maximum while instructions are fast. It starts
+/// low because a single instruction on a long string may take many milliseconds.
+const HOOK_INTERVAL_MIN: u32 = 8;
+const HOOK_INTERVAL_MAX: u32 = 512;
+/// The hook's interval on a budget of steps. Such a run has too little memory for long strings.
+const HOOK_INTERVAL_ON_STEPS: u32 = 64;
 /// The cost of one instruction in steps.
 const INSTRUCTION_STEPS: usize = 4;
-/// However few instructions it executes, a run is charged one step for this much time. That is longer than a step takes, because the
-/// thread may have been descheduled.
+/// A run on a budget of steps is also charged for its time, at least one step for this many nanoseconds. A step really takes about one
+/// nanosecond. The rest is a margin, in case the thread was descheduled.
 const STEP_NANOSECONDS_MAX: u128 = 4;
-/// Instructions count as slow if more than this time has passed between two checks.
-const QUICK_MAX: Duration = Duration::from_millis(1);
+/// Instructions count as slow if more than this time has passed between two calls of the hook.
+const SLOW_AFTER: Duration = Duration::from_millis(1);
 /// How many stack frames are searched for the script's line.
-const LEVELS_MAX: usize = 256;
+const STACK_LEVELS_MAX: usize = 256;
 
 /// The script's name in Lua's messages.
 pub(super) const NAME: &str = "@user_script";
 
 /// Meters the successive runs of one Lua state, and stops them.
 ///
-/// Lua's functions outlive a run, so they cannot borrow its budget. Instead the meter counts their steps, and charges those to the
+/// Lua's functions outlive a run, so they cannot borrow its budget. Instead the meter counts their steps, and deducts those from the
 /// budget before each command and at the end.
 #[derive(Default)]
 pub(super) struct Meter {
     /// The number of the current run.
     run: Cell<u64>,
     /// Measures the time of the run. `None` between runs.
-    watch: RefCell<Option<Deadline>>,
+    stopwatch: RefCell<Option<Deadline>>,
     /// The run's budget of time. `None` on a budget of steps.
-    timed: RefCell<Option<Budget>>,
-    /// The instructions of this run.
-    counted: Cell<usize>,
+    time_budget: RefCell<Option<Budget>>,
+    instruction_count: Cell<usize>,
     /// The instruction count at which the limits are checked next.
-    checked_at: Cell<usize>,
-    /// The steps of this run that were charged to the budget, and the most that can be. Neither includes the steps of commands.
-    paid: Cell<usize>,
+    next_check_at: Cell<usize>,
+    /// The steps for this run's instructions that were deducted from the budget so far.
+    flushed_steps: Cell<usize>,
+    /// The most steps that this run's instructions may take in all. It falls as commands use the budget too.
     steps_max: Cell<usize>,
-    /// After how many instructions Lua calls the hook, and when it last did.
-    every: Cell<u32>,
-    hooked_at: Cell<Duration>,
-    /// Whether the run has the full memory limit of a script, and whether it has exceeded a lower limit.
-    pub(super) has_all_memory: Cell<bool>,
-    pub(super) wants_all_memory: Cell<bool>,
+    /// After how many instructions Lua calls the hook.
+    hook_interval: Cell<u32>,
+    /// The run's elapsed time at the last call of the hook.
+    last_hook_at: Cell<Duration>,
+    pub(super) has_full_memory_limit: Cell<bool>,
+    /// The run has exceeded a reduced memory limit.
+    pub(super) needs_full_memory_limit: Cell<bool>,
     /// Why the run has to stop.
     stop_reason: RefCell<Option<Stop>>,
 }
@@ -73,22 +81,22 @@ impl Meter {
     pub(super) fn begin(self: &Rc<Self>, lua: &Lua, caller: &Caller, budget: &Budget) -> mlua::Result<()> {
         self.run.set(self.run.get() + 1);
         // A deadline that never passes serves as a stopwatch.
-        self.watch.replace(Some(caller.deadline(Duration::MAX)));
-        self.timed.replace(budget.has_time().then(|| budget.clone()));
-        self.counted.set(0);
-        self.checked_at.set(INSTRUCTIONS_CHECKED as usize);
-        self.paid.set(0);
+        self.stopwatch.replace(Some(caller.deadline(Duration::MAX)));
+        self.time_budget.replace(budget.has_time().then(|| budget.clone()));
+        self.instruction_count.set(0);
+        self.next_check_at.set(CHECK_INTERVAL);
+        self.flushed_steps.set(0);
         self.steps_max.set(budget.steps_left());
-        self.hooked_at.take();
-        self.hook(lua, if self.is_on_steps() { SMALL_INSTRUCTIONS_CHECKED } else { INSTRUCTIONS_CHECKED_MIN })
+        self.last_hook_at.take();
+        self.set_hook_interval(lua, if self.has_step_budget() { HOOK_INTERVAL_ON_STEPS } else { HOOK_INTERVAL_MIN })
     }
 
-    /// Charges the remaining steps, and returns why the run was stopped, if it was.
+    /// Deducts the remaining steps, and returns why the run was stopped, if it was.
     pub(super) fn end(&self, budget: &Budget) -> Option<Stop> {
         self.check_limits();
-        self.settle(budget);
-        self.watch.take();
-        self.timed.take();
+        self.flush_steps(budget);
+        self.stopwatch.take();
+        self.time_budget.take();
         self.stop_reason.take()
     }
 
@@ -97,8 +105,8 @@ impl Meter {
         self.run.get()
     }
 
-    pub(super) fn is_on_steps(&self) -> bool {
-        self.timed.borrow().is_none()
+    pub(super) fn has_step_budget(&self) -> bool {
+        self.time_budget.borrow().is_none()
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -107,50 +115,53 @@ impl Meter {
 
     /// How long the script has been running.
     pub(super) fn time(&self) -> Duration {
-        self.watch.borrow().as_ref().map_or(Duration::ZERO, |watch| watch.within.saturating_sub(watch.left()))
+        self.stopwatch
+            .borrow()
+            .as_ref()
+            .map_or(Duration::ZERO, |stopwatch| stopwatch.within.saturating_sub(stopwatch.left()))
     }
 
     /// Counts this many instructions. Returns false if the script has to stop.
     pub(super) fn pay(&self, instructions: usize) -> bool {
-        self.counted.set(self.counted.get().saturating_add(instructions));
-        if self.counted.get() >= self.checked_at.get() {
+        self.instruction_count.set(self.instruction_count.get().saturating_add(instructions));
+        if self.instruction_count.get() >= self.next_check_at.get() {
             self.check_limits();
         }
         !self.is_stopped()
     }
 
-    /// Counts instructions, and fails if the script has to stop.
+    /// Like `try_charge`, but returns a Lua error if the script has to stop.
     pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
         if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
     }
 
-    /// Runs work that charges the budget itself, unless the script has to stop.
+    /// Runs a command, which deducts its steps from the budget directly. Fails if the script has to stop.
     pub(super) fn lend(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
-        self.settle(budget);
+        self.flush_steps(budget);
         if self.is_stopped() {
             return Err(stopped());
         }
-        let done = work();
+        let result = work();
         // The work has used part of the budget, which leaves less for the script's own instructions.
-        self.steps_max.set(self.paid.get().saturating_add(budget.steps_left()));
-        done.map_err(|why| self.stop(why))
+        self.steps_max.set(self.flushed_steps.get().saturating_add(budget.steps_left()));
+        result.map_err(|why| self.stop(why))
     }
 
-    /// Whether work of unknown cost may continue. If not, the script has to stop.
+    /// Stops the run unless it has a budget of time with time left. Returns false if the run is stopped.
     pub(super) fn has_time(&self) -> bool {
-        if !self.timed.borrow().as_ref().is_some_and(Budget::has_time) {
+        if !self.time_budget.borrow().as_ref().is_some_and(Budget::has_time) {
             self.stop(Stop::Spent);
         }
         !self.is_stopped()
     }
 
-    /// Called after an error that may be due to a lack of memory. A run on a budget of steps has less memory than a script may use, and
-    /// a first run may have less too. Such a run is stopped, to be repeated with more, because the error may not be the script's fault.
+    /// Called after an error that may be due to a lack of memory. A run that has less than the full memory limit is stopped, to be repeated
+    /// with more, because the error may not be the script's fault.
     pub(super) fn ran_short(&self) {
-        if self.is_on_steps() {
+        if self.has_step_budget() {
             self.stop(Stop::Spent);
-        } else if !self.has_all_memory.get() {
-            self.wants_all_memory.set(true);
+        } else if !self.has_full_memory_limit.get() {
+            self.needs_full_memory_limit.set(true);
             self.stop(Stop::NeedsMemory);
         }
     }
@@ -162,15 +173,16 @@ impl Meter {
     }
 
     fn steps(&self) -> usize {
-        self.counted.get().saturating_mul(INSTRUCTION_STEPS)
+        self.instruction_count.get().saturating_mul(INSTRUCTION_STEPS)
     }
 
-    /// On a budget of steps, charges the steps that were counted since the last call.
-    fn settle(&self, budget: &Budget) {
-        if self.is_on_steps() {
-            let owed = self.steps().saturating_sub(self.paid.replace(self.steps()));
+    /// On a budget of steps, deducts the steps that were counted since the last call. Stops the run if the budget does not cover them.
+    fn flush_steps(&self, budget: &Budget) {
+        if self.has_step_budget() {
+            let unflushed = self.steps().saturating_sub(self.flushed_steps.get());
+            self.flushed_steps.set(self.steps());
             let left = budget.steps_left();
-            if budget.pay(owed.min(left)).is_err() || owed > left {
+            if budget.pay(unflushed.min(left)).is_err() || unflushed > left {
                 self.stop(Stop::Spent);
             }
         }
@@ -178,52 +190,53 @@ impl Meter {
 
     /// Checks the limits, and stops the run if it has exceeded one.
     fn check_limits(&self) {
-        if self.is_on_steps() {
+        if self.has_step_budget() {
             // Slow instructions count for more: raise the count to what the elapsed time stands for.
-            let by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
-            self.counted.set(self.counted.get().max(by_time / INSTRUCTION_STEPS));
+            let steps_by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
+            self.instruction_count.set(self.instruction_count.get().max(steps_by_time / INSTRUCTION_STEPS));
             if self.steps() > self.steps_max.get() {
                 self.stop(Stop::Spent);
             }
         } else {
-            if self.counted.get() >= INSTRUCTIONS_MAX {
+            if self.instruction_count.get() >= INSTRUCTIONS_MAX {
                 self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
             }
             self.has_time();
         }
-        self.checked_at.set(self.counted.get().saturating_add(INSTRUCTIONS_CHECKED as usize));
+        self.next_check_at.set(self.instruction_count.get().saturating_add(CHECK_INTERVAL));
     }
 
-    /// Makes Lua call the hook after each `every` instructions. The hook stays installed from one run to the next.
-    fn hook(self: &Rc<Self>, lua: &Lua, every: u32) -> mlua::Result<()> {
-        if self.every.replace(every) == every {
+    /// Makes Lua call the hook at this interval. The hook stays installed from one run to the next.
+    fn set_hook_interval(self: &Rc<Self>, lua: &Lua, hook_interval: u32) -> mlua::Result<()> {
+        if self.hook_interval.replace(hook_interval) == hook_interval {
             return Ok(());
         }
         let meter = Rc::clone(self);
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(every), move |lua, _| {
-            meter.hooked(lua).map(|()| mlua::VmState::Continue)
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(hook_interval), move |lua, _| {
+            meter.on_hook(lua).map(|()| mlua::VmState::Continue)
         })
     }
 
-    /// Counts instructions, and schedules the next check according to their speed.
-    fn hooked(self: &Rc<Self>, lua: &Lua) -> mlua::Result<()> {
-        if self.watch.borrow().is_none() {
+    /// The hook: counts the instructions since its last call, and adapts its interval to their speed.
+    fn on_hook(self: &Rc<Self>, lua: &Lua) -> mlua::Result<()> {
+        // Between runs, the hook does nothing.
+        if self.stopwatch.borrow().is_none() {
             return Ok(());
         }
-        let (every, now) = (self.every.get(), self.time());
-        let is_slow = now.saturating_sub(self.hooked_at.replace(now)) > QUICK_MAX;
+        let (hook_interval, now) = (self.hook_interval.get(), self.time());
+        let is_slow = now.saturating_sub(self.last_hook_at.replace(now)) > SLOW_AFTER;
         if is_slow {
             self.check_limits();
         }
-        let paid = self.charge(every as usize);
-        let next = match paid {
+        let charged = self.charge(hook_interval as usize);
+        let next_interval = match charged {
             // The run is stopped. A script can catch one error with `pcall`, so raise one at every instruction from now on.
             Err(_) => 1,
-            Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
-            Ok(()) if self.is_on_steps() => every,
-            Ok(()) => INSTRUCTIONS_CHECKED.min(2 * every),
+            Ok(()) if is_slow => HOOK_INTERVAL_MIN,
+            Ok(()) if self.has_step_budget() => hook_interval,
+            Ok(()) => HOOK_INTERVAL_MAX.min(2 * hook_interval),
         };
-        self.hook(lua, next).and(paid)
+        self.set_hook_interval(lua, next_interval).and(charged)
     }
 }
 
@@ -248,12 +261,12 @@ pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
 
 /// The script's line that is executing, or that has called the function that is executing.
 pub(super) fn line(lua: &Lua) -> Option<usize> {
-    let at = |level| {
+    let line_at = |level| {
         lua.inspect_stack(level, |frame| {
             let is_script = frame.source().source.is_some_and(|source| source == NAME);
             is_script.then(|| frame.current_line()).flatten()
         })
     };
     // Stops at the end of the stack.
-    (0..LEVELS_MAX).map_while(at).flatten().next()
+    (0..STACK_LEVELS_MAX).map_while(line_at).flatten().next()
 }

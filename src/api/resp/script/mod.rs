@@ -39,6 +39,7 @@ mod lua;
 mod meter;
 mod native;
 mod patterns;
+mod search;
 mod source;
 mod state;
 mod structs;

@@ -55,12 +55,12 @@ impl<T: Copy> PerRun<T> {
     }
 
     /// None unless this run has set it.
-    pub(super) fn get(&self, given: CallArguments<'_>) -> Option<T> {
-        self.0.get().filter(|(run, _)| *run == given.meter.run()).map(|(_, value)| value)
+    pub(super) fn get(&self, args: CallArguments<'_>) -> Option<T> {
+        self.0.get().filter(|(run, _)| *run == args.meter.run()).map(|(_, value)| value)
     }
 
-    pub(super) fn set(&self, given: CallArguments<'_>, value: T) {
-        self.0.set(Some((given.meter.run(), value)));
+    pub(super) fn set(&self, args: CallArguments<'_>, value: T) {
+        self.0.set(Some((args.meter.run(), value)));
     }
 }
 
@@ -73,56 +73,62 @@ pub(super) struct CallArguments<'a> {
 }
 
 impl<'a> CallArguments<'a> {
-    /// A new table of the functions that `fill` adds.
-    pub(super) fn library(self, fill: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
+    /// A new table of the functions that `register` adds.
+    pub(super) fn library(self, register: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
         let library = Library::new(self.lua, self.meter)?;
-        fill(&library).map(|()| library.table)
+        register(&library).map(|()| library.table)
     }
 
     /// `None` if the argument is missing or nil.
-    pub(super) fn at(self, place: usize) -> Option<&'a Value> {
-        self.values.get(place - 1).filter(|value| !value.is_nil())
+    pub(super) fn at(self, position: usize) -> Option<&'a Value> {
+        self.values.get(position - 1).filter(|value| !value.is_nil())
     }
 
     /// A string argument, or a number converted to a string.
-    pub(super) fn text(self, place: usize) -> mlua::Result<LuaString> {
-        let text = self.lua.coerce_string(self.at(place).cloned().unwrap_or_default())?;
-        text.ok_or_else(|| self.expected(place, "string"))
+    pub(super) fn text(self, position: usize) -> mlua::Result<LuaString> {
+        let text = self.lua.coerce_string(self.at(position).cloned().unwrap_or_default())?;
+        text.ok_or_else(|| self.expected(position, "string"))
     }
 
     /// A number argument, or a string converted to a number.
-    pub(super) fn number(self, place: usize) -> mlua::Result<f64> {
-        let value = self.at(place).cloned().unwrap_or_default();
+    pub(super) fn number(self, position: usize) -> mlua::Result<f64> {
+        let value = self.at(position).cloned().unwrap_or_default();
         self.meter.charge(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
-        self.lua.coerce_number(value)?.ok_or_else(|| self.expected(place, "number"))
+        self.lua.coerce_number(value)?.ok_or_else(|| self.expected(position, "number"))
     }
 
     /// A number without its fraction.
-    pub(super) fn integer(self, place: usize) -> mlua::Result<i64> {
-        self.number(place).map(|number| number as i64)
+    pub(super) fn integer(self, position: usize) -> mlua::Result<i64> {
+        self.number(position).map(|number| number as i64)
     }
 
-    pub(super) fn integer_or(self, place: usize, default: i64) -> mlua::Result<i64> {
-        self.at(place).map_or(Ok(default), |_| self.integer(place))
+    pub(super) fn integer_or(self, position: usize, default: i64) -> mlua::Result<i64> {
+        self.at(position).map_or(Ok(default), |_| self.integer(position))
     }
 
-    fn expected(self, place: usize, kind: &str) -> mlua::Error {
-        self.bad(place, format!("{kind} expected, got {}", self.values.get(place - 1).map_or("no value", type_of)))
+    fn expected(self, position: usize, kind: &str) -> mlua::Error {
+        self.bad(
+            position,
+            format!("{kind} expected, got {}", self.values.get(position - 1).map_or("no value", type_of)),
+        )
     }
 
     /// The error for a bad argument. It uses the name by which the script called the function.
-    pub(super) fn bad(self, place: usize, why: impl Display) -> mlua::Error {
+    pub(super) fn bad(self, position: usize, why: impl Display) -> mlua::Error {
         let called = self.lua.inspect_stack(0, |frame| {
             let names = frame.names();
             Some((names.name?.into_owned(), names.name_what == Some("method")))
         });
         let (name, is_method) = called.flatten().unwrap_or_else(|| ("?".to_owned(), false));
         // The error's traceback keeps the whole name, in memory that Lua does not count. So charge for the name's length.
-        if let Err(spent) = self.meter.charge(4 * name.len()) {
-            return spent;
+        if let Err(stopped) = self.meter.charge(4 * name.len()) {
+            return stopped;
         }
         // As in Lua, the `self` of a method call is not counted.
-        self.error(format!("bad argument #{} to '{name:.128}' ({why})", place.saturating_sub(usize::from(is_method))))
+        self.error(format!(
+            "bad argument #{} to '{name:.128}' ({why})",
+            position.saturating_sub(usize::from(is_method))
+        ))
     }
 
     /// An error with the script's line number, formatted like Lua's own errors.
@@ -147,8 +153,8 @@ impl<'a> CallArguments<'a> {
         let (mut last, mut count) = (0, 0);
         for entry in table.pairs::<Value, Value>() {
             self.meter.charge(1)?;
-            let Some(place @ 1..) = entry?.0.as_usize() else { return Ok(None) };
-            (last, count) = (last.max(place), count + 1);
+            let Some(position @ 1..) = entry?.0.as_usize() else { return Ok(None) };
+            (last, count) = (last.max(position), count + 1);
         }
         Ok(Some((last, count)))
     }

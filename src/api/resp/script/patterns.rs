@@ -101,8 +101,8 @@ impl Matcher<'_, '_> {
         if (self.pay)(steps) { Ok(()) } else { Err(Fault::Stopped) }
     }
 
-    fn byte(&self, place: usize) -> Option<u8> {
-        self.pattern.get(place).copied()
+    fn byte(&self, position: usize) -> Option<u8> {
+        self.pattern.get(position).copied()
     }
 
     /// Matches the pattern from position `p` against the subject from position `s`, and returns the end of the match.
@@ -124,7 +124,7 @@ impl Matcher<'_, '_> {
                     Some(end) => p = end,
                     None => return Ok(None),
                 },
-                (Some(b'%'), Some(digit @ b'0'..=b'9')) => match self.again(s, digit)? {
+                (Some(b'%'), Some(digit @ b'0'..=b'9')) => match self.back_reference(s, digit)? {
                     Some(end) => (s, p) = (end, p + 2),
                     None => return Ok(None),
                 },
@@ -138,9 +138,9 @@ impl Matcher<'_, '_> {
                             }
                             p = end + 1;
                         }
-                        Some(b'*') => return self.most(s, p, end, deeper),
-                        Some(b'+') if is_one => return self.most(s + 1, p, end, deeper),
-                        Some(b'-') => return self.least(s, p, end, deeper),
+                        Some(b'*') => return self.max_expand(s, p, end, deeper),
+                        Some(b'+') if is_one => return self.max_expand(s + 1, p, end, deeper),
+                        Some(b'-') => return self.min_expand(s, p, end, deeper),
                         Some(b'+') => return Ok(None),
                         _ if is_one => (s, p) = (s + 1, end),
                         _ => return Ok(None),
@@ -151,7 +151,7 @@ impl Matcher<'_, '_> {
     }
 
     /// `*` and `+`: repeats the class from `p` to `end` as often as possible, and backtracks until the rest of the pattern matches.
-    fn most(&mut self, s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
+    fn max_expand(&mut self, s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
         let mut last = s;
         while self.single(last, p, end)? {
             last += 1;
@@ -165,7 +165,7 @@ impl Matcher<'_, '_> {
     }
 
     /// `-`: repeats the class from `p` to `end` as seldom as the rest of the pattern allows.
-    fn least(&mut self, mut s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
+    fn min_expand(&mut self, mut s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
         loop {
             if let Some(found) = self.at(s, end + 1, depth)? {
                 return Ok(Some(found));
@@ -219,15 +219,15 @@ impl Matcher<'_, '_> {
             return Ok(None);
         }
         let mut open = 1;
-        for place in s + 1..self.subject.len() {
+        for position in s + 1..self.subject.len() {
             self.pay(1)?;
-            match self.subject.get(place) {
+            match self.subject.get(position) {
                 Some(byte) if *byte == closes => open -= 1,
                 Some(byte) if *byte == opens => open += 1,
                 _ => {}
             }
             if open == 0 {
-                return Ok(Some(place + 1));
+                return Ok(Some(position + 1));
             }
         }
         Ok(None)
@@ -247,8 +247,9 @@ impl Matcher<'_, '_> {
     }
 
     /// `%1` to `%9`: matches the text of that capture again, and returns the position after it.
-    fn again(&mut self, s: usize, digit: u8) -> Matched<Option<usize>> {
-        let capture = usize::from(digit).checked_sub(usize::from(b'1')).and_then(|place| self.captures.get(place));
+    fn back_reference(&mut self, s: usize, digit: u8) -> Matched<Option<usize>> {
+        let capture =
+            usize::from(digit).checked_sub(usize::from(b'1')).and_then(|position| self.captures.get(position));
         if let Some(Capture::Position(_)) = capture {
             return Ok(None);
         }
@@ -266,17 +267,17 @@ impl Matcher<'_, '_> {
             Some(b'%') if self.byte(p + 1).is_none() => Err(Fault::Malformed("malformed pattern (ends with '%')")),
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
-                let mut place = if self.byte(p + 1) == Some(b'^') { p + 2 } else { p + 1 };
+                let mut position = if self.byte(p + 1) == Some(b'^') { p + 2 } else { p + 1 };
                 // The first character is part of the set, even if it is a bracket.
                 loop {
-                    place += match self.byte(place) {
+                    position += match self.byte(position) {
                         None => return Err(Fault::Malformed("malformed pattern (missing ']')")),
                         Some(b'%') => 2,
                         Some(_) => 1,
                     };
-                    if self.byte(place) == Some(b']') {
-                        self.pay(place - p)?;
-                        return Ok(place + 1);
+                    if self.byte(position) == Some(b']') {
+                        self.pay(position - p)?;
+                        return Ok(position + 1);
                     }
                 }
             }
@@ -301,16 +302,16 @@ impl Matcher<'_, '_> {
         let is_inverted = self.byte(p + 1) == Some(b'^');
         let mut rest = self.pattern.get(p + 1 + usize::from(is_inverted)..end - 1).unwrap_or_default();
         loop {
-            let (has, behind) = match rest {
+            let (has, after_item) = match rest {
                 [] => return is_inverted,
-                [b'%', class, behind @ ..] => (is_of_class(byte, *class), behind),
-                [first, b'-', last, behind @ ..] => ((*first..=*last).contains(&byte), behind),
-                [one, behind @ ..] => (*one == byte, behind),
+                [b'%', class, after_item @ ..] => (is_of_class(byte, *class), after_item),
+                [first, b'-', last, after_item @ ..] => ((*first..=*last).contains(&byte), after_item),
+                [one, after_item @ ..] => (*one == byte, after_item),
             };
             if has {
                 return !is_inverted;
             }
-            rest = behind;
+            rest = after_item;
         }
     }
 }
@@ -338,14 +339,14 @@ mod tests {
     use super::*;
 
     /// The match followed by its captures, `nil` without a match, or the error.
-    fn told(subject: &str, pattern: &str) -> String {
+    fn match_to_string(subject: &str, pattern: &str) -> String {
         match find(subject.as_bytes(), pattern.as_bytes(), 0, true, &mut |_| true) {
             Err(fault) => fault.to_string(),
             Ok(None) => "nil".to_owned(),
             Ok(Some(found)) => {
                 let capture = |capture: &Capture| match capture {
                     Capture::Text { start, end } => format!(" {}", &subject[*start..*end]),
-                    Capture::Position(place) => format!(" @{place}"),
+                    Capture::Position(position) => format!(" @{position}"),
                     Capture::Open { .. } => " open".to_owned(),
                 };
                 let captures: String = found.captures.iter().map(capture).collect();
@@ -383,9 +384,9 @@ mod tests {
             ("a", "%f", "missing '[' after '%f' in pattern"),
             ("a", "(a", "a open"),
         ] {
-            assert_eq!(told(subject, pattern), expected, "{pattern:?} in {subject:?}");
+            assert_eq!(match_to_string(subject, pattern), expected, "{pattern:?} in {subject:?}");
         }
-        assert_eq!(told("a", &"a*".repeat(10_000)), "pattern too complex");
+        assert_eq!(match_to_string("a", &"a*".repeat(10_000)), "pattern too complex");
     }
 
     #[test]

@@ -27,9 +27,9 @@ pub(super) type ScriptDigest = [u8; 40];
 
 pub(super) fn digest_of(text: &[u8]) -> ScriptDigest {
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
-    let halves = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let nibbles = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
     let mut digest = [0; 40];
-    for (digit, half) in digest.iter_mut().zip(halves) {
+    for (digit, half) in digest.iter_mut().zip(nibbles) {
         *digit = if half < 10 { b'0' + half } else { b'a' + half - 10 };
     }
     digest

@@ -26,7 +26,7 @@ const THREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A state that is larger after a run is dropped.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A thread may always keep one state of this size, however much the other threads keep.
-const ALLOWED_BYTES: usize = 512 * 1024;
+const SMALL_STATE_BYTES_MAX: usize = 512 * 1024;
 /// The most scripts that are loaded in a state.
 const LOADED_MAX: usize = 512;
 /// The approximate limit on the memory of those scripts.
@@ -48,7 +48,7 @@ struct IdleState {
     bytes: IdleBytes,
 }
 
-/// A part of [`IDLE_BYTES`], until it is dropped.
+/// Bytes that count in [`IDLE_BYTES`] until this is dropped.
 struct IdleBytes(usize);
 
 impl IdleBytes {
@@ -64,10 +64,19 @@ impl Drop for IdleBytes {
     }
 }
 
+/// Where a script runs, and so which kind of budget it has (see `meter.rs`).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunMode {
+    /// On one of the few async worker threads, with a small budget of steps.
+    OnAsyncTask,
+    /// On one of the many threads for blocking work, with a budget of time.
+    OnOwnThread,
+}
+
 pub(super) struct LuaState {
     org: Org,
-    /// Runs a script. It takes the script, `redis.call`, `KEYS` and `ARGV`.
-    pub(super) guard: Function,
+    /// The Lua function that runs a script and catches its errors. It takes the script, `redis.call`, `KEYS` and `ARGV`.
+    pub(super) run_protected: Function,
     /// Undoes what a run did to the state. Returns false if it cannot.
     clean: Function,
     globals: Table,
@@ -84,29 +93,30 @@ impl LuaState {
     pub(super) fn new(org: &Org) -> mlua::Result<Box<Self>> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
         let (meter, version) = (Rc::new(Meter::default()), Rc::new(Cell::new(Version::Resp2)));
-        let (globals, guard, clean) = compile::prelude(&lua)?.call(tools::all(&lua, &meter, &version)?)?;
+        // `prelude.lua` builds the scripts' environment from Rust functions. It returns the scripts' globals, and two functions.
+        let prelude = compile::prelude(&lua)?;
+        let (globals, run_protected, clean) = prelude.call(tools::all(&lua, &meter, &version)?)?;
         let (org, loaded, buffers) = (org.clone(), HashMap::new(), RefCell::default());
-        Ok(Box::new(Self { org, guard, clean, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
+        Ok(Box::new(Self { org, run_protected, clean, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
     }
 
     /// Takes the state that this thread has kept for an org, if any. `put_back` returns it.
     pub(super) fn take(org: &Org) -> Option<Box<Self>> {
         IDLE.with_borrow_mut(|idle| {
-            let place = idle.iter().rposition(|idle| idle.state.org == *org)?;
-            Some(idle.remove(place).state)
+            let index = idle.iter().rposition(|idle| idle.state.org == *org)?;
+            Some(idle.remove(index).state)
         })
     }
 
-    /// Keeps the state for the next run, if it is small and can be cleaned. There are many threads for long work, so each of them keeps
-    /// only one state. While all threads together keep more than `all_bytes_max`, each keeps only one small state.
-    pub(super) fn put_back(mut self: Box<Self>, was_long_work: bool, all_bytes_max: usize) {
-        let is_over = |more: usize| IDLE_BYTES.load(Ordering::Relaxed) + more > all_bytes_max;
+    /// Keeps the state for this thread's next run, if it is small enough and can be cleaned. `all_bytes_max` limits the idle states of all
+    /// threads together.
+    pub(super) fn put_back(mut self: Box<Self>, mode: RunMode, all_bytes_max: usize) {
+        let all_idle_bytes = || IDLE_BYTES.load(Ordering::Relaxed);
         let mut bytes = self.lua.used_memory();
-        if bytes > STATE_BYTES_MAX || self.allow(MEMORY_BYTES_MAX).is_err() || !matches!(self.clean.call(()), Ok(true))
-        {
+        if bytes > STATE_BYTES_MAX || !self.try_clean() {
             return;
         }
-        if bytes > ALLOWED_BYTES && is_over(bytes) {
+        if bytes > SMALL_STATE_BYTES_MAX && all_idle_bytes() + bytes > all_bytes_max {
             // Much of the memory is usually garbage.
             if self.lua.gc_collect().is_err() {
                 return;
@@ -115,27 +125,42 @@ impl LuaState {
         }
         self.version.set(Version::Resp2);
         self.buffers.get_mut().shrink();
-        let states_max = if was_long_work { 1 } else { STATES_MAX };
+        let states_max = match mode {
+            RunMode::OnAsyncTask => STATES_MAX,
+            // There are many such threads.
+            RunMode::OnOwnThread => 1,
+        };
+        // The newest state may stay beyond the limit of all threads, if it is small.
+        let is_small = bytes <= SMALL_STATE_BYTES_MAX;
+        let exceeds_a_limit = |idle: &[IdleState]| {
+            let is_exempt = idle.is_empty() || (idle.len() == 1 && is_small);
+            idle.len() > states_max
+                || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
+                || (!is_exempt && all_idle_bytes() > all_bytes_max)
+        };
         IDLE.with_borrow_mut(|idle| {
             idle.push(IdleState { state: self, bytes: IdleBytes::new(bytes) });
-            // Drop the oldest states. Beyond the bound of all threads only the one just added may stay, and only if it is small.
-            while idle.len() > states_max
-                || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
-                || (idle.len() > usize::from(bytes <= ALLOWED_BYTES) && is_over(0))
-            {
+            // Drop the oldest states first.
+            while exceeds_a_limit(idle) {
                 idle.remove(0);
             }
         });
     }
 
+    /// Undoes what the last run did to the state. Returns false if that fails.
+    fn try_clean(&self) -> bool {
+        // The run's memory limit still applies, and may be used up. Raise it, so that cleaning does not fail for that reason.
+        self.limit_growth(MEMORY_BYTES_MAX).is_ok() && matches!(self.clean.call(()), Ok(true))
+    }
+
     /// Lets the state grow by `bytes` from its current size, so that what earlier runs left does not count.
-    fn allow(&self, bytes: usize) -> mlua::Result<()> {
+    fn limit_growth(&self, bytes: usize) -> mlua::Result<()> {
         self.lua.set_memory_limit(self.lua.used_memory() + bytes).map(drop)
     }
 
     /// Loads a script unless it is already loaded, and limits the memory of its run. The inner error is a syntax error.
     pub(super) fn prepare(&mut self, script: &Script, bytes_max: usize) -> mlua::Result<Result<(), String>> {
-        self.allow(bytes_max)?;
+        self.limit_growth(bytes_max)?;
         if !self.loaded.contains_key(&script.digest) {
             let before = self.lua.used_memory();
             let function = match self.function_of(script)? {
@@ -152,13 +177,13 @@ impl LuaState {
             self.loaded.insert(script.digest, self.lua.create_registry_value(function)?);
             self.loaded_bytes += bytes;
         }
-        if self.meter.is_on_steps() {
-            self.allow(SMALL_GROWTH_BYTES_MAX)?;
+        if self.meter.has_step_budget() {
+            self.limit_growth(SMALL_GROWTH_BYTES_MAX)?;
         }
         Ok(Ok(()))
     }
 
-    /// A script that was [prepared](Self::prepare).
+    /// A script that was loaded by `load_and_limit`.
     pub(super) fn loaded(&self, script: &Script) -> mlua::Result<&RegistryKey> {
         self.loaded.get(&script.digest).ok_or_else(|| mlua::Error::runtime("the script is not loaded"))
     }
@@ -187,33 +212,32 @@ mod tests {
         let orgs: Vec<_> = (0..=STATES_MAX).map(|n| Org::parse(&format!("o{n}")).unwrap()).collect();
         for org in &orgs {
             assert!(LuaState::take(org).is_none());
-            LuaState::new(org).unwrap().put_back(false, usize::MAX);
+            LuaState::new(org).unwrap().put_back(RunMode::OnAsyncTask, usize::MAX);
         }
         // One state more than `STATES_MAX` was put back, so the oldest was dropped.
-        assert!(LuaState::take(&orgs[0]).is_none(), "the oldest went");
+        assert!(LuaState::take(&orgs[0]).is_none(), "the oldest state must have been dropped");
         // A state that has grown beyond `STATE_BYTES_MAX` is not kept.
         let grown = LuaState::take(&orgs[1]).unwrap();
         grown.lua.create_string(vec![0; STATE_BYTES_MAX]).unwrap();
-        grown.put_back(false, usize::MAX);
+        grown.put_back(RunMode::OnAsyncTask, usize::MAX);
         assert!(LuaState::take(&orgs[1]).is_none());
-        // After long work a thread keeps only one state.
-        LuaState::take(&orgs[2]).unwrap().put_back(true, usize::MAX);
+        // A thread for blocking work keeps only one state.
+        LuaState::take(&orgs[2]).unwrap().put_back(RunMode::OnOwnThread, usize::MAX);
         assert_eq!(IDLE.with_borrow(Vec::len), 1);
     }
 
-    /// Regression test: each thread kept 16 MiB whatever the node's memory limit, and a node has as many threads as its machine has
-    /// cores.
+    /// A node has as many threads as its machine has cores, so a limit for each thread alone would ignore the node's memory limit.
     #[test]
     fn beyond_the_bound_of_all_threads_one_small_state_is_kept() {
         let [a, b] = ["a", "b"].map(|org| Org::parse(org).unwrap());
         // Puts back a state of org a, and then, with a total limit of 0, a state of org b that holds `text`. Returns which are kept.
         let kept = |text: &str| {
-            LuaState::new(&a).unwrap().put_back(false, usize::MAX);
+            LuaState::new(&a).unwrap().put_back(RunMode::OnAsyncTask, usize::MAX);
             let state = LuaState::new(&b).unwrap();
             state.lua.set_named_registry_value("kept", text).unwrap();
-            state.put_back(false, 0);
+            state.put_back(RunMode::OnAsyncTask, 0);
             [&a, &b].map(|org| LuaState::take(org).is_some())
         };
-        assert_eq!([kept("small"), kept(&"x".repeat(ALLOWED_BYTES))], [[false, true], [false, false]]);
+        assert_eq!([kept("small"), kept(&"x".repeat(SMALL_STATE_BYTES_MAX))], [[false, true], [false, false]]);
     }
 }

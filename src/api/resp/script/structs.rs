@@ -1,7 +1,7 @@
 //! The Lua library `struct`: packs numbers and strings in C layouts. Sizes and byte order are those of x86-64 on every node.
 //!
 //! A *format* is a string with a letter for each field. Each byte of a format and of the data is charged to the script as one instruction.
-//! `given` holds the arguments of the Lua call, numbered from 1, and `given.bad(n, why)` is the error for argument `n`.
+//! `args` holds the arguments of the Lua call, numbered from 1, and `args.argument_error(n, why)` is the error for argument `n`.
 
 use mlua::{LuaString, MultiValue, Value};
 
@@ -25,7 +25,7 @@ enum PackKind {
     Float,
     Double,
     /// A zero byte.
-    Gap,
+    Padding,
     /// A string of a fixed size, or of any size if that is 0.
     Text,
     /// A string that ends with a zero byte.
@@ -43,21 +43,21 @@ struct PackField {
 
 /// A format, as far as it has been read.
 struct PackFormat<'a> {
-    given: CallArguments<'a>,
+    args: CallArguments<'a>,
     rest: &'a [u8],
     is_big_endian: bool,
     alignment: usize,
 }
 
 impl<'a> PackFormat<'a> {
-    fn new(given: CallArguments<'a>, text: &'a [u8]) -> mlua::Result<Self> {
-        given.meter.charge(text.len())?;
-        Ok(Self { given, rest: until_nul(text), is_big_endian: false, alignment: 1 })
+    fn new(args: CallArguments<'a>, text: &'a [u8]) -> mlua::Result<Self> {
+        args.meter.charge(text.len())?;
+        Ok(Self { args, rest: until_nul(text), is_big_endian: false, alignment: 1 })
     }
 
     /// Parses the format's next field, which follows `offset` bytes of data. `None` at the end of the format.
     fn field(&mut self, offset: usize) -> mlua::Result<Option<PackField>> {
-        self.given.meter.charge(1)?;
+        self.args.meter.charge(1)?;
         let Some(&letter) = self.rest.split_off_first() else { return Ok(None) };
         let integer = if letter.is_ascii_lowercase() { PackKind::Signed } else { PackKind::Unsigned };
         let (kind, size) = match letter {
@@ -67,13 +67,13 @@ impl<'a> PackFormat<'a> {
             b'l' | b'L' | b'T' => (integer, 8),
             b'f' => (PackKind::Float, 4),
             b'd' => (PackKind::Double, 8),
-            b'x' => (PackKind::Gap, 1),
+            b'x' => (PackKind::Padding, 1),
             b'c' => (PackKind::Text, self.count_or(1)?),
             b's' => (PackKind::Terminated, 0),
             _ => (PackKind::Setting(letter), 0),
         };
         if kind == integer && size > INTEGER_BYTES_MAX {
-            return Err(self.given.error(format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")));
+            return Err(self.args.error(format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")));
         }
         // Redis also masks with sizes that are not a power of two, and the layout has to match that of Redis.
         let mask = if kind == PackKind::Text { 0 } else { size.min(self.alignment).saturating_sub(1) };
@@ -85,7 +85,7 @@ impl<'a> PackFormat<'a> {
         let length = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let Some(digits @ [_, ..]) = self.rest.split_off(..length) else { return Ok(default) };
         let count = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i32>().ok());
-        count.map(|count| count as usize).ok_or_else(|| self.given.error("integral size overflow"))
+        count.map(|count| count as usize).ok_or_else(|| self.args.error("integral size overflow"))
     }
 
     fn set(&mut self, setting: u8) -> mlua::Result<()> {
@@ -94,15 +94,15 @@ impl<'a> PackFormat<'a> {
             b'<' | b'>' => self.is_big_endian = setting == b'>',
             b'!' => match self.count_or(8)? {
                 alignment if alignment.is_power_of_two() => self.alignment = alignment,
-                other => return Err(self.given.error(format!("alignment {other} is not a power of 2"))),
+                other => return Err(self.args.error(format!("alignment {other} is not a power of 2"))),
             },
-            other => return Err(self.given.bad(1, format!("invalid format option '{}'", char::from(other)))),
+            other => return Err(self.args.bad(1, format!("invalid format option '{}'", char::from(other)))),
         }
         Ok(())
     }
 
     /// Turns the bytes of a number from the format's order to big-endian, or back.
-    fn turned(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+    fn swap_order(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         if !self.is_big_endian {
             bytes.reverse();
         }
@@ -111,36 +111,36 @@ impl<'a> PackFormat<'a> {
 }
 
 /// `struct.pack(format, values...)`: returns the packed string.
-fn pack(given: CallArguments<'_>) -> mlua::Result<LuaString> {
-    let text = given.text(1)?;
+fn pack(args: CallArguments<'_>) -> mlua::Result<LuaString> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
-    // With a nil appended, the error for a missing value calls it nil, as in Redis. Below, `place` is the last argument that was used.
-    let values = [given.values, &[Value::Nil]].concat();
-    let given = CallArguments { values: &values, ..given };
-    let (mut format, mut out, mut place) = (PackFormat::new(given, &text)?, Vec::new(), 1);
+    // With a nil appended, the error for a missing value calls it nil, as in Redis. Below, `position` is the last argument that was used.
+    let values = [args.values, &[Value::Nil]].concat();
+    let args = CallArguments { values: &values, ..args };
+    let (mut format, mut out, mut position) = (PackFormat::new(args, &text)?, Vec::new(), 1);
     while let Some(PackField { kind, size, padding }) = format.field(out.len())? {
-        given.append(&mut out, &vec![0; padding])?;
+        args.append(&mut out, &vec![0; padding])?;
         match kind {
             PackKind::Setting(setting) => format.set(setting)?,
-            PackKind::Gap => given.append(&mut out, &[0])?,
+            PackKind::Padding => args.append(&mut out, &[0])?,
             PackKind::Text | PackKind::Terminated => {
-                place += 1;
-                let text = given.text(place)?;
+                position += 1;
+                let text = args.text(position)?;
                 let text = text.as_bytes();
                 let part = if size == 0 { Some(&*text) } else { text.get(..size) };
                 // Redis blames the next argument.
-                given.append(&mut out, part.ok_or_else(|| given.bad(place + 1, "string too short"))?)?;
+                args.append(&mut out, part.ok_or_else(|| args.bad(position + 1, "string too short"))?)?;
                 if kind == PackKind::Terminated {
-                    given.append(&mut out, &[0])?;
+                    args.append(&mut out, &[0])?;
                 }
             }
             PackKind::Signed | PackKind::Unsigned | PackKind::Float | PackKind::Double => {
-                place += 1;
-                given.append(&mut out, &format.turned(big_endian(given.number(place)?, kind, size)))?;
+                position += 1;
+                args.append(&mut out, &format.swap_order(big_endian(args.number(position)?, kind, size)))?;
             }
         }
     }
-    given.lua.create_string(out)
+    args.lua.create_string(out)
 }
 
 /// Encodes a number in `size` bytes. Bytes beyond the eighth are zero.
@@ -151,47 +151,47 @@ fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
         _ if number < 0.0 => (number as i64).cast_unsigned(),
         _ => number as u64,
     };
-    (0..size).rev().map(|place| bits.to_le_bytes().get(place).copied().unwrap_or(0)).collect()
+    (0..size).rev().map(|position| bits.to_le_bytes().get(position).copied().unwrap_or(0)).collect()
 }
 
 /// `struct.unpack(format, data, start)`: returns the values, and the position after them. Positions count from 1.
-fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
-    let (text, data) = (given.text(1)?, given.text(2)?);
+fn unpack(args: CallArguments<'_>) -> mlua::Result<MultiValue> {
+    let (text, data) = (args.text(1)?, args.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
-    let first = usize::try_from(given.integer_or(3, 1)?).unwrap_or(usize::MAX);
-    let mut offset = first.checked_sub(1).ok_or_else(|| given.bad(3, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (PackFormat::new(given, &text)?, MultiValue::new());
-    let too_short = || given.bad(2, "data string too short");
+    let first = usize::try_from(args.integer_or(3, 1)?).unwrap_or(usize::MAX);
+    let mut offset = first.checked_sub(1).ok_or_else(|| args.bad(3, "offset must be 1 or greater"))?;
+    let (mut format, mut values) = (PackFormat::new(args, &text)?, MultiValue::new());
+    let too_short = || args.bad(2, "data string too short");
     while let Some(PackField { kind, size, padding }) = format.field(offset)? {
         let rest = data.get(offset.saturating_add(padding)..).ok_or_else(too_short)?;
         let size = match kind {
             // `c0` takes its length from the value before it, which is then not returned.
             PackKind::Text if size == 0 => {
-                let size = given.lua.coerce_number(values.pop_back().unwrap_or_default())?;
-                let size = size.ok_or_else(|| given.error("format 'c0' needs a previous size"))?;
+                let size = args.lua.coerce_number(values.pop_back().unwrap_or_default())?;
+                let size = size.ok_or_else(|| args.error("format 'c0' needs a previous size"))?;
                 usize::try_from(size as i64).unwrap_or(usize::MAX)
             }
             PackKind::Terminated => until_nul(rest).len() + 1,
             _ => size,
         };
-        given.meter.charge(size.min(rest.len()))?;
+        args.meter.charge(size.min(rest.len()))?;
         let missing =
-            || if kind == PackKind::Terminated { given.error("unfinished string in data") } else { too_short() };
+            || if kind == PackKind::Terminated { args.error("unfinished string in data") } else { too_short() };
         let bytes = rest.get(..size).ok_or_else(missing)?;
         offset += padding + size;
-        let number = || format.turned(bytes.to_vec());
+        let number = || format.swap_order(bytes.to_vec());
         values.extend(match kind {
             PackKind::Setting(setting) => format.set(setting).map(|()| None)?,
-            PackKind::Gap => None,
-            PackKind::Text => Some(Value::String(given.lua.create_string(bytes)?)),
-            PackKind::Terminated => Some(Value::String(given.lua.create_string(until_nul(bytes))?)),
+            PackKind::Padding => None,
+            PackKind::Text => Some(Value::String(args.lua.create_string(bytes)?)),
+            PackKind::Terminated => Some(Value::String(args.lua.create_string(until_nul(bytes))?)),
             PackKind::Signed => Some(Value::Integer(signed(&number()))),
             PackKind::Unsigned => Some(Value::Number(unsigned(&number()) as f64)),
             PackKind::Float => Some(Value::Number(f32::from_bits(unsigned(&number()) as u32).into())),
             PackKind::Double => Some(Value::Number(f64::from_bits(unsigned(&number())))),
         });
         if values.len() > RESULTS_MAX {
-            return Err(given.error(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
+            return Err(args.error(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
         }
     }
     values.push_back(Value::Number((offset + 1) as f64));
@@ -199,14 +199,14 @@ fn unpack(given: CallArguments<'_>) -> mlua::Result<MultiValue> {
 }
 
 /// `struct.size(format)`: the length of the packed string, if the format alone determines it.
-fn size(given: CallArguments<'_>) -> mlua::Result<usize> {
-    let text = given.text(1)?;
+fn size(args: CallArguments<'_>) -> mlua::Result<usize> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
-    let (mut format, mut total) = (PackFormat::new(given, &text)?, 0_usize);
+    let (mut format, mut total) = (PackFormat::new(args, &text)?, 0_usize);
     while let Some(PackField { kind, size, padding }) = format.field(total)? {
         match kind {
-            PackKind::Terminated => return Err(given.bad(1, "option 's' has no fixed size")),
-            PackKind::Text if size == 0 => return Err(given.bad(1, "option 'c0' has no fixed size")),
+            PackKind::Terminated => return Err(args.bad(1, "option 's' has no fixed size")),
+            PackKind::Text if size == 0 => return Err(args.bad(1, "option 'c0' has no fixed size")),
             // Only here does Redis skip unknown letters.
             PackKind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
             _ => total = total.saturating_add(padding + size),

@@ -26,11 +26,11 @@ pub(super) fn list<'a>(
     texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>>,
 ) -> mlua::Result<Table> {
     // Allocate the size to which the table would grow, because the result of `#` on a list with gaps depends on it.
-    let room = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
-    let table = lua.create_table_with_capacity(room, 0)?;
-    for (text, place) in texts.zip(1..) {
+    let bytes_left = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
+    let table = lua.create_table_with_capacity(bytes_left, 0)?;
+    for (text, index) in texts.zip(1..) {
         meter.charge(VALUE_INSTRUCTIONS + text.len() / 8)?;
-        table.raw_set(place, lua.create_string(text)?)?;
+        table.raw_set(index, lua.create_string(text)?)?;
     }
     Ok(table)
 }
@@ -44,11 +44,11 @@ pub(super) fn of_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<V
 /// Converts the RESP value at the start of `rest`, and advances `rest` past it.
 fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
     meter.charge(VALUE_INSTRUCTIONS)?;
-    let cut = || mlua::Error::runtime("a reply was cut off");
-    let end = rest.windows(2).position(|two| two == b"\r\n").ok_or_else(cut)?;
-    let (line, behind) = (rest.get(..end).unwrap_or_default(), rest.get(end + 2..).unwrap_or_default());
-    *rest = behind;
-    let (kind, line) = line.split_first().ok_or_else(cut)?;
+    let truncated = || mlua::Error::runtime("a reply was cut off");
+    let end = rest.windows(2).position(|two| two == b"\r\n").ok_or_else(truncated)?;
+    let (line, after) = (rest.get(..end).unwrap_or_default(), rest.get(end + 2..).unwrap_or_default());
+    *rest = after;
+    let (kind, line) = line.split_first().ok_or_else(truncated)?;
     let number = super::super::parse::parse_i64(line);
     let single = |name: &str| lua.create_table_from([(name, lua.create_string(line)?)]).map(Value::Table);
     // By RESP's type byte: status, null, error, integer, nil, bulk string, array, map, set and double.
@@ -61,14 +61,14 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'$' | b'*', Some(..0)) => Ok(Value::Boolean(false)),
         (b'$', Some(length)) => {
             let length = usize::try_from(length).unwrap_or_default();
-            let text = lua.create_string(rest.get(..length).ok_or_else(cut)?)?;
-            *rest = rest.get(length + 2..).ok_or_else(cut)?;
+            let text = lua.create_string(rest.get(..length).ok_or_else(truncated)?)?;
+            *rest = rest.get(length + 2..).ok_or_else(truncated)?;
             Ok(Value::String(text))
         }
         (b'*', Some(length)) => {
             let table = lua.create_table()?;
-            for place in 1..=length {
-                table.raw_set(place, read(lua, meter, rest)?)?;
+            for index in 1..=length {
+                table.raw_set(index, read(lua, meter, rest)?)?;
             }
             Ok(Value::Table(table))
         }
@@ -86,8 +86,8 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
             }
             lua.create_table_from([("set", set)]).map(Value::Table)
         }
-        (b',', _) => lua.create_table_from([("double", leading(line).ok_or_else(cut)?.0)]).map(Value::Table),
-        _ => Err(cut()),
+        (b',', _) => lua.create_table_from([("double", leading(line).ok_or_else(truncated)?.0)]).map(Value::Table),
+        _ => Err(truncated()),
     }
 }
 
@@ -102,32 +102,32 @@ pub(super) fn add_argument(value: &Value, words: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Writes what a script returned. `chosen` is the RESP version that the script has asked for, which may differ from its client's.
+/// Writes what a script returned. `script_version` is the RESP version that the script has asked for, which may differ from its client's.
 pub(super) fn write(
     value: &Value,
-    chosen: Version,
+    script_version: Version,
     meter: &Meter,
     memory: &WorkMemory,
     reply: &mut Reply<'_>,
 ) -> mlua::Result<()> {
-    ValueWriter { reply, chosen, meter, memory, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
+    ValueWriter { reply, script_version, meter, memory, bytes_left: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
 /// Writes a Lua value as a reply. A table may contain another many times, so the reply can be far larger than the value's memory.
 struct ValueWriter<'a, 'b> {
     reply: &'a mut Reply<'b>,
-    chosen: Version,
+    script_version: Version,
     meter: &'a Meter,
     memory: &'a WorkMemory,
     /// How many more bytes the reply may take.
-    room: usize,
+    bytes_left: usize,
 }
 
 impl ValueWriter<'_, '_> {
     /// Accounts for this many more bytes of the reply. Stops the script if it gets too long.
     fn take(&mut self, bytes: usize) -> mlua::Result<()> {
         let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
-        self.room = self.room.checked_sub(bytes).ok_or_else(too_long)?;
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(too_long)?;
         self.memory.hold(MemoryUse::Reply, self.reply.bytes() + bytes).map_err(|stop| self.meter.stop(stop))?;
         self.meter.charge(bytes / 8)
     }
@@ -141,7 +141,7 @@ impl ValueWriter<'_, '_> {
             // Redis cuts a fraction off.
             #[expect(clippy::cast_possible_truncation, reason = "what is beyond becomes the nearest there is")]
             Value::Number(number) => self.reply.integer(*number as i64),
-            Value::Boolean(is) if self.chosen == Version::Resp3 => self.reply.boolean(*is),
+            Value::Boolean(is) if self.script_version == Version::Resp3 => self.reply.boolean(*is),
             Value::Boolean(true) => self.reply.integer(1),
             Value::Table(table) => {
                 let too_deep = || self.meter.stop(exceeded(&format!("{DEPTH_MAX} levels of nesting for its reply")));
@@ -221,7 +221,7 @@ impl ValueWriter<'_, '_> {
             length += 1;
         }
         self.reply.array(length);
-        (1..=length).try_for_each(|place| self.value(&table.raw_get(place)?, depth))
+        (1..=length).try_for_each(|index| self.value(&table.raw_get(index)?, depth))
     }
 }
 

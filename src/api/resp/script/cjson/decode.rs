@@ -6,11 +6,11 @@ use mlua::{LuaString, Table, Value};
 
 use super::super::native::{CallArguments, DEPTH_MAX};
 use super::settings::Settings;
-use crate::api::resp::numbers::{begins, leading};
+use crate::api::resp::numbers::{leading, starts_with_ignore_case};
 
 enum JsonToken {
     /// One of `{}[],:`.
-    Mark(u8),
+    Punctuation(u8),
     Scalar(Value),
     End,
     Invalid(&'static str),
@@ -20,12 +20,12 @@ impl JsonToken {
     /// The token's name in Redis' error messages.
     fn name(&self) -> &'static str {
         match self {
-            Self::Mark(b'{') => "T_OBJ_BEGIN",
-            Self::Mark(b'}') => "T_OBJ_END",
-            Self::Mark(b'[') => "T_ARR_BEGIN",
-            Self::Mark(b']') => "T_ARR_END",
-            Self::Mark(b':') => "T_COLON",
-            Self::Mark(_) => "T_COMMA",
+            Self::Punctuation(b'{') => "T_OBJ_BEGIN",
+            Self::Punctuation(b'}') => "T_OBJ_END",
+            Self::Punctuation(b'[') => "T_ARR_BEGIN",
+            Self::Punctuation(b']') => "T_ARR_END",
+            Self::Punctuation(b':') => "T_COLON",
+            Self::Punctuation(_) => "T_COMMA",
             Self::Scalar(Value::String(_)) => "T_STRING",
             Self::Scalar(Value::Number(_)) => "T_NUMBER",
             Self::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
@@ -47,24 +47,24 @@ struct DecodingTable {
 /// A parser without recursion: `begin` opens a table, and `resume` reads one entry of the innermost open table at a time.
 struct Decoder<'a> {
     /// The Lua call, with its state and the meter that counts the script's work.
-    given: CallArguments<'a>,
+    args: CallArguments<'a>,
     settings: Settings,
     text: &'a [u8],
     /// The next byte to read.
     at: usize,
     /// The offset to report in errors: where the last token began, or where it became invalid.
-    blamed: usize,
+    error_offset: usize,
     /// The tables that are not closed yet, innermost last.
     open: Vec<DecodingTable>,
 }
 
 /// Decodes the whole text as one Lua value.
-pub(super) fn value(given: CallArguments<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
-    given.meter.charge(text.len())?;
+pub(super) fn value(args: CallArguments<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
+    args.meter.charge(text.len())?;
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
-        return Err(given.error("JSON parser does not support UTF-16 or UTF-32"));
+        return Err(args.error("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut decoder = Decoder { given, settings, text, at: 0, blamed: 0, open: Vec::new() };
+    let mut decoder = Decoder { args, settings, text, at: 0, error_offset: 0, open: Vec::new() };
     let first = decoder.token()?;
     let value = decoder.begin(first)?;
     while let Some(open) = decoder.open.pop() {
@@ -78,22 +78,22 @@ pub(super) fn value(given: CallArguments<'_>, settings: Settings, text: &[u8]) -
 
 impl<'a> Decoder<'a> {
     fn expected(&self, wanted: &str, found: &JsonToken) -> mlua::Error {
-        self.given.error(format!("Expected {wanted} but found {} at character {}", found.name(), self.blamed + 1))
+        self.args.error(format!("Expected {wanted} but found {} at character {}", found.name(), self.error_offset + 1))
     }
 
     /// The value that begins with this token. A table is filled later.
     fn begin(&mut self, token: JsonToken) -> mlua::Result<Value> {
         let end = match token {
             JsonToken::Scalar(value) => return Ok(value),
-            JsonToken::Mark(b'[') => b']',
-            JsonToken::Mark(b'{') => b'}',
+            JsonToken::Punctuation(b'[') => b']',
+            JsonToken::Punctuation(b'{') => b'}',
             other => return Err(self.expected("value", &other)),
         };
         let (depth, at) = (self.open.len() + 1, self.at);
         if depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
-            return Err(self.given.error(format!("Found too many nested data structures ({depth}) at character {at}")));
+            return Err(self.args.error(format!("Found too many nested data structures ({depth}) at character {at}")));
         }
-        let table = self.given.lua.create_table()?;
+        let table = self.args.lua.create_table()?;
         self.open.push(DecodingTable { table: table.clone(), end, entries: 0 });
         Ok(Value::Table(table))
     }
@@ -102,9 +102,9 @@ impl<'a> Decoder<'a> {
     fn resume(&mut self, DecodingTable { table, end, entries }: DecodingTable) -> mlua::Result<()> {
         let is_list = end == b']';
         let token = match self.token()? {
-            JsonToken::Mark(mark) if mark == end => return Ok(()),
+            JsonToken::Punctuation(mark) if mark == end => return Ok(()),
             token if entries == 0 => token,
-            JsonToken::Mark(b',') => self.token()?,
+            JsonToken::Punctuation(b',') => self.token()?,
             other if is_list => return Err(self.expected("comma or array end", &other)),
             other => return Err(self.expected("comma or object end", &other)),
         };
@@ -122,7 +122,7 @@ impl<'a> Decoder<'a> {
             return Err(self.expected("object key string", &token));
         };
         match self.token()? {
-            JsonToken::Mark(b':') => Ok(name),
+            JsonToken::Punctuation(b':') => Ok(name),
             other => Err(self.expected("colon", &other)),
         }
     }
@@ -132,12 +132,12 @@ impl<'a> Decoder<'a> {
     }
 
     fn token(&mut self) -> mlua::Result<JsonToken> {
-        self.given.meter.charge(1)?;
+        self.args.meter.charge(1)?;
         self.at += self.rest().iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
-        self.blamed = self.at;
+        self.error_offset = self.at;
         let (token, length) = match self.rest() {
             [] | [0, ..] => (JsonToken::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), ..] => (JsonToken::Mark(*mark), 1),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), ..] => (JsonToken::Punctuation(*mark), 1),
             [b'"', ..] => return self.string(),
             rest if rest.starts_with(b"true") => (JsonToken::Scalar(Value::Boolean(true)), 4),
             rest if rest.starts_with(b"false") => (JsonToken::Scalar(Value::Boolean(false)), 5),
@@ -152,14 +152,14 @@ impl<'a> Decoder<'a> {
         let mut text = Vec::new();
         self.at += 1;
         let why = loop {
-            self.given.meter.charge(1)?;
+            self.args.meter.charge(1)?;
             let plain = self.rest().split(|byte| matches!(byte, b'"' | b'\\' | 0)).next().unwrap_or_default();
             text.extend_from_slice(plain);
             self.at += plain.len();
             let (character, length) = match self.rest() {
                 [b'"', ..] => {
                     self.at += 1;
-                    return Ok(JsonToken::Scalar(Value::String(self.given.lua.create_string(text)?)));
+                    return Ok(JsonToken::Scalar(Value::String(self.args.lua.create_string(text)?)));
                 }
                 [b'\\', b'u', ..] => match unicode(self.rest()) {
                     Some(character) => (character, 6 * character.len_utf16()),
@@ -177,7 +177,7 @@ impl<'a> Decoder<'a> {
             text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
             self.at += length;
         };
-        self.blamed = self.at;
+        self.error_offset = self.at;
         Ok(JsonToken::Invalid(why))
     }
 }
@@ -186,13 +186,13 @@ impl<'a> Decoder<'a> {
 fn number(text: &[u8], reads_any: bool) -> (JsonToken, usize) {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     // Forms that C's `strtod` reads, and JSON does not allow.
-    let is_foreign = matches!(digits, [b'+', ..] | [b'0', b'0'..=b'9' | b'x' | b'X', ..])
-        || begins(digits, "inf")
-        || begins(digits, "nan");
-    if !(matches!(text, [b'-' | b'0'..=b'9', ..]) || is_foreign && reads_any) {
+    let is_non_json = matches!(digits, [b'+', ..] | [b'0', b'0'..=b'9' | b'x' | b'X', ..])
+        || starts_with_ignore_case(digits, "inf")
+        || starts_with_ignore_case(digits, "nan");
+    if !(matches!(text, [b'-' | b'0'..=b'9', ..]) || is_non_json && reads_any) {
         return (JsonToken::Invalid("invalid token"), 0);
     }
-    match leading(text).filter(|_| reads_any || !is_foreign) {
+    match leading(text).filter(|_| reads_any || !is_non_json) {
         Some((number, length)) => (JsonToken::Scalar(Value::Number(number)), length),
         None => (JsonToken::Invalid("invalid number"), 0),
     }

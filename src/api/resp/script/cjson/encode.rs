@@ -24,7 +24,7 @@ enum EncodingTable {
 
 struct Encoder<'a> {
     /// The call from Lua. It builds errors, and charges the script for the work done.
-    given: CallArguments<'a>,
+    args: CallArguments<'a>,
     settings: Settings,
     /// Lua's `next`.
     next: Function,
@@ -34,23 +34,23 @@ struct Encoder<'a> {
 }
 
 /// The JSON text of `value`.
-pub(super) fn text(given: CallArguments<'_>, settings: Settings, value: &Value) -> mlua::Result<LuaString> {
-    let next = given.lua.globals().raw_get("next")?;
-    let mut encoder = Encoder { given, settings, next, open: Vec::new(), out: Vec::new() };
+pub(super) fn text(args: CallArguments<'_>, settings: Settings, value: &Value) -> mlua::Result<LuaString> {
+    let next = args.lua.globals().raw_get("next")?;
+    let mut encoder = Encoder { args, settings, next, open: Vec::new(), out: Vec::new() };
     encoder.begin(value)?;
     while let Some(open) = encoder.open.pop() {
         encoder.resume(open)?;
     }
-    given.lua.create_string(encoder.out)
+    args.lua.create_string(encoder.out)
 }
 
 impl Encoder<'_> {
     fn put(&mut self, bytes: &[u8]) -> mlua::Result<()> {
-        self.given.append(&mut self.out, bytes)
+        self.args.append(&mut self.out, bytes)
     }
 
-    fn refused(&self, kind: &str, why: &str) -> mlua::Error {
-        self.given.error(format!("Cannot serialise {kind}: {why}"))
+    fn serialise_error(&self, kind: &str, why: &str) -> mlua::Error {
+        self.args.error(format!("Cannot serialise {kind}: {why}"))
     }
 
     /// Writes a value. For a table, writes only the opening bracket.
@@ -61,7 +61,7 @@ impl Encoder<'_> {
             (Value::String(text), _) => self.string(&text.as_bytes()),
             (Value::Table(table), _) => self.table(table.clone()),
             _ if value.is_nil() || value.is_null() => self.put(b"null"),
-            _ => Err(self.refused(type_of(value), "type not supported")),
+            _ => Err(self.serialise_error(type_of(value), "type not supported")),
         }
     }
 
@@ -98,13 +98,13 @@ impl Encoder<'_> {
         let Settings { converts_sparse, sparse_ratio, sparse_safe, encode_depth_max, .. } = self.settings;
         let depth = self.open.len() + 1;
         if depth > encode_depth_max.min(DEPTH_MAX) {
-            return Err(self.given.error(format!("Cannot serialise, excessive nesting ({depth})")));
+            return Err(self.args.error(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         // The highest index and the number of entries. Both are 0 if any key is not a positive integer.
-        let (length, count) = self.given.places(&table)?.unwrap_or_default();
+        let (length, count) = self.args.places(&table)?.unwrap_or_default();
         let is_sparse = sparse_ratio > 0 && length > sparse_safe.max(count.saturating_mul(sparse_ratio));
         if is_sparse && !converts_sparse {
-            return Err(self.refused("table", "excessively sparse array"));
+            return Err(self.serialise_error("table", "excessively sparse array"));
         }
         if is_sparse || length == 0 {
             self.open.push(EncodingTable::Object { table, last: Value::Nil });
@@ -122,14 +122,14 @@ impl Encoder<'_> {
                 self.number(number)?;
                 self.put(b"\"")?;
             }
-            _ => return Err(self.refused(type_of(key), "table key must be a number or string")),
+            _ => return Err(self.serialise_error(type_of(key), "table key must be a number or string")),
         }
         self.put(b":")
     }
 
     fn number(&mut self, number: f64) -> mlua::Result<()> {
         match self.settings.not_finite {
-            NotFinite::Refused if !number.is_finite() => Err(self.refused("number", "must not be NaN or Inf")),
+            NotFinite::Refused if !number.is_finite() => Err(self.serialise_error("number", "must not be NaN or Inf")),
             NotFinite::Null if !number.is_finite() => self.put(b"null"),
             _ => self.put(rounded(number, self.settings.precision).as_bytes()),
         }

@@ -14,41 +14,50 @@ use mlua::Value;
 use self::settings::{SETTERS, Settings};
 use super::native::{CallArguments, Library, PerRun};
 
-/// Adds the library's functions. Each instance, such as one from `cjson.new()`, has its own settings. They last for one run of a script: in
-/// the next, `PerRun::get` returns `None` again, and the defaults apply.
+/// Adds the library's functions. Each gets the `args` of its call.
+///
+/// Each instance of the library, such as one from `cjson.new()`, has its own settings. They last for one run of a script.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     let settings = PerRun::new();
-    let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));
-    library.add("encode", move |given| {
-        encode::text(given, writing.get(given).unwrap_or(Settings::DEFAULT), only(given)?)
+    library.add("encode", {
+        let settings = Rc::clone(&settings);
+        move |args| encode::text(args, current_settings(&settings, args), single_argument(args)?)
     })?;
-    library.add("decode", move |given| {
-        only(given)?;
-        decode::value(given, reading.get(given).unwrap_or(Settings::DEFAULT), &given.text(1)?.as_bytes())
+    library.add("decode", {
+        let settings = Rc::clone(&settings);
+        move |args| {
+            single_argument(args)?;
+            decode::value(args, current_settings(&settings, args), &args.text(1)?.as_bytes())
+        }
     })?;
     // The functions that change settings, such as `encode_max_depth`.
     for (name, arguments_max, setter) in SETTERS {
         let settings = Rc::clone(&settings);
-        library.add(name, move |given| {
-            if given.values.len() > arguments_max {
-                return Err(given.bad(arguments_max + 1, "found too many arguments"));
+        library.add(name, move |args| {
+            if args.values.len() > arguments_max {
+                return Err(args.bad(arguments_max + 1, "found too many arguments"));
             }
-            let mut changed = settings.get(given).unwrap_or(Settings::DEFAULT);
-            let answer = setter(given, &mut changed);
-            settings.set(given, changed);
-            answer
+            let mut changed = current_settings(&settings, args);
+            let result = setter(args, &mut changed);
+            settings.set(args, changed);
+            result
         })?;
     }
-    library.add("new", |given| given.library(fill))?;
+    library.add("new", |args| args.library(fill))?;
     library.table.raw_set("null", Value::NULL)?;
     library.table.raw_set("_NAME", "cjson")?;
     library.table.raw_set("_VERSION", "2.1.0")
 }
 
-/// The call's only argument.
-fn only(given: CallArguments<'_>) -> mlua::Result<&Value> {
-    match given.values {
+/// The settings in the run that makes this call. They are the defaults unless that same run has changed them.
+fn current_settings(settings: &PerRun<Settings>, args: CallArguments<'_>) -> Settings {
+    settings.get(args).unwrap_or(Settings::DEFAULT)
+}
+
+/// The call's argument. Fails unless it has exactly one.
+fn single_argument(args: CallArguments<'_>) -> mlua::Result<&Value> {
+    match args.values {
         [value] => Ok(value),
-        _ => Err(given.bad(1, "expected 1 argument")),
+        _ => Err(args.bad(1, "expected 1 argument")),
     }
 }

@@ -53,67 +53,67 @@ impl Settings {
 type Setter = fn(CallArguments<'_>, &mut Settings) -> mlua::Result<MultiValue>;
 
 /// Each setter, with its name and the most arguments that it takes. In the closures, `g` is the given arguments and `s` the settings.
-/// `count` takes the position of its argument, from 1, and the allowed range.
+/// `set_integer` takes the position of its argument, from 1, and the allowed range.
 pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
     ("encode_sparse_array", 3, sparse),
     ("encode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),
     ("decode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.decode_depth_max)?.into_lua_multi(g.lua)),
     ("encode_number_precision", 1, |g, s| count(g, 1, (1, PRECISION_MAX), &mut s.precision)?.into_lua_multi(g.lua)),
-    ("encode_keep_buffer", 1, |g, s| switch(g, &mut s.keeps_buffer)?.into_lua_multi(g.lua)),
+    ("encode_keep_buffer", 1, |g, s| set_bool(g, &mut s.keeps_buffer)?.into_lua_multi(g.lua)),
     ("encode_invalid_numbers", 1, not_finite),
-    ("decode_invalid_numbers", 1, |g, s| switch(g, &mut s.reads_any_number)?.into_lua_multi(g.lua)),
+    ("decode_invalid_numbers", 1, |g, s| set_bool(g, &mut s.reads_any_number)?.into_lua_multi(g.lua)),
 ];
 
-fn sparse(given: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
-    let converts = switch(given, &mut settings.converts_sparse)?;
-    let ratio = count(given, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
-    let safe = count(given, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
-    (converts, ratio, safe).into_lua_multi(given.lua)
+fn sparse(args: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+    let converts = set_bool(args, &mut settings.converts_sparse)?;
+    let ratio = count(args, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
+    let safe = count(args, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
+    (converts, ratio, safe).into_lua_multi(args.lua)
 }
 
-fn not_finite(given: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
-    settings.not_finite = match given.at(1) {
+fn not_finite(args: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+    settings.not_finite = match args.at(1) {
         None => settings.not_finite,
         Some(Value::String(word)) if *word == "null" => NotFinite::Null,
-        Some(_) if is_on(given)? => NotFinite::Word,
+        Some(_) if is_on(args)? => NotFinite::Word,
         Some(_) => NotFinite::Refused,
     };
     match settings.not_finite {
-        NotFinite::Null => "null".into_lua_multi(given.lua),
-        other => (other == NotFinite::Word).into_lua_multi(given.lua),
+        NotFinite::Null => "null".into_lua_multi(args.lua),
+        other => (other == NotFinite::Word).into_lua_multi(args.lua),
     }
 }
 
 /// Sets a boolean setting from the first argument, if that is given. Returns the setting.
-fn switch(given: CallArguments<'_>, setting: &mut bool) -> mlua::Result<bool> {
-    if given.at(1).is_some() {
-        *setting = is_on(given)?;
+fn set_bool(args: CallArguments<'_>, setting: &mut bool) -> mlua::Result<bool> {
+    if args.at(1).is_some() {
+        *setting = is_on(args)?;
     }
     Ok(*setting)
 }
 
-fn is_on(given: CallArguments<'_>) -> mlua::Result<bool> {
-    if let Some(Value::Boolean(is_on)) = given.at(1) {
+fn is_on(args: CallArguments<'_>) -> mlua::Result<bool> {
+    if let Some(Value::Boolean(is_on)) = args.at(1) {
         return Ok(*is_on);
     }
-    match &*given.text(1)?.as_bytes() {
+    match &*args.text(1)?.as_bytes() {
         b"on" => Ok(true),
         b"off" => Ok(false),
-        other => Err(given.bad(1, format!("invalid option '{}'", shown(other)))),
+        other => Err(args.bad(1, format!("invalid option '{}'", shown(other)))),
     }
 }
 
-/// Sets a numeric setting from the argument at `place`, if that is given. Returns the setting.
+/// Sets a numeric setting from the argument at `position`, if that is given. Returns the setting.
 fn count(
-    given: CallArguments<'_>,
-    place: usize,
+    args: CallArguments<'_>,
+    position: usize,
     (min, max): (usize, usize),
     setting: &mut usize,
 ) -> mlua::Result<usize> {
-    if given.at(place).is_some() {
-        let count = usize::try_from(given.integer(place)?).ok().filter(|count| (min..=max).contains(count));
+    if args.at(position).is_some() {
+        let count = usize::try_from(args.integer(position)?).ok().filter(|count| (min..=max).contains(count));
         // Redis blames the first argument, whichever it was.
-        *setting = count.ok_or_else(|| given.bad(1, format!("expected integer between {min} and {max}")))?;
+        *setting = count.ok_or_else(|| args.bad(1, format!("expected integer between {min} and {max}")))?;
     }
     Ok(*setting)
 }
