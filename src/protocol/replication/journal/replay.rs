@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::replication::register::{Address, Bundle, EVERY, Entry, LocalWrite, Record, Restored};
+use crate::replication::register::{ALL_BALLOTS, Address, Bundle, Entry, LocalWrite, Record, Restored};
 use crate::types::{Ballot, ShardId};
 
 /// What opening a journal found.
@@ -28,7 +28,7 @@ pub struct Replay {
     pub pending: HashMap<Address, Record>,
     pub chosen: HashMap<Address, Record>,
     pub outbox: HashMap<Address, LocalWrite>,
-    /// For each shard, the ballot up to which all proposals are refused. `EVERY` while the shard's file is lost.
+    /// For each shard, the ballot up to which all proposals are refused. `ALL_BALLOTS` while the shard's file is lost.
     pub refused: HashMap<ShardId, Ballot>,
     /// Accepted transactions by shard and id, each with whether it is known to be chosen.
     pub bundles: HashMap<(ShardId, Ballot), (Bundle, bool)>,
@@ -71,13 +71,13 @@ impl Replay {
                 // A bundle is accepted (`Bundled`), then known to be chosen (`Noted`), and once a majority has noted that, its records take
                 // effect (`Settled`).
                 Entry::Bundled(bundle) => {
-                    let of = (bundle.shard.clone(), bundle.id);
-                    let is_known = self.bundles.get(&of).is_some_and(|(_, is_known)| *is_known);
-                    self.bundles.insert(of, (bundle.clone(), is_known));
+                    let shard_and_id = (bundle.shard.clone(), bundle.id);
+                    let is_chosen = self.bundles.get(&shard_and_id).is_some_and(|(_, is_chosen)| *is_chosen);
+                    self.bundles.insert(shard_and_id, (bundle.clone(), is_chosen));
                 }
                 Entry::Noted(shard, id) => {
-                    if let Some((_, is_known)) = self.bundles.get_mut(&(shard.clone(), *id)) {
-                        *is_known = true;
+                    if let Some((_, is_chosen)) = self.bundles.get_mut(&(shard.clone(), *id)) {
+                        *is_chosen = true;
                     }
                 }
                 Entry::Settled(shard, id) => {
@@ -88,9 +88,9 @@ impl Replay {
                 }
                 Entry::Refused(shard, upto) => {
                     let refused = self.refused.entry(shard.clone()).or_default();
-                    // The bound only rises, except from `EVERY`, which marks a lost shard file. A refusal after that means that the shard
-                    // has been restored, and replaces it (rule 13 of docs/protocol.md).
-                    *refused = if *refused == EVERY { *upto } else { (*refused).max(*upto) };
+                    // The bound only rises, except from `ALL_BALLOTS`, which marks a lost shard file. A refusal after that means that the
+                    // shard has been restored, and replaces it (rule 13 of docs/protocol.md).
+                    *refused = if *refused == ALL_BALLOTS { *upto } else { (*refused).max(*upto) };
                 }
             }
         }

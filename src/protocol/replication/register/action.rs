@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::bundles::{Bundle, BundleMessage};
 use super::message::{Address, Message};
 use super::record::Record;
-use super::round::OpId;
+use super::updates::OpId;
 use crate::replication::Decision;
 use crate::store::transaction::Transacted;
 use crate::types::Ballot;
@@ -53,11 +53,11 @@ pub enum Action {
     Transacted(OpId, Decision<Transacted>),
 }
 
-/// Moves all items out of a list that is refilled often. The list keeps its allocation, up to a capacity of `ROOM_MAX` items.
+/// Moves all items out of a list that is refilled often. The list keeps its allocation, up to a capacity of `KEPT_CAPACITY_MAX` items.
 pub(super) fn take_all<T>(list: &mut Vec<T>) -> Vec<T> {
-    const ROOM_MAX: usize = 128;
-    if list.capacity() > ROOM_MAX {
-        return std::mem::replace(list, Vec::with_capacity(ROOM_MAX));
+    const KEPT_CAPACITY_MAX: usize = 128;
+    if list.capacity() > KEPT_CAPACITY_MAX {
+        return std::mem::replace(list, Vec::with_capacity(KEPT_CAPACITY_MAX));
     }
     let mut all = Vec::with_capacity(list.len());
     all.append(list);

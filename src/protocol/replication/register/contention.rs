@@ -1,4 +1,7 @@
-//! Back-off and error messages for rounds that lose to another node's round or find no quorum. Safety depends on none of this.
+//! What rounds on one key and on several share when they are outbid or find no quorum: formulas for timeouts and back-offs, and the errors
+//! for clients. Safety depends on none of this.
+//!
+//! A *step* is one request to the replicas and the wait for the answers of a majority. A *rival* is another round on the same key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,75 +11,92 @@ use crate::cluster::placement::Electorate;
 use crate::store::Rejection;
 use crate::types::ShardId;
 
-/// What becomes of a write whose round keeps losing.
+/// What becomes of a write whose round rivals keep outbidding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnLoss {
     /// It is retried until its deadline. An update may be forwarded to its key's home.
     Retry,
-    /// It ends as [`crowded_out`] once it has lost to another node's round, unless one of its attempts may still take effect. The caller
-    /// can then forward it to a home.
+    /// It is rejected with `contention_error`, so that the caller can forward it to a home. The exception is a write that was sent out
+    /// for votes and may still take effect: that is retried.
     Return,
 }
 
-/// The duration of a *step*: one request to the replicas and the answers of a majority. It is a moving average over Prepares.
+impl Refusal {
+    /// Whether a rival caused the refusal: by a higher ballot (`Outbid`), or by a transaction's write intent on the key (`Bundled`).
+    pub(super) fn is_due_to_rival(self) -> bool {
+        matches!(self, Self::Outbid | Self::Bundled)
+    }
+}
+
+/// A moving average of how long a step takes, measured on Prepares.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StepTime(Duration);
 
 impl StepTime {
-    /// Adds a measurement, with a weight of one eighth.
-    pub(super) fn note(&mut self, took: Duration) {
-        const PARTS: u32 = 8;
-        // One stall does not lengthen the back-off by much.
-        let took = took.min(2 * self.0 + Duration::from_millis(50));
-        self.0 = if self.0.is_zero() { took } else { (self.0 * (PARTS - 1) + took) / PARTS };
+    pub(super) fn add_sample(&mut self, sample: Duration) {
+        /// The average weighs a new sample as one of this many.
+        const WINDOW: u32 = 8;
+        // Cap the sample, so that one stall does not lengthen the back-off by much.
+        let sample = sample.min(2 * self.0 + Duration::from_millis(50));
+        self.0 = if self.0.is_zero() { sample } else { (self.0 * (WINDOW - 1) + sample) / WINDOW };
     }
 
     /// How long a transaction takes: its three steps are Prepare, Accept and Learn.
-    pub(super) fn transaction(self) -> Duration {
+    pub(super) fn transaction_time(self) -> Duration {
         3 * self.0
     }
 
-    /// The longest back-off of a round over several keys: the time of three transactions, but at least `least`. It doubles only
-    /// after every eight retries, which suggest many competing nodes, and six times at most. Among few nodes, faster growth would make
-    /// a frequent loser leave the keys to the last winner.
-    pub(super) fn back_off(self, least: Duration, retries: u32) -> Duration {
-        const DOUBLES_AFTER: u32 = 8;
-        (3 * self.transaction()).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
+    /// The longest back-off of a round over several keys. It begins as the time of three transactions, or as `min` if that is more.
+    ///
+    /// It grows slowly, because only many retries suggest many competing nodes. Among few nodes, faster growth would make a frequent
+    /// loser wait so long that the last winner keeps the keys.
+    pub(super) fn back_off_max(self, min: Duration, retries: u32) -> Duration {
+        const RETRIES_PER_DOUBLING: u32 = 8;
+        const DOUBLINGS_MAX: u32 = 6;
+        let doublings = (retries / RETRIES_PER_DOUBLING).min(DOUBLINGS_MAX);
+        (3 * self.transaction_time()).max(min) * (1 << doublings)
     }
 }
 
-/// How long a step waits for the other replicas after one has refused it. If the step lost to another round and one of the others is
-/// dead, only a new ballot helps. The wait grows to allow for slow links, so only steps that timed out make it grow.
-pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) -> Duration {
-    const PART: u32 = 8;
-    // The step has lost to a higher ballot (`Outbid`), or to a transaction's write intent on the key (`Bundled`).
-    if matches!(why, Refusal::Outbid | Refusal::Bundled) {
-        step_timeout / PART * (1 << timeouts.min(8))
-    } else {
-        // Any other refusal does not shorten the wait. The maximum is halved so that adding the current time cannot overflow.
-        Duration::MAX / 2
-    }
+/// The timeout of a step after this many retries. It begins as `first_timeout`, and doubles with each retry.
+pub(super) fn step_timeout_after(first_timeout: Duration, retries: u32) -> Duration {
+    const DOUBLINGS_MAX: u32 = 4;
+    first_timeout * (1 << retries.min(DOUBLINGS_MAX))
 }
+
+/// How much longer a step waits for the other replicas after one has refused it. `None` leaves the step's deadline as it is.
+///
+/// If a rival caused the refusal, a new ballot would succeed, whereas one of the other replicas may be dead and never answer. So the step
+/// waits only a fraction of its timeout. The wait doubles each time that the round has timed out, to allow for slow links.
+pub(super) fn wait_after_refusal(why: Refusal, step_timeout: Duration, timeouts: u32) -> Option<Duration> {
+    const TIMEOUT_DIVISOR: u32 = 8;
+    const DOUBLINGS_MAX: u32 = 8;
+    why.is_due_to_rival().then(|| step_timeout / TIMEOUT_DIVISOR * (1 << timeouts.min(DOUBLINGS_MAX)))
+}
+
+/// The error for a client whose update the other replicas refuse because its ballot is too far ahead.
+pub const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
+    the clock that is wrong; `outrigger status` shows how far they are apart";
 
 /// The rejection of a request whose replicas are reachable but did not answer in time.
 pub fn unanswered() -> Rejection {
     Rejection::NoQuorum("too few replicas answered in time; nothing was stored".to_owned())
 }
 
-/// The rejection of a request that kept losing to other rounds until its deadline.
+/// The rejection of a request that rivals kept from its keys: until its deadline, or, with [`OnLoss::Return`], until it gave up.
 pub fn crowded_out() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }
 
-/// Whether enough replicas of the shard are in reach. If not, the error says how many are.
-pub(super) fn find_quorum(
+/// Checks that enough replicas of the shard are reachable. If not, the error says how many are.
+pub(super) fn check_quorum(
     electorate: &Electorate,
     shard: &ShardId,
     reachable: &BTreeSet<usize>,
 ) -> Result<(), Rejection> {
-    let is_there = |replica| reachable.contains(&replica);
-    if electorate.on(shard).quorums.is_met(is_there) {
+    let is_reachable = |replica| reachable.contains(&replica);
+    if electorate.on(shard).quorums.is_met(is_reachable) {
         return Ok(());
     }
-    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.tell(shard, is_there))))
+    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.tell(shard, is_reachable))))
 }

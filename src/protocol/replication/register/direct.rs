@@ -10,65 +10,89 @@
 //! The Prepare exists to find records chosen at lower ballots. No other node can issue a ballot between b, this node's chosen record, and
 //! the next ballot of its own, so there is nothing to find. If another node has begun a later round, the Accept is refused as usual. This
 //! needs no state but the row, so it works for every key that this node was the last to write.
+//!
+//! Every ballot shows the kind of its round (`RoundKind`), and some are set aside for transactions. A direct round steps over those.
 
 use std::time::Duration;
 
+use super::base::Base;
 use super::message::Address;
 use super::proposer::Proposer;
 use super::record::Record;
-use super::round::{Attempt, Base, Round, fold};
+use super::round::Round;
+use super::tries::Attempt;
+use super::updates::fold;
 use crate::clock::Now;
 use crate::types::{Ballot, RoundKind, Value};
 
 impl Proposer {
-    /// The ballot of a direct round for the key's waiting updates, given this node's record `held`. `None` if the round needs a
-    /// Prepare. The ballot is above `least`. The node's acceptor still has to agree.
-    pub(super) fn next_direct(&self, now: Now, address: &Address, held: &Record, least: Ballot) -> Option<Ballot> {
+    /// The ballot of a direct round for the key's waiting updates, or `None` if the round needs a Prepare. The node's acceptor still has to
+    /// agree. `local_write_version` is that of a local write of the key (rule 9) which waits in this node's outbox, or zero.
+    pub(super) fn direct_ballot(
+        &self,
+        now: Now,
+        address: &Address,
+        local_record: &Record,
+        local_write_version: Ballot,
+    ) -> Option<Ballot> {
         let updates = &self.keys.get(address)?.waiting;
+        // Reads alone write nothing, so they have no Accept to start with.
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
-        // Reads alone write nothing, so they have no Accept to start with. A key that a transaction is using is excluded too.
-        let is_free = !only_reads && !self.transactions.is_busy(address);
-        // The record must be this node's own, and from after the last `begin_with_prepares`, which sets `direct_after`.
-        if !is_free || !self.clock.is_own(held.ballot) || held.ballot <= self.direct_after {
+        if only_reads || self.transactions.is_busy(address) {
             return None;
         }
-        // Take the first ballot after the record's that is of the kind for single-key rounds.
-        let mut successive = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
-        let next = successive.find(|ballot| ballot.kind() == RoundKind::Single)?;
-        // A round's ballot must be above every version that it may write, and a local write brings a version of its own.
-        let kept = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
-        // The ballot carries about the time of the last write, so limit its age. Another limit applies while a replica is unreachable.
-        let are_all_there = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);
-        let age_max = if are_all_there { self.config.direct_age_max } else { self.config.direct_age_max_apart };
-        let age = Duration::from_nanos(u64::try_from(now.wall.saturating_sub(next.nanos())).unwrap_or(0));
+        // This node must have issued the record's ballot, and done so after the last call of `require_prepares`.
+        if !self.clock.is_own(local_record.ballot) || local_record.ballot <= self.direct_after {
+            return None;
+        }
+        let mut successors = std::iter::successors(local_record.ballot.adjacent(), |ballot| ballot.adjacent());
+        let ballot = successors.find(|ballot| ballot.kind() == RoundKind::Single)?;
+
+        // The ballot must be above the version of every local write: the one in the outbox, and any among these updates.
+        let proposed_local_version = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
+        if ballot <= local_write_version.max(proposed_local_version.unwrap_or_default()) {
+            return None;
+        }
+        // A ballot is also a timestamp, and this one has the time of the key's last Prepare, so limit its age.
+        let age = Duration::from_nanos(u64::try_from(now.wall.saturating_sub(ballot.nanos())).unwrap_or(0));
+        if age >= self.direct_age_max(address) {
+            return None;
+        }
         // The round would judge expiry by that old time. So if a value involved has expired by now, use a Prepare with a fresh ballot.
         let time = self.clock.time(now.wall);
-        let written = updates.iter().filter_map(|pending| pending.update.change.expires());
-        let mut expiries = written.chain(held.op.value().and_then(Value::expires));
-        let is_good = next > least.max(kept.unwrap_or_default()) && age < age_max;
-        (is_good && !expiries.any(|expiry| expiry.is_past(time))).then_some(next)
+        let new_expiries = updates.iter().filter_map(|pending| pending.update.change.expires());
+        let current_expiry = local_record.op.value().and_then(Value::expires);
+        let has_expired = new_expiries.chain(current_expiry).any(|expiry| expiry.is_past(time));
+        (!has_expired).then_some(ballot)
+    }
+
+    /// How old the ballot of a direct round may be. The limit is much shorter while a replica is unreachable. That replica may take local
+    /// writes, and the higher version wins, so a write with an old ballot would lose to a local write that was made before it.
+    fn direct_age_max(&self, address: &Address) -> Duration {
+        let all_replicas_reachable = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);
+        if all_replicas_reachable { self.config.direct_age_max } else { self.config.direct_age_max_apart }
     }
 
     /// Applies the round's updates to this node's record, and asks for votes on the result. Returns false if the updates would write
-    /// nothing, as after a failed condition. Without a vote, this node cannot know whether the record behind that answer is still the
-    /// latest.
-    pub(super) fn begin_directly(&mut self, now: Now, address: &Address, round: &mut Round, next: Ballot) -> bool {
+    /// nothing, as after a failed condition. Such a round needs a Prepare, because without a vote this node cannot know that its record is
+    /// still the latest.
+    pub(super) fn try_begin_direct(&mut self, now: Now, address: &Address, round: &mut Round, ballot: Ballot) -> bool {
         let Some(base) = round.held.as_ref().map(Base::chosen) else { return false };
         // Ballots that are issued from now on must be above this one.
-        let _ = self.clock.merge(next, now.wall);
+        let _ = self.clock.merge(ballot, now.wall);
         // `fold` applies the updates in order, and yields the row to write and the outcome of each update.
-        let folded = fold(round.updates.clone(), &base, next, self.config.value_bytes_max);
+        let folded = fold(round.updates.clone(), &base, ballot, self.config.value_bytes_max);
         let Some((upd, op)) = folded.written else { return false };
         self.counts.direct += 1;
         round.updates.clear();
-        round.ballot = next;
-        let record = Record { ballot: next, upd, op, lineage: base.descendants() };
-        self.accept_write(now, address, round, record, Attempt::default(), folded.outcomes);
+        round.ballot = ballot;
+        let record = Record { ballot, upd, op, lineage: base.child_lineage() };
+        self.send_new_try(now, address, round, record, Attempt::default(), folded.outcomes);
         true
     }
 
-    /// From now on each key needs a prepare before it is written by direct rounds again.
-    pub(super) fn begin_with_prepares(&mut self) {
+    /// From now on, each key needs one round with a Prepare before it is written by direct rounds again.
+    pub(super) fn require_prepares(&mut self) {
         self.direct_after = self.clock.latest();
     }
 }

@@ -13,7 +13,7 @@ use super::acceptor::{Acceptor, Entry};
 use crate::types::{Ballot, ShardId};
 
 /// As the upper bound of a shard's refusal, this means that every ballot is refused.
-pub(in crate::replication) const EVERY: Ballot = Ballot(i64::MAX);
+pub(in crate::replication) const ALL_BALLOTS: Ballot = Ballot(i64::MAX);
 
 impl Acceptor {
     /// Stops voting in this shard. Other nodes may be notified once all appended entries are durable. Returns the highest ballot at
@@ -21,19 +21,19 @@ impl Acceptor {
     pub fn lose(&mut self, shard: &ShardId) -> Option<Ballot> {
         // The latest ceiling counts, even if its journal entry is not durable yet.
         let ceiling = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
-        self.refuse_upto(shard, EVERY).then_some(ceiling)
+        self.refuse_upto(shard, ALL_BALLOTS).then_some(ceiling)
     }
 
     /// Whether this disk has lost the shard's file, and has not got back what was in it.
     #[must_use]
     pub fn has_lost(&self, shard: &ShardId) -> bool {
-        !self.refused.is_empty() && self.refused.get(shard) == Some(&EVERY)
+        !self.refused.is_empty() && self.refused.get(shard) == Some(&ALL_BALLOTS)
     }
 
     /// All shards whose file is lost.
     #[must_use]
     pub fn lost(&self) -> BTreeSet<ShardId> {
-        self.refused.iter().filter(|(_, upto)| **upto == EVERY).map(|(shard, _)| shard.clone()).collect()
+        self.refused.iter().filter(|(_, upto)| **upto == ALL_BALLOTS).map(|(shard, _)| shard.clone()).collect()
     }
 
     /// Resumes voting above this ballot. No replica votes up to it any more, and everything chosen up to it has been restored here.

@@ -19,13 +19,16 @@
 //! * [`Acceptor`] keeps promises and pending records of all keys of a node; every answer that needs the disk comes out
 //!   as [`Sealed`], to be opened with the [`Durable`] that only a finished fsync yields.
 //! * [`Proposer`] runs at most one round per key; updates that wait for the same key are folded into one round.
-//! * `bundles/` extends both to transactions over several keys (rule 14), and `gaps/` tracks whether a copy may hold only part of
-//!   one (rule 17).
+//!   `round.rs`, `base.rs`, `updates.rs` and `tries.rs` have the parts of a round, and `retry.rs` handles its failures.
+//! * `timing.rs` and `contention.rs` have the timeouts and back-offs. They are hints, on which safety does not depend.
+//! * `bundles/` extends acceptor and proposer to transactions over several keys (rule 14), and `gaps/` tracks whether a copy may
+//!   hold only part of one (rule 17).
 //! * `direct.rs` skips the Prepare if this node wrote the key last (rule 5), and `settling.rs` completes open votes (rule 7).
 //! * `packed/` encodes messages and journal entries, `rules.rs` checks invariants at run time, and `model/` has the model checks.
 
 mod acceptor;
 mod action;
+mod base;
 mod bundles;
 mod contention;
 mod direct;
@@ -39,12 +42,16 @@ mod proposer;
 mod proposer_config;
 mod record;
 mod refusals;
+mod retry;
 mod round;
 mod rules;
 mod sealed;
 mod settling;
 #[cfg(test)]
 mod tests;
+mod timing;
+mod tries;
+mod updates;
 mod versions;
 
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
@@ -52,16 +59,15 @@ pub use action::Action;
 pub use bundles::NARROW_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub use bundles::{Claims, weigh};
-pub use contention::{OnLoss, crowded_out, unanswered};
+pub use contention::{OnLoss, REFUSED_AS_AHEAD, crowded_out, unanswered};
 pub use gaps::{Gap, Gaps};
-pub(super) use lost::EVERY;
+pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
 pub(super) use packed::PackedReader;
 pub use packed::PackedWriter;
-pub use proposer::REFUSED_AS_AHEAD;
 pub use proposer::{Proposer, ProposerCounts};
 pub use proposer_config::ProposerConfig;
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};
-pub use round::OpId;
 pub use rules::BrokenRule;
 pub use sealed::{Durable, Lsn, Sealed, SealedQueue};
+pub use updates::OpId;

@@ -136,23 +136,23 @@ pub enum Vote {
 }
 
 impl Vote {
-    /// The vote for a pending or just chosen record. `holds` is the version that the proposer has, whose value need not be sent.
-    pub(super) fn of_record(record: &Record, chosen: bool, holds: Option<Ballot>) -> Self {
+    /// The vote for a pending or just chosen record. `proposer_version` is the version that the proposer has, whose value need not be sent.
+    pub(super) fn of_record(record: &Record, chosen: bool, proposer_version: Option<Ballot>) -> Self {
         Self::Record {
             ballot: record.ballot,
             upd: record.upd,
-            op: (holds != Some(record.upd)).then(|| record.op.clone()),
+            op: (proposer_version != Some(record.upd)).then(|| record.op.clone()),
             lineage: record.lineage.clone(),
             chosen,
         }
     }
 
     /// The vote for a committed row, with its lineage if that is still cached.
-    pub(super) fn of_row(row: &StoredRow, lineage: Lineage, holds: Option<Ballot>) -> Self {
+    pub(super) fn of_row(row: &StoredRow, lineage: Lineage, proposer_version: Option<Ballot>) -> Self {
         Self::Record {
             ballot: row.ballot,
             upd: row.upd,
-            op: (holds != Some(row.upd)).then(|| row.op.clone()),
+            op: (proposer_version != Some(row.upd)).then(|| row.op.clone()),
             lineage,
             chosen: true,
         }

@@ -122,7 +122,10 @@ mod tests {
         assert!(matches!(open(promised), Body::Promised { .. }));
         assert!(before.refuse_upto(&address("a").shard, FLOOR));
         // Even the round that got the promise is refused now, in both its Prepare and its Accept.
-        assert!(is_refused(&prepared(&mut before, "a", 0x2000, &nothing)), "not even to whom it was promised");
+        assert!(
+            is_refused(&prepared(&mut before, "a", 0x2000, &nothing)),
+            "even a ballot that was promised before is refused"
+        );
         let late = before.on_accept(NOW, &address("a"), record(0x2000, Op::Del), &nothing).unwrap();
         assert!(is_refused(&open(late)));
         let (entries, _) = before.take_entries();
@@ -130,7 +133,10 @@ mod tests {
         let refused = std::collections::HashMap::from([(address("a").shard, FLOOR)]);
         let mut after = acceptor(Restored { refused, ..Restored::default() });
         // The refusal is also written again before the journal deletes its old segments.
-        assert!(after.kept_entries().contains(&Entry::Refused(address("a").shard, FLOOR)), "over segments, too");
+        assert!(
+            after.kept_entries().contains(&Entry::Refused(address("a").shard, FLOOR)),
+            "the refusal is carried over to the next journal segment"
+        );
         for acceptor in [&mut before, &mut after] {
             assert!(is_refused(&prepared(acceptor, "a", 0x3000, &nothing)));
             assert!(!is_refused(&prepared(acceptor, "b", 0x3000, &nothing)), "that is another shard");
@@ -187,10 +193,10 @@ mod tests {
         assert!((0..REFUSALS_MAX).all(|n| acceptor.refuse_upto(&shard(n), FLOOR)));
         assert!(!acceptor.refuse_upto(&shard(REFUSALS_MAX), FLOOR));
         // At the limit, an existing refusal can still be raised. Neither a lower refusal nor a lower GC floor then replaces it.
-        assert!(acceptor.refuse_upto(&shard(7), Ballot(0x5fff)), "one that is there may rise");
+        assert!(acceptor.refuse_upto(&shard(7), Ballot(0x5fff)), "an existing refusal can be raised");
         acceptor.refuse_upto(&shard(7), FLOOR);
         acceptor.on_floor(&shard(7), FLOOR);
-        assert!(acceptor.is_settled(&shard(7), Ballot(0x5fff)), "it does not sink, and goes with a floor as high");
+        assert!(acceptor.is_settled(&shard(7), Ballot(0x5fff)), "a lower refusal or floor must not replace it");
         // A GC floor that reaches a refusal removes it, which leaves space for another shard.
         acceptor.on_floor(&shard(0), FLOOR);
         assert!(acceptor.refuse_upto(&shard(REFUSALS_MAX), FLOOR));

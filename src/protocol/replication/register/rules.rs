@@ -34,16 +34,16 @@ pub enum BrokenRule {
 }
 
 /// Checks an outgoing message of a node with this durable ceiling. Any ballot that the message promises, accepts or
-/// issues must not be above the ceiling, and any vote that it reports must be on disk. `is_on_its_way` says whether the
+/// issues must not be above the ceiling, and any vote that it reports must be on disk. `is_unsynced` says whether the
 /// vote with this key and ballot still waits for a sync.
 pub(super) fn check_leaving(
     message: &Message,
     ceiling: Ballot,
-    is_on_its_way: impl FnOnce(&Address, Ballot) -> bool,
+    is_unsynced: impl FnOnce(&Address, Ballot) -> bool,
 ) -> Result<(), BrokenRule> {
     let Message { address, body } = message;
-    // `ballot` is compared with the ceiling, and `told` is the ballot of the reported vote. `Held` answers a Read, and promises nothing.
-    let (ballot, told) = match body {
+    // `ballot` is compared with the ceiling, and `reported_vote` has to be on disk. `Held` answers a Read, and promises nothing.
+    let (ballot, reported_vote) = match body {
         Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => (*ballot, None),
         Body::Promised { ballot, vote } => (*ballot, Some(vote.ballot())),
         Body::Accepted { ballot, .. } => (*ballot, Some(*ballot)),
@@ -53,8 +53,8 @@ pub(super) fn check_leaving(
     if ballot > ceiling {
         return Err(BrokenRule::AboveCeiling { ballot, ceiling });
     }
-    match told {
-        Some(ballot) if is_on_its_way(address, ballot) => {
+    match reported_vote {
+        Some(ballot) if is_unsynced(address, ballot) => {
             Err(BrokenRule::NotDurable { address: address.clone(), ballot })
         }
         _ => Ok(()),

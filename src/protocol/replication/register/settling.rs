@@ -1,6 +1,6 @@
 //! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7 of
 //! docs/protocol.md). An *open* vote is a record that a replica has accepted without learning the outcome. Such a round is queued as a
-//! read whose `settles` names that replica, which the quorum then has to include.
+//! read whose `settles_vote_of` names that replica, which the quorum then has to include.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use super::action::Action;
 use super::contention::OnLoss;
 use super::message::Address;
 use super::proposer::Proposer;
-use super::round::{OpId, Pending, Round};
+use super::round::{Round, RoundStatus};
+use super::updates::{OpId, Pending};
 use crate::clock::Now;
 use crate::store::update::Update;
 use crate::types::{Ballot, RoundKind};
@@ -58,10 +59,11 @@ impl Proposer {
 
 impl Round {
     /// Handles a refusal by another replica. If the round was to settle that replica's vote, it gives that up: either the vote is no longer
-    /// open or the replica will ask again, and clients that joined the round must not wait. Returns false if the round has no client left.
-    pub(super) fn give_up_settling_for(&mut self, voter: usize) -> bool {
-        let before = self.updates.len();
+    /// open or the replica will ask again, and clients that joined the round must not wait.
+    pub(super) fn stop_settling_vote_of(&mut self, voter: usize) -> RoundStatus {
+        let count_before = self.updates.len();
         self.updates.retain(|pending| pending.settles != Some(voter));
-        self.updates.len() == before || !self.is_idle()
+        let has_removed_last_client = self.updates.len() < count_before && self.is_idle();
+        if has_removed_last_client { RoundStatus::Ended } else { RoundStatus::Running }
     }
 }

@@ -1,5 +1,9 @@
-//! An acceptor whose promise floor is too far ahead of the clock accepts nothing, since it refuses every ballot up to that floor. This
-//! happens if it restarts after its clock was ahead. The votes that it gave earlier still count, so it has to report them (rule 7).
+//! Lets an acceptor answer a Prepare although its promise floor refuses the ballot, in one special case.
+//!
+//! The *promise floor* is the ballot up to which the acceptor refuses all rounds. Ballots are timestamps, so a node that restarts after its
+//! clock was far ahead has a floor in the future, and refuses every ballot that other nodes can issue. But it may have *open* votes:
+//! records that it accepted, and does not know to be chosen. Such a vote can be settled only by a round that hears of it (rule 7 of
+//! docs/protocol.md). So the acceptor still answers Prepares for those keys.
 
 use super::Acceptor;
 use crate::clock::Now;
@@ -8,21 +12,29 @@ use crate::store::Stored;
 use crate::types::Ballot;
 
 impl Acceptor {
-    /// Whether to answer a Prepare that only the floor would refuse, because the proposer has to hear an open vote on one of its keys. The
-    /// answer is a valid promise: the floor refuses every lower ballot, and no vote on this node is as high.
-    pub(in crate::replication::register) fn promises_below_floor<'a>(
+    /// Whether to answer a Prepare of `ballot` for these keys, each given with what its shard holds of it, in spite of the promise floor.
+    ///
+    /// The answer is as good as any promise, though none is recorded. A promise says that the acceptor will accept no lower ballot, and the
+    /// floor already ensures that. It also reports only votes below its ballot, which the last check ensures.
+    pub(in crate::replication::register) fn may_answer_below_floor<'a>(
         &self,
         now: Now,
         ballot: Ballot,
         mut keys: impl Iterator<Item = (&'a Address, &'a Stored)> + Clone,
     ) -> bool {
-        let pending = |address| self.keys.get(address).and_then(|state| state.pending.as_ref());
-        let is_open =
-            |(address, stored)| pending(address).is_some_and(|vote| !vote.chosen) || self.is_covered(address, stored);
-        // In order: the floor refuses the ballot; the floor is too far ahead; a key has an open vote; nothing else refuses the ballot.
-        ballot <= self.floor
-            && self.is_ahead(self.floor, now)
-            && keys.clone().any(is_open)
-            && keys.all(|(address, stored)| ballot > self.effective_without_floor(address, stored))
+        let is_refused_by_future_floor = ballot <= self.floor && self.is_ahead(self.floor, now);
+        if !is_refused_by_future_floor {
+            return false;
+        }
+        if !keys.clone().any(|(address, stored)| self.has_open_vote(address, stored)) {
+            return false;
+        }
+        // The floor must be the only reason to refuse: the ballot is above every promise, vote and row of these keys.
+        keys.all(|(address, stored)| ballot > self.ballot_to_beat_ignoring_floor(address, stored))
+    }
+
+    /// Whether the key has an open vote of its own, or the write intent of an unfinished transaction.
+    fn has_open_vote(&self, address: &Address, stored: &Stored) -> bool {
+        self.pending_vote(address).is_some_and(|vote| !vote.chosen) || self.has_write_intent(address, stored)
     }
 }

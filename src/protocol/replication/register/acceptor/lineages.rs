@@ -19,12 +19,12 @@ pub(in crate::replication::register) struct Lineages {
     /// The limit for both generations together.
     keys_max: usize,
     /// When the young generation began.
-    aged: Duration,
+    rotated_at: Duration,
 }
 
 impl Lineages {
     pub(super) fn new(keys_max: usize) -> Self {
-        Self { young: KeyMap::default(), old: KeyMap::default(), keys_max, aged: Duration::ZERO }
+        Self { young: KeyMap::default(), old: KeyMap::default(), keys_max, rotated_at: Duration::ZERO }
     }
 
     /// The lineage of the record with this ballot. Empty if it is no longer cached.
@@ -46,20 +46,20 @@ impl Lineages {
             return;
         }
         if self.young.len() >= self.keys_max.div_ceil(2) {
-            self.age();
+            self.rotate();
         }
         self.young.insert(address.clone(), (record.ballot, record.lineage.clone()));
     }
 
     /// Drops lineages that are older than any client waits, and frees the memory that a burst took.
     pub(super) fn expire(&mut self, now: Duration) {
-        if now >= self.aged + GENERATION {
-            self.aged = now;
-            self.age();
+        if now >= self.rotated_at + GENERATION {
+            self.rotated_at = now;
+            self.rotate();
         }
     }
 
-    fn age(&mut self) {
+    fn rotate(&mut self) {
         self.old = std::mem::take(&mut self.young);
     }
 }

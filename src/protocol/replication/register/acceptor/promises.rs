@@ -15,8 +15,8 @@ use crate::types::Ballot;
 
 /// The factor by which the limit on promises grows after a wide round (one over very many keys), and for how long. A few such rounds would
 /// exceed the usual limit, and would keep raising the floor above each other's ballots.
-const WIDE_TIMES: usize = 4;
-const WIDE_FOR: Duration = Duration::from_secs(60);
+const WIDE_LIMIT_FACTOR: usize = 4;
+const WIDE_LIMIT_DURATION: Duration = Duration::from_secs(60);
 
 impl Acceptor {
     pub(super) fn promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
@@ -33,7 +33,7 @@ impl Acceptor {
         ballot: Ballot,
     ) -> Result<(), BrokenRule> {
         if addresses.len() > NARROW_KEYS_MAX {
-            self.wide_until = Some(now.monotonic + WIDE_FOR);
+            self.wide_until = Some(now.monotonic + WIDE_LIMIT_DURATION);
         }
         addresses.iter().try_for_each(|address| self.note_promise(address, ballot))?;
         self.bound_promises();
@@ -56,7 +56,7 @@ impl Acceptor {
         // After a wide round the limit is higher, and also allows for the keys of unsettled bundles.
         let capacity = self
             .wide_until
-            .map_or(usual, |_| usual.saturating_mul(WIDE_TIMES).saturating_add(self.bundles.covered_keys()));
+            .map_or(usual, |_| usual.saturating_mul(WIDE_LIMIT_FACTOR).saturating_add(self.bundles.intent_count()));
         if self.keys.len() - self.pending > capacity {
             // The median of the promises that can be dropped. With very many pending votes, the median of all keys might drop
             // nothing, and every call would scan all keys again.

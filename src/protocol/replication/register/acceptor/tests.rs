@@ -5,7 +5,10 @@
 //! to be chosen. The *horizon* is how far the voters' ballots have advanced.
 
 use super::*;
-use crate::replication::register::record::Lineage;
+use crate::clock::nanos;
+use crate::replication::register::message::{Body, Refusal};
+use crate::replication::register::record::{Lineage, Vote};
+use crate::replication::register::sealed::Durable;
 use crate::store::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Key, Value};
@@ -45,12 +48,12 @@ fn synced<T: std::fmt::Debug>(sealed: Sealed<T>) -> T {
 
 impl Acceptor {
     /// The answer to a Prepare of `ballot`. `stored` is what the shard file holds of the key.
-    fn prepared(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
+    fn prepare(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
         synced(self.on_prepare(NOW, &address(key), Ballot(ballot), None, stored).unwrap())
     }
 
     /// The answer to an Accept of `record(ballot)`.
-    fn accepted(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
+    fn accept(&mut self, key: &str, ballot: i64, stored: &Stored) -> Body {
         synced(self.on_accept(NOW, &address(key), record(ballot), stored).unwrap())
     }
 }
@@ -60,7 +63,7 @@ fn is_refused(body: &Body) -> bool {
 }
 
 /// The ballot of the vote that a promise reports.
-fn told(body: &Body) -> Ballot {
+fn reported_ballot(body: &Body) -> Ballot {
     let Body::Promised { vote, .. } = body else { panic!("{body:?}") };
     vote.ballot()
 }
@@ -73,48 +76,48 @@ fn a_vote_survives_a_restart() {
         Acceptor::new(AcceptorConfig::default(), Restored { ceiling: Ballot(0x3000), pending, ..Restored::default() });
     assert_eq!((acceptor.pending(), acceptor.pending_bytes()), (1, 1));
     // A restarted acceptor refuses every ballot up to its old ceiling.
-    assert!(is_refused(&acceptor.prepared("k", 0x3000, &ABSENT)));
-    assert_eq!(told(&acceptor.prepared("k", 0x4000, &ABSENT)), Ballot(0x2000));
+    assert!(is_refused(&acceptor.prepare("k", 0x3000, &ABSENT)));
+    assert_eq!(reported_ballot(&acceptor.prepare("k", 0x4000, &ABSENT)), Ballot(0x2000));
 }
 
 /// Dropping promises means refusing everything up to them, for all keys. Votes are not dropped with them.
 #[test]
 fn dropping_old_promises_raises_the_promise_floor_and_keeps_votes() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
-    assert!(matches!(acceptor.accepted("voted", 0x2000, &ABSENT), Body::Accepted { .. }));
-    acceptor.prepared("old", 0x3000, &ABSENT);
-    acceptor.prepared("young", 0x7000, &ABSENT);
+    assert!(matches!(acceptor.accept("voted", 0x2000, &ABSENT), Body::Accepted { .. }));
+    acceptor.prepare("old", 0x3000, &ABSENT);
+    acceptor.prepare("young", 0x7000, &ABSENT);
     assert_eq!(acceptor.floor(), Ballot::ZERO);
     // The third promise exceeds the limit. Those up to the median, 0x6000, are dropped.
-    acceptor.prepared("other", 0x6000, &ABSENT);
+    acceptor.prepare("other", 0x6000, &ABSENT);
     assert_eq!(acceptor.floor(), Ballot(0x6000), "the older ones are forgotten");
-    assert!(is_refused(&acceptor.prepared("new", 0x5800, &ABSENT)));
+    assert!(is_refused(&acceptor.prepare("new", 0x5800, &ABSENT)));
     // The promise of 0x7000 was kept: it still refuses a ballot that is above the floor.
-    assert!(is_refused(&acceptor.prepared("young", 0x6800, &ABSENT)), "the latest is not");
-    assert_eq!(told(&acceptor.prepared("voted", 0x8000, &ABSENT)), Ballot(0x2000));
+    assert!(is_refused(&acceptor.prepare("young", 0x6800, &ABSENT)), "the newest promise is still kept");
+    assert_eq!(reported_ballot(&acceptor.prepare("voted", 0x8000, &ABSENT)), Ballot(0x2000));
 }
 
 /// Regression: among very many votes, no promise counted as old. All of them stayed, and each new promise scanned all keys.
 #[test]
 fn old_promises_are_dropped_even_among_many_pending_votes() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
-    (0..9).for_each(|n| assert!(matches!(acceptor.accepted(&format!("v{n}"), 0x2000, &ABSENT), Body::Accepted { .. })));
+    (0..9).for_each(|n| assert!(matches!(acceptor.accept(&format!("v{n}"), 0x2000, &ABSENT), Body::Accepted { .. })));
     for (key, ballot) in [("a", 0x3000), ("b", 0x4000), ("c", 0x5000)] {
-        acceptor.prepared(key, ballot, &ABSENT);
+        acceptor.prepare(key, ballot, &ABSENT);
     }
     assert_eq!((acceptor.floor(), acceptor.pending()), (Ballot(0x4000), 9));
-    assert!(is_refused(&acceptor.prepared("d", 0x3800, &ABSENT)));
+    assert!(is_refused(&acceptor.prepare("d", 0x3800, &ABSENT)));
 }
 
 /// Regression: a promise above the chosen record was dropped when that record was written to its shard.
 #[test]
 fn storing_an_older_record_keeps_a_higher_promise() {
     let mut acceptor = acceptor(AcceptorConfig::default());
-    acceptor.accepted("k", 0x2000, &ABSENT);
-    acceptor.prepared("k", 0x5000, &ABSENT);
+    acceptor.accept("k", 0x2000, &ABSENT);
+    acceptor.prepare("k", 0x5000, &ABSENT);
     acceptor.on_stored(&address("k"), Ballot(0x2000));
     assert_eq!(acceptor.pending(), 0);
-    assert!(is_refused(&acceptor.prepared("k", 0x4000, &stored(0x2000))));
+    assert!(is_refused(&acceptor.prepare("k", 0x4000, &stored(0x2000))));
 }
 
 #[test]
@@ -134,11 +137,14 @@ fn no_answer_can_be_opened_before_the_journal_is_synced() {
 fn a_ballot_too_far_ahead_of_the_clock_and_the_horizon_is_refused() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let ahead = Ballot(NOW.wall + nanos(AcceptorConfig::default().max_skew) + Ballot::TICK);
-    let is_early = |body| matches!(body, Body::Refused { why: Refusal::ClockAhead, .. });
-    assert!(is_early(acceptor.prepared("k", ahead.0, &ABSENT)) && is_early(acceptor.accepted("k", ahead.0, &ABSENT)));
+    let is_clock_ahead = |body| matches!(body, Body::Refused { why: Refusal::ClockAhead, .. });
+    assert!(
+        is_clock_ahead(acceptor.prepare("k", ahead.0, &ABSENT))
+            && is_clock_ahead(acceptor.accept("k", ahead.0, &ABSENT))
+    );
     // The horizon counts as the time if it is later than the clock.
     acceptor.set_horizon(Ballot(NOW.wall + 2 * Ballot::TICK));
-    assert!(!is_early(acceptor.prepared("k", ahead.0, &ABSENT)), "the voters have come that far");
+    assert!(!is_clock_ahead(acceptor.prepare("k", ahead.0, &ABSENT)), "the voters have come that far");
 }
 
 /// Regression: a node that had been away did not adopt a GC floor from a time when all clocks were ahead, and was not ready until
@@ -156,22 +162,25 @@ fn a_ballot_is_past_once_the_clock_or_the_horizon_has_passed_it() {
 fn a_chosen_record_is_installed_without_replacing_a_later_vote() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     let at = address("k");
-    acceptor.accepted("k", 0x3000, &ABSENT);
+    acceptor.accept("k", 0x3000, &ABSENT);
     // A commit names only a ballot. This acceptor has not voted for that one, so the record has to be fetched.
     assert_eq!(acceptor.on_commit(&at, Ballot(0x4000), &ABSENT), Learned::Missing, "it has to be asked for");
     // An older chosen record is installed, and the vote for 0x3000 is still reported.
     assert!(acceptor.install(NOW, &at, record(0x2000), &ABSENT).is_some());
-    assert_eq!(told(&acceptor.prepared("k", 0x5000, &ABSENT)), Ballot(0x3000), "the later vote stands");
+    assert_eq!(reported_ballot(&acceptor.prepare("k", 0x5000, &ABSENT)), Ballot(0x3000), "the later vote stands");
     // The record that was voted for is installed once, and ignored the second time.
     assert!(acceptor.install(NOW, &at, record(0x3000), &ABSENT).is_some(), "voted for, and chosen now");
-    assert!(acceptor.install(NOW, &at, record(0x3000), &ABSENT).is_none(), "that is known");
+    assert!(
+        acceptor.install(NOW, &at, record(0x3000), &ABSENT).is_none(),
+        "a record that is already known is not installed again"
+    );
 }
 
 /// Only open votes are reported as stale, and only they have to be settled after a restart.
 #[test]
 fn a_vote_is_open_until_it_is_chosen() {
     let mut acceptor = acceptor(AcceptorConfig::default());
-    acceptor.accepted("k", 0x2000, &ABSENT);
+    acceptor.accept("k", 0x2000, &ABSENT);
     // How many open votes were given by this second of the monotonic clock. The limit of 9 is never reached.
     let stale = |acceptor: &mut Acceptor, seconds| acceptor.stale(Duration::from_secs(seconds), 9).len();
     // The vote was given at second 5 (`NOW`). Each is asked twice, because a call caches the time of the oldest open vote.
@@ -185,9 +194,9 @@ fn a_vote_is_open_until_it_is_chosen() {
     assert!(acceptor.take_entries().0.contains(&Entry::Committed(address("k"), Ballot(0x2000))));
     // A proposer that missed the acknowledgement repeats its Accept, after the record has reached the shard.
     acceptor.on_applied(&Commit { address: address("k"), record: record(0x2000) });
-    assert!(matches!(acceptor.accepted("k", 0x2000, &stored(0x2000)), Body::Accepted { .. }));
+    assert!(matches!(acceptor.accept("k", 0x2000, &stored(0x2000)), Body::Accepted { .. }));
     // A new open vote is found, although the previous call of `stale` found none.
-    acceptor.accepted("l", 0x3000, &ABSENT);
+    acceptor.accept("l", 0x3000, &ABSENT);
     assert_eq!(stale(&mut acceptor, 5), 1, "a later one is not overlooked");
 }
 
@@ -200,7 +209,7 @@ fn a_promise_reports_the_cached_lineage_of_the_latest_record() {
         acceptor.on_applied(&Commit { address: address("k"), record: record(ballot) });
     }
     acceptor.on_applied(&Commit { address: address("l"), record: record(0x2000) });
-    let Body::Promised { vote: Vote::Record { lineage, .. }, .. } = acceptor.prepared("k", 0x5000, &stored(0x4000))
+    let Body::Promised { vote: Vote::Record { lineage, .. }, .. } = acceptor.prepare("k", 0x5000, &stored(0x4000))
     else {
         panic!()
     };
@@ -213,5 +222,5 @@ fn a_prepare_of_more_keys_than_promises_max_succeeds() {
     let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
     let keys = ["a", "b", "c", "d"].map(|key| address(key).key);
     synced(acceptor.on_prepare_all(NOW, &address("a").shard, Ballot(9), &keys, &[ABSENT; 4]).unwrap());
-    assert!(matches!(acceptor.prepared("d", 8, &ABSENT), Body::Refused { above: Ballot(9), .. }));
+    assert!(matches!(acceptor.prepare("d", 8, &ABSENT), Body::Refused { above: Ballot(9), .. }));
 }

@@ -26,7 +26,7 @@ struct Claim {
     /// Until then this node delays its own claims on these keys.
     active_until: Duration,
     /// When the claim expires, and other rounds are no longer refused.
-    until: Duration,
+    expires_at: Duration,
 }
 
 impl Claim {
@@ -71,11 +71,11 @@ impl Claims {
         // The acceptor has agreed to this round, so its claim replaces all earlier ones that share a key with it.
         self.held.retain(|_, claim| !claim.has_any(shard, &keys));
         if self.held.len() < CLAIMS_MAX {
-            let (active_until, until) = (
+            let (active_until, expires_at) = (
                 now + transfer_time(bytes) + processing_time(keys.len(), bytes) + ACTIVE_FOR,
                 now + slowest_transfer(bytes),
             );
-            self.held.insert(ballot, Claim { shard: shard.clone(), keys, active_until, until });
+            self.held.insert(ballot, Claim { shard: shard.clone(), keys, active_until, expires_at });
         }
     }
 
@@ -92,8 +92,8 @@ impl Claims {
     }
 
     /// Ends the claims that have timed out, or whose node is unreachable.
-    pub fn expire(&mut self, now: Duration, is_in_reach: impl Fn(usize) -> bool) {
-        self.held.retain(|ballot, claim| now < claim.until && is_in_reach(ballot.slot().replica()));
+    pub fn expire(&mut self, now: Duration, is_reachable: impl Fn(usize) -> bool) {
+        self.held.retain(|ballot, claim| now < claim.expires_at && is_reachable(ballot.slot().replica()));
     }
 }
 
@@ -139,9 +139,9 @@ mod tests {
         // Of rival claims, only the one from a slot above 1 is refused.
         assert_eq!([0, 1, 2].map(|slot| refuses(&claims, "k", RoundKind::Claim, slot)), [false, false, true]);
         // Each case: the time that has passed, whether the claiming node is reachable, and whether the claim still holds.
-        for (seconds, is_in_reach, holds) in [(1, true, true), (1, false, false), (60, true, false)] {
+        for (seconds, is_reachable, holds) in [(1, true, true), (1, false, false), (60, true, false)] {
             let mut claims = after(RoundKind::Claim);
-            claims.expire(Duration::from_secs(seconds), |_| is_in_reach);
+            claims.expire(Duration::from_secs(seconds), |_| is_reachable);
             assert_eq!(refuses(&claims, "k", RoundKind::Single, 0), holds);
         }
     }

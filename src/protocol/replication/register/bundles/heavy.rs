@@ -1,7 +1,9 @@
-//! The size limit of a bundle, and the extra time that a round gets for a heavy one (1 MiB or more). The size includes
-//! the values that the transaction only read, since the bundle holds them too.
+//! The size limit of a bundle, and estimates of how long a large one takes. The estimates only lengthen timeouts.
 //!
-//! A *step* is one phase of the round, such as Prepare or Accept: a request to the replicas, and the wait for their answers.
+//! - A *bundle* is the records of one transaction. It includes the values that the transaction only read.
+//! - A *step* is one request of a round, such as Prepare or Accept, and the wait for the replicas' answers.
+//! - A step is *heavy* if it carries 1 MiB or more.
+//! - A *small* transaction has at most 128 keys and 4 MiB (`SMALL_KEYS_MAX`, `SMALL_BYTES_MAX`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,14 +13,14 @@ use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX
 use crate::store::update::Change;
 use crate::types::Key;
 
-/// The size limit of a client's bundle. It fits the largest transaction with 8 MiB of values read, or the largest reply with 8 MiB of
-/// writes. A bundle that was already accepted is completed whatever its size.
+/// The size limit of a client's bundle, 64 MiB + 8 MiB. So a transaction may write 64 MiB and read 8 MiB, or the other way round. A bundle
+/// that was already accepted is completed whatever its size.
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
 /// From this size on, the timeout of a step grows with its size.
 pub(super) const HEAVY_BYTES: usize = 1 << 20;
 /// The lowest throughput that a step is expected to have.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
-/// The throughput of the slowest link that is allowed for. On such a link a heavy bundle still completes while clients ask for its keys.
+/// The throughput of the slowest link on which a heavy bundle must still be able to complete.
 const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 
 /// The extra time for a step that carries this many bytes.
@@ -29,44 +31,59 @@ pub(super) fn transfer_time(bytes: usize) -> Duration {
 /// The extra time for a step over this many keys and bytes, for nodes that are short of processor time. A step that is retried too early
 /// adds to the queue that made it late, and rounds on the same keys then never end.
 pub(super) fn processing_time(keys: usize, bytes: usize) -> Duration {
+    const FIXED_SECONDS: f64 = 0.5;
     const KEYS_PER_SECOND: f64 = 2_048.0;
+    /// Processing a byte may take this many times as long as transferring it.
+    const TRANSFER_TIMES: u32 = 3;
     if keys <= SMALL_KEYS_MAX {
         Duration::ZERO
     } else {
-        Duration::from_secs_f64(0.5 + keys as f64 / KEYS_PER_SECOND) + 3 * transfer_time(bytes)
+        Duration::from_secs_f64(FIXED_SECONDS + keys as f64 / KEYS_PER_SECOND) + TRANSFER_TIMES * transfer_time(bytes)
     }
 }
 
-/// How long a step with this many bytes takes on the slowest link, and so how long it may be until the round's next step. It allows for the
-/// writes of a small transaction on top of `bytes`.
+/// The extra time that an acceptor leaves to the proposer of a bundle with this many keys and bytes, before it settles the bundle itself:
+/// the time to transfer the bytes, and half of the time to process the keys.
+pub(super) fn settling_grace(keys: usize, bytes: usize) -> Duration {
+    transfer_time(bytes) + processing_time_of_keys(keys) / 2
+}
+
+/// `processing_time` for the keys alone, without their values.
+pub(super) fn processing_time_of_keys(keys: usize) -> Duration {
+    processing_time(keys, 0)
+}
+
+/// How long a step takes on the slowest link, if it carries this many bytes plus the writes of a small transaction. An acceptor keeps a
+/// round's keys reserved for this long after each step (`claims.rs`), and a proposer extends a heavy round's deadline by a multiple of it.
 pub(super) fn slowest_transfer(bytes: usize) -> Duration {
     Duration::from_secs_f64((bytes + SMALL_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
 }
 
-/// Rejects an oversized transaction before any value is sent, using the known value sizes from `held`. The check is skipped if the
-/// transaction has too few keys to exceed the limit.
+/// Rejects an oversized transaction before any value is sent. `local_value_bytes` gives the size of a key's value on this node, if known.
+/// The check is skipped if the transaction has too few keys to exceed the limit.
 pub fn weigh(
     transaction: &Transaction,
     value_bytes_max: usize,
-    held: impl Fn(&Key) -> Option<usize>,
+    local_value_bytes: impl Fn(&Key) -> Option<usize>,
 ) -> Result<(), Rejection> {
     let keys = transaction.keys();
     if keys.len().saturating_mul(value_bytes_max) <= BUNDLE_BYTES_MAX {
         return Ok(());
     }
     let changes = transaction.then.iter().chain(&transaction.otherwise);
-    let written: BTreeSet<_> = changes.filter(|(_, change)| *change != Change::Read).map(|(key, _)| key).collect();
-    // `found` sums the current values of all keys, which every replica sends with its promise. `read` sums those of the keys that are only
-    // read, which go into the bundle unchanged. A transaction that writes nothing has no bundle, so only `found` limits it.
-    let (mut found, mut read) = (0, 0);
+    let written_keys: BTreeSet<_> = changes.filter(|(_, change)| *change != Change::Read).map(|(key, _)| key).collect();
+    // The current values of all keys, which every replica sends with its promise.
+    let mut current_bytes = 0;
+    // The values of the keys that are only read. They go into the bundle unchanged, but a transaction that writes nothing has no bundle.
+    let mut read_only_bytes = 0;
     for key in keys {
-        let bytes = held(key).unwrap_or(0);
-        found += bytes;
-        read += if written.contains(key) { 0 } else { bytes };
-        if read > BUNDLE_BYTES_MAX && !written.is_empty() {
-            return Err(too_heavy(read));
+        let bytes = local_value_bytes(key).unwrap_or(0);
+        current_bytes += bytes;
+        read_only_bytes += if written_keys.contains(key) { 0 } else { bytes };
+        if read_only_bytes > BUNDLE_BYTES_MAX && !written_keys.is_empty() {
+            return Err(too_large_error(read_only_bytes));
         }
-        if found > FOUND_BYTES_MAX {
+        if current_bytes > FOUND_BYTES_MAX {
             let why =
                 format!("the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; name fewer of them at once");
             return Err(Rejection::Refused(why));
@@ -75,7 +92,7 @@ pub fn weigh(
     Ok(())
 }
 
-pub(super) fn too_heavy(bytes: usize) -> Rejection {
+pub(super) fn too_large_error(bytes: usize) -> Rejection {
     Rejection::Refused(format!(
         "the keys and values that a transaction reads and writes have at most {BUNDLE_BYTES_MAX} bytes together; here they have \
          {bytes} or more. Nothing was written: read large values outside of the transaction"

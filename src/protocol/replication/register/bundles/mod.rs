@@ -16,7 +16,7 @@
 //! record beneath the intent, so a bundle that never gets a majority needs no undo. A proposer that finds an intent completes or
 //! supersedes that bundle, whether or not the bundle's own proposer is alive. There are no locks and no coordinator.
 //!
-//! This file defines the bundle and its messages.
+//! This file defines the bundle and its messages. The acceptor's side begins in `acceptor.rs`, and the proposer's in `proposer.rs`.
 
 mod acceptor;
 mod claims;
@@ -24,10 +24,14 @@ mod heavy;
 mod index;
 mod proposer;
 mod resolve;
+mod retry;
 mod round;
+mod scheduling;
+mod settling;
 #[cfg(test)]
 mod tests;
 mod timing;
+mod tries;
 mod waiting;
 
 pub use claims::Claims;
@@ -70,14 +74,14 @@ pub struct Bundle {
 
 impl Bundle {
     /// This bundle in a new round.
-    fn again(&self, ballot: Ballot) -> Self {
-        let again = |record: &Record| Record {
+    fn reproposed_at(&self, ballot: Ballot) -> Self {
+        let repropose = |record: &Record| Record {
             ballot,
             upd: record.upd,
             op: record.op.clone(),
             lineage: Lineage::on(record.ballot, &record.lineage),
         };
-        let records = self.records.iter().map(|(key, record)| (key.clone(), again(record))).collect();
+        let records = self.records.iter().map(|(key, record)| (key.clone(), repropose(record))).collect();
         Self { shard: self.shard.clone(), id: self.id, ballot, records }
     }
 
@@ -245,21 +249,23 @@ impl BundleMessage {
     #[must_use]
     pub fn weight(&self) -> usize {
         // A flat estimate for the message's fixed fields, and for a vote that carries no operation.
-        const REST: usize = 64;
+        const FIXED_BYTES: usize = 64;
         let vote = |vote: &Vote| match vote {
             Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),
-            _ => REST,
+            _ => FIXED_BYTES,
         };
-        REST + match &self.body {
-            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => {
-                keys.iter().map(|key| key.as_str().len()).sum()
+        FIXED_BYTES
+            + match &self.body {
+                BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => {
+                    keys.iter().map(|key| key.as_str().len()).sum()
+                }
+                BundleBody::Held { votes, .. } => votes.iter().map(vote).sum(),
+                BundleBody::Promised { votes, bundles, .. } => {
+                    votes.iter().map(vote).sum::<usize>()
+                        + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
+                }
+                BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),
+                _ => 0,
             }
-            BundleBody::Held { votes, .. } => votes.iter().map(vote).sum(),
-            BundleBody::Promised { votes, bundles, .. } => {
-                votes.iter().map(vote).sum::<usize>() + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
-            }
-            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),
-            _ => 0,
-        }
     }
 }

@@ -1,16 +1,18 @@
-//! Interprets a majority's answers to a Prepare or Read of several keys (rule 14 of docs/protocol.md): what each key holds, and whether an
-//! unsettled bundle has to be completed before the proposer may evaluate its transaction.
+//! Interprets a majority's answers to a Read (`snapshot`) or a Prepare (`resolve`) of several keys. It finds what each key holds, and
+//! whether an unsettled bundle has to be completed before the proposer may evaluate its transaction (rule 14 of docs/protocol.md).
 //!
-//! A replica reports two things: each key's own record, and the *write intents* on the keys, which are bundles that it has accepted and
-//! that are not settled. The highest own record of a key is its *base*. A bundle above the bases may have been chosen, so it is completed
-//! first, unless something newer on one of its keys has superseded it. `snapshot` handles a Read, and `resolve` a Prepare.
+//! - A *bundle* is the records of one transaction. It is *settled* once a majority has noted that it is chosen, and nothing is built on its
+//!   records before that.
+//! - A replica that has accepted a bundle, and does not know it to be settled, has a *write intent* on each of its keys.
+//! - A replica reports each key's own record, and separately the bundles with intents on the keys.
+//! - A key's *base* is the highest own record that the majority reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Bundle;
 use crate::cluster::membership::Quorums;
+use crate::replication::register::base::{Base, VoteTally};
 use crate::replication::register::record::Vote;
-use crate::replication::register::round::{Base, VoteTally};
 use crate::types::{Ballot, Key};
 
 /// One replica's answer to a Prepare.
@@ -19,194 +21,261 @@ use crate::types::{Ballot, Key};
 pub(super) struct Promise {
     /// One vote for each key, in the order of the keys.
     pub(super) votes: Vec<Vote>,
-    /// The bundles with intents on the keys, each with whether the replica knows it to be chosen.
+    /// The bundles with intents on the keys, each with whether the replica has noted that it is chosen.
     pub(super) bundles: Vec<(Bundle, bool)>,
 }
 
-/// The state of several keys at one moment, if a majority reports the same record for each key and knows all of them to be
-/// chosen. That moment is when the first of these replicas answered. All the records were chosen by then, and no newer one
-/// was: a newer record needs the vote of one of these replicas, and none had given it when it answered.
-/// `held` has each replica's votes by its slot, in the order of `keys`.
-pub(super) fn snapshot(
-    keys: &[Key],
-    held: &BTreeMap<usize, Vec<Vote>>,
-    quorums: &Quorums,
-) -> Option<BTreeMap<Key, Base>> {
-    // Keep the replicas that have no open vote on any key, then look for a list of records that a quorum of them shares.
-    let reported = |votes: &[Vote]| votes.iter().map(chosen).collect::<Option<Vec<_>>>();
-    let reported: BTreeMap<usize, _> =
-        held.iter().filter_map(|(voter, votes)| Some((*voter, reported(votes)?))).collect();
-    let agreed = reported.values().find(|one| quorums.is_met(|voter| reported.get(&voter) == Some(one)))?;
-    let agrees = |voter: &usize| reported.get(voter) == Some(agreed);
-    let base = |(index, key): (usize, &Key)| {
-        let votes = held.iter().filter(|(voter, _)| agrees(voter));
-        let votes = votes.filter_map(|(voter, votes)| Some((*voter, votes.get(index)?.clone()))).collect();
-        Some((key.clone(), VoteTally { votes, refused: BTreeMap::new() }.base(quorums, None, None)?))
-    };
-    keys.iter().enumerate().map(base).collect()
-}
-
-/// What a replica knew to be chosen: `(ballot, true)` for a record, `(GC floor, false)` for the key's absence, and `None` for an open vote.
-/// The floor matters: if two replicas report different floors, a record may have been written, deleted and garbage-collected between their
-/// answers.
-fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
-    match vote {
-        Vote::Absent(floor) => Some((*floor, false)),
-        Vote::Record { ballot, chosen, .. } => chosen.then_some((*ballot, true)),
-    }
-}
-
-/// Whether all of these replicas knew the same records to be chosen when they promised. If not, their answers are from different moments,
-/// and the keys may never have held the combined state: other nodes may have written one key and then the other, with ballots in the
-/// opposite order.
-fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
-    let reported = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
-        // What one replica knew to be chosen on each key: a bundle noted as chosen, if that is newer, or else the key's own record.
-        let known = latest_on(promise.bundles.iter().filter(|(_, is_known)| *is_known).map(|(bundle, _)| bundle));
-        let reported = |(key, vote): (&Key, &Vote)| {
-            let known = known.get(key).copied().filter(|ballot| *ballot > vote.ballot());
-            known.map_or_else(|| chosen(vote), |ballot| Some((ballot, true)))
-        };
-        keys.iter().zip(&promise.votes).map(reported).collect()
-    };
-    let mut all = promises.values().map(reported);
-    let first = all.next().flatten();
-    first.is_some() && all.all(|other| other == first)
-}
-
-/// For each key of these bundles, the highest ballot of a bundle that has the key.
-fn latest_on<'a>(bundles: impl Iterator<Item = &'a Bundle>) -> BTreeMap<&'a Key, Ballot> {
-    let mut latest = BTreeMap::new();
-    for bundle in bundles {
-        for key in bundle.keys() {
-            let ballot = latest.entry(key).or_insert(bundle.ballot);
-            *ballot = bundle.ballot.max(*ballot);
-        }
-    }
-    latest
-}
-
-/// The proposer's next step.
+/// The proposer's next step after a Prepare.
 #[derive(Debug)]
 pub(super) enum Resolved {
-    /// A bundle that may be chosen has more keys than were prepared. Those keys have to be prepared as well.
-    Wider {
-        all: BTreeSet<Key>,
-        /// The latest such bundle.
+    /// A bundle that may be chosen has keys that were not prepared. Completing it needs promises on those too.
+    NeedsMoreKeys {
+        /// The keys that were prepared, plus those of all bundles that may be chosen.
+        all_keys: BTreeSet<Key>,
+        /// The latest bundle with keys that were not prepared.
         latest: Bundle,
     },
-    /// This bundle may be chosen, and none of its keys has anything newer, so it has to be completed. It comes with the base state beneath.
+    /// This bundle may be chosen, so it has to be completed. It comes with what the keys hold without it.
     Complete(Bundle, BaseState),
-    /// No bundle has to be completed. The transaction can be evaluated on this base state.
+    /// No bundle has to be completed. The transaction can be evaluated on this state.
     Ready(BaseState),
 }
 
-/// The base state: what the keys hold, as the input of a transaction.
+/// What the keys hold, as the input of a transaction.
 #[derive(Debug)]
 pub(super) struct BaseState {
     pub(super) bases: BTreeMap<Key, Base>,
-    /// Bundles that are certainly chosen, but that some replicas may not know to be settled. Such a replica accepts nothing on
-    /// their keys until it is notified.
-    pub(super) took: Vec<Bundle>,
+    /// Bundles that are settled, though some replica still has their intents. That replica accepts nothing on their keys until it is
+    /// notified.
+    pub(super) settled_bundles: Vec<Bundle>,
     /// Everything in `bases` is certainly chosen, and the keys have no intent that another proposer might still try to complete.
     pub(super) is_certain: bool,
     /// The keys held this state together at one moment.
     pub(super) is_snapshot: bool,
 }
 
-/// The replicas' combined reports of one bundle.
-struct Reports<'a> {
-    /// The bundle as of the latest round that any replica reports.
-    bundle: &'a Bundle,
-    /// Some replica has noted that the bundle is chosen.
-    is_known: bool,
+/// What one replica knew to be chosen on one key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KnownChosen {
+    /// The record with this ballot.
+    Record(Ballot),
+    /// The key's absence, as of this GC floor. The floor matters: if two replicas report different floors, a record may have been written,
+    /// deleted and garbage-collected between their answers.
+    Absence(Ballot),
+}
+
+impl KnownChosen {
+    /// `None` if the replica does not know whether the record that it voted for is chosen.
+    fn of(vote: &Vote) -> Option<Self> {
+        match vote {
+            Vote::Absent(floor) => Some(Self::Absence(*floor)),
+            Vote::Record { ballot, chosen, .. } => chosen.then_some(Self::Record(*ballot)),
+        }
+    }
+}
+
+/// The bases of the keys at one moment, if a majority reports the same record for each key and knows all of them to be chosen. `replies`
+/// has each replica's votes by its slot, in the order of `keys`.
+///
+/// That moment is when the first of these replicas answered. All the records were chosen by then, and no newer one was: a newer record
+/// needs the vote of one of these replicas, and none had given it when it answered.
+pub(super) fn snapshot(
+    keys: &[Key],
+    replies: &BTreeMap<usize, Vec<Vote>>,
+    quorums: &Quorums,
+) -> Option<BTreeMap<Key, Base>> {
+    // What each replica knew to be chosen. A replica with an undecided vote on any key is left out.
+    let mut states: BTreeMap<usize, Vec<KnownChosen>> = BTreeMap::new();
+    for (voter, votes) in replies {
+        if let Some(state) = votes.iter().map(KnownChosen::of).collect() {
+            states.insert(*voter, state);
+        }
+    }
+    let has_state = |voter: usize, state: &Vec<KnownChosen>| states.get(&voter) == Some(state);
+    let majority_state = states.values().find(|state| quorums.is_met(|voter| has_state(voter, state)))?;
+    let majority = replies.iter().filter(|(voter, _)| has_state(**voter, majority_state));
+    find_bases(keys, majority.map(|(voter, votes)| (*voter, votes.as_slice())), quorums)
+}
+
+/// Each key's base. `replies` has each replica's slot and its votes, in the order of `keys`. `None` if no replica sent a needed value.
+fn find_bases<'a>(
+    keys: &[Key],
+    replies: impl Iterator<Item = (usize, &'a [Vote])> + Clone,
+    quorums: &Quorums,
+) -> Option<BTreeMap<Key, Base>> {
+    let (required_replica, local_record) = (None, None);
+    let mut bases = BTreeMap::new();
+    for (index, key) in keys.iter().enumerate() {
+        let votes = replies.clone().filter_map(|(voter, votes)| Some((voter, votes.get(index)?.clone())));
+        let tally = VoteTally { votes: votes.collect(), refused: BTreeMap::new() };
+        bases.insert(key.clone(), tally.base(quorums, required_replica, local_record)?);
+    }
+    Some(bases)
 }
 
 /// Decides the next step from a majority's promises on `keys`. Returns `None` if no replica sent a value that is needed.
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
-    // Step 1: find each key's base, leaving intents aside.
-    // `base` takes the highest vote. Its two `None`s mean that no particular replica must have answered, and that no local record supplies
-    // the value.
-    let mut bases = BTreeMap::new();
-    for (index, key) in keys.iter().enumerate() {
-        let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(index)?.clone())));
-        let tally = VoteTally { votes: votes.collect(), refused: BTreeMap::new() };
-        bases.insert(key.clone(), tally.base(quorums, None, None)?);
+    let replies = promises.iter().map(|(voter, promise)| (*voter, promise.votes.as_slice()));
+    let mut bases = find_bases(keys, replies, quorums)?;
+    let reports = merge_reports(promises);
+    let view = MajorityView {
+        bases: &bases,
+        newest_intents: highest_ballot_by_key(reports.iter().map(|report| report.bundle)),
+    };
+
+    // Only the bundles that may be chosen need all their keys prepared. A superseded one stays so, whatever its other keys hold.
+    let open_bundles = || reports.iter().map(|report| report.bundle).filter(|bundle| view.may_be_chosen(bundle));
+    let is_fully_prepared = |bundle: &Bundle| bundle.keys().all(|key| bases.contains_key(key));
+    if let Some(latest) = open_bundles().find(|bundle| !is_fully_prepared(bundle)) {
+        let all_keys = keys.iter().chain(open_bundles().flat_map(Bundle::keys)).cloned().collect();
+        return Some(Resolved::NeedsMoreKeys { all_keys, latest: latest.clone() });
     }
-    // Step 2: find the bundles that may still be open. To complete one, the round needs promises on all of that bundle's keys.
-    let reported = reported(promises);
-    // A bundle that is not above the record of any of its keys was settled or superseded long ago.
-    let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
-    let latest = latest_on(reported.iter().map(|reported| reported.bundle));
-    let newest = |key: &Key| latest.get(key).copied().max(bases.get(key).map(|base| base.ballot));
-    // Superseded: one of its keys has a newer record or a newer intent.
-    let is_superseded = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
-    // Once a bundle is superseded on one key, its other keys cannot change that verdict. So the latest bundle needs only its own keys,
-    // however many bundles overlap.
-    let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_superseded(bundle);
-    let open_ones = || reported.iter().map(|reported| reported.bundle).filter(may_be_open);
-    if let Some(wider) = open_ones().find(|bundle| !bundle.keys().all(|key| bases.contains_key(key))) {
-        let all = keys.iter().chain(open_ones().flat_map(Bundle::keys)).cloned().collect();
-        return Some(Resolved::Wider { all, latest: wider.clone() });
-    }
-    let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
-    // Step 3: classify each bundle, latest first. `open`: the latest that has to be completed. `took`: those that took effect.
-    // `overwritten`: keys whose newer row a replica lacks. `has_dead`: an intent remains that only a new write removes.
-    let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
-    for Reports { bundle, is_known } in &reported {
-        match (is_above(bundle), is_superseded(bundle), is_known) {
-            // Newer than a base, and not superseded: it may be chosen.
-            (true, false, _) => open = open.or(Some(*bundle)),
-            // Something was built on the bundle, or its records are rows on some replica. So a majority has noted it.
-            (_, _, true) => took.push((*bundle).clone()),
-            // The proposer that superseded the bundle had promises from a majority that had not accepted it, and now never will. Or
-            // the bundle was built on: then one of the replicas asked here knows of it, and has its records as rows.
-            (true, true, false) => has_dead = true,
-            // Newer rows remove the intent from a replica that still has it. A garbage-collected deletion has no row, so it is written
-            // again.
-            (false, _, false) if bundle.keys().any(is_absent) => has_dead = true,
-            (false, _, false) => overwritten.extend(bundle.keys()),
+
+    let mut latest_open = None;
+    let mut settled_bundles = Vec::new();
+    let mut overwritten_keys = Vec::new();
+    let mut has_orphaned_intent = false;
+    for report in &reports {
+        match view.classify(report) {
+            BundleState::Open => latest_open = latest_open.or(Some(report.bundle)),
+            BundleState::Settled => settled_bundles.push(report.bundle.clone()),
+            BundleState::Orphaned => has_orphaned_intent = true,
+            BundleState::Overwritten => overwritten_keys.extend(report.bundle.keys()),
         }
     }
-    let open = open.cloned();
-    for key in overwritten {
-        // The replica that reported the bundle lacks the newer row. A base that is not `flagged` as known to be chosen gets announced.
+    for key in overwritten_keys {
+        // The replica that reported the bundle lacks the newer row. Clearing this flag makes the proposer announce that row.
         if let Some(base) = bases.get_mut(key) {
-            base.flagged = false;
+            base.reported_chosen = false;
         }
     }
-    // Step 4: the records of bundles that took effect replace older bases. They are certainly chosen (`proven`).
-    for (key, record) in took.iter().flat_map(|bundle| &bundle.records) {
+    // The records of settled bundles replace older bases.
+    for (key, record) in settled_bundles.iter().flat_map(|bundle| &bundle.records) {
         if let Some(base) = bases.get_mut(key).filter(|base| base.ballot < record.ballot) {
-            *base = Base {
-                ballot: record.ballot,
-                lineage: record.lineage.clone(),
-                record: Some((record.upd, record.op.clone())),
-                proven: true,
-                flagged: true,
-            };
+            *base = Base::chosen(record);
         }
     }
-    let is_certain = !has_dead && bases.values().all(|base| base.proven);
-    let is_snapshot = is_of_one_moment(keys, promises);
-    let base_state = BaseState { bases, took, is_certain, is_snapshot };
-    Some(match open {
-        Some(bundle) => Resolved::Complete(bundle, base_state),
+
+    let is_certain = !has_orphaned_intent && bases.values().all(|base| base.is_chosen);
+    let is_snapshot = is_consistent_snapshot(keys, promises);
+    let base_state = BaseState { bases, settled_bundles, is_certain, is_snapshot };
+    Some(match latest_open {
+        Some(bundle) => Resolved::Complete(bundle.clone(), base_state),
         None => Resolved::Ready(base_state),
     })
 }
 
-/// Every bundle that any replica reported, the latest round first.
-fn reported(promises: &BTreeMap<usize, Promise>) -> Vec<Reports<'_>> {
-    let mut reported: BTreeMap<Ballot, Reports<'_>> = BTreeMap::new();
-    for (bundle, is_known) in promises.values().flat_map(|promise| &promise.bundles) {
-        let one = reported.entry(bundle.id).or_insert(Reports { bundle, is_known: false });
-        one.is_known |= is_known;
-        if bundle.ballot > one.bundle.ballot {
-            one.bundle = bundle;
+/// The replicas' combined reports of one bundle.
+struct BundleReport<'a> {
+    /// The bundle as of the latest round that any replica reports.
+    bundle: &'a Bundle,
+    /// Some replica has noted that the bundle is chosen.
+    is_noted_chosen: bool,
+}
+
+/// One report for every bundle that any replica has named, the latest round first.
+fn merge_reports(promises: &BTreeMap<usize, Promise>) -> Vec<BundleReport<'_>> {
+    let mut by_id: BTreeMap<Ballot, BundleReport<'_>> = BTreeMap::new();
+    for (bundle, is_noted_chosen) in promises.values().flat_map(|promise| &promise.bundles) {
+        let report = by_id.entry(bundle.id).or_insert(BundleReport { bundle, is_noted_chosen: false });
+        report.is_noted_chosen |= is_noted_chosen;
+        if bundle.ballot > report.bundle.ballot {
+            report.bundle = bundle;
         }
     }
-    let mut reported: Vec<_> = reported.into_values().collect();
-    reported.sort_by_key(|reported| std::cmp::Reverse(reported.bundle.ballot));
-    reported
+    let mut reports: Vec<_> = by_id.into_values().collect();
+    reports.sort_by_key(|report| std::cmp::Reverse(report.bundle.ballot));
+    reports
+}
+
+/// What has become of a bundle whose intent some replica still has.
+enum BundleState {
+    /// It may be chosen, so it has to be completed.
+    Open,
+    /// It is chosen and settled, so its records count.
+    Settled,
+    /// It is not to be completed, and only a new write of its keys removes its intents.
+    Orphaned,
+    /// Its keys have rows that are at least as new. Announcing those removes its intents.
+    Overwritten,
+}
+
+/// What the majority has reported, as needed to classify a bundle.
+struct MajorityView<'a> {
+    /// The base of each key that was prepared.
+    bases: &'a BTreeMap<Key, Base>,
+    /// For each key of a reported bundle, the highest ballot of such a bundle.
+    newest_intents: BTreeMap<&'a Key, Ballot>,
+}
+
+impl MajorityView<'_> {
+    /// Whether the bundle is newer than the base of at least one of its keys.
+    fn is_above_a_base(&self, bundle: &Bundle) -> bool {
+        bundle.keys().any(|key| self.bases.get(key).is_some_and(|base| base.ballot < bundle.ballot))
+    }
+
+    /// Whether one of the bundle's keys has a newer record or a newer intent.
+    fn is_superseded(&self, bundle: &Bundle) -> bool {
+        let newest = |key: &Key| self.newest_intents.get(key).copied().max(self.bases.get(key).map(|base| base.ballot));
+        bundle.keys().any(|key| newest(key) > Some(bundle.ballot))
+    }
+
+    fn may_be_chosen(&self, bundle: &Bundle) -> bool {
+        self.is_above_a_base(bundle) && !self.is_superseded(bundle)
+    }
+
+    fn classify(&self, report: &BundleReport<'_>) -> BundleState {
+        let bundle = report.bundle;
+        if self.may_be_chosen(bundle) {
+            return BundleState::Open;
+        }
+        // From here on, the bundle's records are rows already, or something newer came after it. Neither happens to a chosen bundle before
+        // it is settled. So a bundle that is noted as chosen is settled.
+        if report.is_noted_chosen {
+            return BundleState::Settled;
+        }
+        // No replica here has noted it. If it was settled, a majority noted it, so one of these replicas did, and has since turned it into
+        // rows, which the bases include. If it was not, it never will be chosen, because a majority has promised a newer round.
+        let is_absent = |key: &Key| self.bases.get(key).is_some_and(|base| base.record.is_none());
+        if self.is_above_a_base(bundle) || bundle.keys().any(is_absent) {
+            // Some key has no row that would replace the intent: its row is older, or was a deletion that has been garbage-collected.
+            BundleState::Orphaned
+        } else {
+            BundleState::Overwritten
+        }
+    }
+}
+
+/// Whether all of these replicas knew the same records to be chosen when they promised. If not, their answers are from different moments,
+/// and the keys may never have held the combined state: other nodes may have written one key and then the other, with ballots in the
+/// opposite order.
+fn is_consistent_snapshot(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
+    let mut states = promises.values().map(|promise| known_state(keys, promise));
+    let first = states.next().flatten();
+    first.is_some() && states.all(|other| other == first)
+}
+
+/// What one replica knew to be chosen on each key: a bundle that it has noted as chosen, if that is newer, or else the key's own record.
+/// `None` if its newest vote on some key is undecided.
+fn known_state(keys: &[Key], promise: &Promise) -> Option<Vec<KnownChosen>> {
+    let noted_bundles =
+        promise.bundles.iter().filter(|(_, is_noted_chosen)| *is_noted_chosen).map(|(bundle, _)| bundle);
+    let noted_ballots = highest_ballot_by_key(noted_bundles);
+    let known_on_key = |(key, vote): (&Key, &Vote)| match noted_ballots.get(key) {
+        Some(ballot) if *ballot > vote.ballot() => Some(KnownChosen::Record(*ballot)),
+        _ => KnownChosen::of(vote),
+    };
+    keys.iter().zip(&promise.votes).map(known_on_key).collect()
+}
+
+/// For each key of these bundles, the highest ballot of a bundle that has the key.
+fn highest_ballot_by_key<'a>(bundles: impl Iterator<Item = &'a Bundle>) -> BTreeMap<&'a Key, Ballot> {
+    let mut highest = BTreeMap::new();
+    for bundle in bundles {
+        for key in bundle.keys() {
+            let ballot = highest.entry(key).or_insert(bundle.ballot);
+            *ballot = bundle.ballot.max(*ballot);
+        }
+    }
+    highest
 }

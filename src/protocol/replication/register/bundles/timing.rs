@@ -1,76 +1,134 @@
-//! When a round over several keys times out, backs off and gives up its *claim*: a reservation of its keys on the acceptors, which keeps
-//! rivals from outbidding a large round. These are hints: safety rests on none of them.
+//! The timing of rounds over several keys: how long a round waits for answers, how long it backs off, and when it gives up its claim. These
+//! are hints: safety rests on none of them.
 //!
-//! A *step* is one exchange with the acceptors: Prepare, Accept or Learn. A *try* is one evaluation of the transaction that was sent out
-//! for votes.
+//! - A *step* is one request to the replicas (Read, Prepare, Accept or Learn) and the wait for their answers.
+//! - A *try* is one evaluation of the transaction that was sent out for votes.
+//! - A round is *heavy* if its messages have 1 MiB or more.
+//! - A *claim* is a long round's reservation of its keys on the acceptors, which keeps rivals from outbidding it (`claims.rs`).
 
 use std::time::Duration;
 
-use super::heavy::{processing_time, transfer_time};
+use super::heavy::{processing_time, slowest_transfer, transfer_time};
 use super::round::{BundlePhase, BundleRound};
 use super::{BundleBody, BundleMessage, NARROW_KEYS_MAX};
 use crate::clock::Now;
 use crate::replication::register::action::Action;
-use crate::replication::register::contention::OnLoss;
+use crate::replication::register::contention::{OnLoss, step_timeout_after, wait_after_refusal};
 use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
+/// The time allowed for transferring a step's bytes doubles with each timeout, this many times at most.
+const TRANSFER_DOUBLINGS_MAX: u32 = 6;
+
 /// A round over very many keys backs off longer: by up to the transfer time of its keys, divided by this. That is about how long each
 /// retry keeps the driver busy.
-const WIDE_BACK_OFF_PART: u32 = 8;
+const KEY_BACK_OFF_DIVISOR: u32 = 8;
+
+/// A heavy round may go on after its deadline for this many times the transfer time of its largest message on the slowest link.
+const PROLONGED_STEPS: u32 = 8;
 
 impl Proposer {
-    /// Sets the deadline of the round's current step. It grows with the retries, and with the step's bytes and keys.
-    pub(super) fn time_step(&self, now: Now, round: &mut BundleRound) {
-        let usual = self.config.step_timeout * (1 << round.retries.min(4));
-        round.step_deadline =
-            now.monotonic + usual + round.load.extra_timeout() + processing_time(round.keys.len(), round.load.bytes);
+    /// Starts the timeout of a step whose request has this many bytes.
+    pub(super) fn start_step_timer(&self, now: Now, round: &mut BundleRound, request_bytes: usize) {
+        round.step_began = now.monotonic;
+        round.message_bytes = round.message_bytes.max(request_bytes).max(round.key_cost());
+        self.set_bundle_step_deadline(now, round);
     }
 
-    pub(super) fn release_claim(&mut self, round: &mut BundleRound) {
-        self.actions.extend(end_of_claim(round));
-        (round.load.claim, round.load.outbid_claim) = (None, None);
+    /// Notes the size of an answer. If it is heavy, the answers of the other replicas are too, so the step's timeout starts anew.
+    pub(super) fn extend_step_for_large_answer(&self, now: Now, round: &mut BundleRound, answer_bytes: usize) {
+        if answer_bytes > round.message_bytes && !round.is_backing_off() {
+            round.message_bytes = answer_bytes;
+            if round.is_heavy() {
+                self.set_bundle_step_deadline(now, round);
+            }
+        }
+    }
+
+    /// A step's timeout grows with the retries, and with the step's bytes and keys.
+    fn set_bundle_step_deadline(&self, now: Now, round: &mut BundleRound) {
+        let usual = step_timeout_after(self.config.step_timeout, round.retries);
+        let transfer = transfer_time(round.message_bytes) * (1 << round.timeouts.min(TRANSFER_DOUBLINGS_MAX));
+        let processing = processing_time(round.keys.len(), round.message_bytes);
+        round.step_deadline = now.monotonic + usual + transfer + processing;
+    }
+
+    /// One replica has refused the step, and the others may still form a majority. Waits less for them, since one may be dead. Rounds
+    /// that are slow anyway keep their deadline.
+    pub(super) fn shorten_bundle_wait_after_refusal(&self, now: Now, round: &mut BundleRound, why: Refusal) {
+        if round.is_heavy() || round.may_claim() {
+            return;
+        }
+        if let Some(wait) = wait_after_refusal(why, self.config.step_timeout, round.timeouts) {
+            round.step_deadline = round.step_deadline.min(now.monotonic + wait);
+        }
+    }
+
+    /// Adds the step that has just succeeded to the average on which back-offs are based, unless it was heavy.
+    pub(super) fn measure_step_time(&mut self, now: Now, round: &BundleRound) {
+        if !round.is_heavy() {
+            self.transactions.step_time.add_sample(now.monotonic.saturating_sub(round.step_began));
+        }
     }
 
     /// The round's Prepare was not sent, because another node has an active claim on its keys. The round backs off.
     pub fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
         if let Some(mut round) = self.transactions.running.remove(&ballot) {
-            round.load.claim = None;
-            self.back_off(now, &mut round);
-            self.transactions.running.insert(ballot, round);
+            round.claim = None;
+            self.back_off_bundle(now, ballot, round);
         }
     }
 
-    /// Releases the round's claim on its keys, and makes it wait for a random time before its next Prepare.
-    pub(super) fn back_off(&mut self, now: Now, round: &mut BundleRound) {
+    /// Releases the round's claim, and makes it wait for a random time before its next Prepare. It waits among the running rounds, under
+    /// `ballot`.
+    pub(super) fn back_off_bundle(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         round.phase = BundlePhase::BackingOff;
-        self.release_claim(round);
-        let (step_time, least) = (self.transactions.step_time, self.config.back_off);
-        // The wait is a fixed part, `shortest`, plus a random part of up to `longest`. `step_time` is the measured time of one step.
-        // `OnLoss::Return` means that a losing transaction goes back to its caller, which can forward it to the keys' home.
-        let (shortest, longest) = match round.wanted.on_loss {
-            // Nothing was sent out for votes yet, so the minimum wait is enough.
-            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
-            // Wait at least as long as a transaction takes. Meanwhile the winning round completes or supersedes this round's try.
-            OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
-            OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
-        };
-        let longest = longest + transfer_time(round.key_cost()) / WIDE_BACK_OFF_PART;
+        self.release_claim(&mut round);
+        let wait = self.random_back_off(&round);
         if round.keys.len() > NARROW_KEYS_MAX {
-            // Go back to the transaction's own keys. The others were added to complete a bundle whose write intents this round found.
-            // That bundle may be settled by the next Prepare, and many rounds may have found it.
-            round.keys = round.wanted.keys.to_vec();
+            // The round may have taken on the keys of another transaction, in order to complete it. Many other rounds may have done the
+            // same, and one of them may succeed during the wait. So many keys are costly, so the next Prepare has only the round's own.
+            round.keys = round.job.keys.to_vec();
         }
         round.retries += 1;
-        round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
+        round.step_deadline = now.monotonic + wait;
+        self.transactions.running.insert(ballot, round);
+    }
+
+    /// A back-off: a fixed wait plus a random jitter.
+    fn random_back_off(&mut self, round: &BundleRound) -> Duration {
+        let (step_time, min_jitter) = (self.transactions.step_time, self.config.back_off);
+        let (fixed, jitter_max) = match round.job.on_loss {
+            // The transaction goes back to its caller if it keeps being outbid. Nothing was sent out for votes yet, so wait only briefly.
+            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, min_jitter),
+            // It can go back only once the winning round has completed or superseded its try, so wait as long as a transaction takes.
+            OnLoss::Return => (step_time.transaction_time(), step_time.transaction_time().max(min_jitter)),
+            OnLoss::Retry => (Duration::ZERO, step_time.back_off_max(min_jitter, round.retries)),
+        };
+        let jitter_max = jitter_max + transfer_time(round.key_cost()) / KEY_BACK_OFF_DIVISOR;
+        fixed + jitter_max.mul_f64(self.random_fraction())
+    }
+
+    pub(super) fn release_claim(&mut self, round: &mut BundleRound) {
+        self.actions.extend(claim_releases(round));
+        round.claim = None;
+        round.previous_claim = None;
     }
 }
 
-/// The messages that release the round's claims on the acceptors, if it has any. A `Refused` from a round's own proposer means that.
-pub(super) fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
-    round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
+impl BundleRound {
+    /// Gives a heavy round a new deadline, late enough to complete its bundle on the slowest link.
+    pub(super) fn prolong(&mut self, now: Now) {
+        self.is_prolonged = true;
+        self.job.deadline = now.monotonic + slowest_transfer(self.message_bytes) * PROLONGED_STEPS;
+    }
+}
+
+/// The messages that release the round's claims, if it has any. Acceptors take a `Refused` from a round's own proposer as that release.
+pub(super) fn claim_releases(round: &BundleRound) -> impl Iterator<Item = Action> {
+    round.previous_claim.into_iter().chain(round.claim).map(|ballot| {
         let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
-        Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } }
+        Action::AskAll { ballot, message: BundleMessage { shard: round.job.shard.clone(), body } }
     })
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::address;
-use super::round::PendingTransaction;
+use super::round::RoundJob;
 use crate::replication::register::message::Address;
 use crate::types::{Key, ShardId};
 
@@ -19,7 +19,7 @@ pub(super) struct Reserved {
 }
 
 impl Reserved {
-    pub(super) fn add(&mut self, waiting: &PendingTransaction) {
+    pub(super) fn add(&mut self, waiting: &RoundJob) {
         if waiting.is_large {
             self.of_large.push((waiting.shard.clone(), Arc::clone(&waiting.keys)));
         } else {
@@ -27,18 +27,18 @@ impl Reserved {
         }
     }
 
-    /// Whether `wanted` has to wait, because one of its keys is reserved, or is `busy` in a running transaction. The search starts at
-    /// `wanted.held_at`, the index of the key that blocked it last time, and wraps around.
-    pub(super) fn holds_up(&self, wanted: &mut PendingTransaction, busy: &HashSet<Address>) -> bool {
-        let is_held = |key: &Key| {
-            let address = address(&wanted.shard, key);
+    /// Whether `job` has to wait, because one of its keys is reserved, or is `busy` in a running transaction. The search starts at
+    /// `job.blocked_at`, the index of the key that blocked it last time, and wraps around.
+    pub(super) fn blocks(&self, job: &mut RoundJob, busy: &HashSet<Address>) -> bool {
+        let is_taken = |key: &Key| {
+            let address = address(&job.shard, key);
             busy.contains(&address)
                 || self.of_small.contains(&address)
-                || self.of_large.iter().any(|(shard, keys)| *shard == wanted.shard && keys.binary_search(key).is_ok())
+                || self.of_large.iter().any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
         };
-        let mut indices = (wanted.held_at..wanted.keys.len()).chain(0..wanted.held_at);
-        let held_at = indices.find(|index| wanted.keys.get(*index).is_some_and(is_held));
-        wanted.held_at = held_at.unwrap_or(0);
-        held_at.is_some()
+        let mut indices = (job.blocked_at..job.keys.len()).chain(0..job.blocked_at);
+        let blocked_at = indices.find(|index| job.keys.get(*index).is_some_and(is_taken));
+        job.blocked_at = blocked_at.unwrap_or(0);
+        blocked_at.is_some()
     }
 }

@@ -5,11 +5,12 @@
 //! that skips versions includes what their bundles did to this key, but not what they did to other keys. That is a *gap*.
 //!
 //! ```text
-//!   key a   ── 1 ── T ── 3        here: a is at 3, whose lineage names T, and b at 2.
+//!   key a   ── 1 ── T ── 3        This copy has a at 3, whose lineage names T, but b only at 2.
 //!   key b   ── 2 ── T             The gap closes when T arrives, or after a fetch from a majority.
 //! ```
 //!
-//! T is a transaction on both keys, whose records form a *bundle*. A record's *lineage* lists the ballots that it was built on.
+//! T is a transaction on both keys, whose records form a *bundle*. A record's *lineage* lists the ballots that it was built on. A ballot
+//! shows whether its round was a bundle, so the lineage shows which bundles a record has skipped.
 
 use std::collections::BTreeSet;
 
@@ -21,38 +22,40 @@ use crate::store::Stored;
 use crate::types::{Ballot, RoundKind, ShardId};
 
 /// The most bundles that a gap lists. Beyond that, the gap counts as unknown.
-const NAMED_MAX: usize = 4_096;
+const LISTED_BUNDLES_MAX: usize = 4_096;
 
-/// The bundles of which a copy may hold a part.
+/// A set of gaps: the bundles of which a copy may hold only a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Gap {
     /// The ballots of those bundles.
-    named: BTreeSet<Ballot>,
+    bundle_ballots: BTreeSet<Ballot>,
     /// Any bundle chosen so far may be affected, because a lineage did not reach back to the local row.
     has_unknown: bool,
 }
 
 impl Gap {
+    /// A gap that may concern any bundle.
     pub fn unknown() -> Self {
-        Self { named: BTreeSet::new(), has_unknown: true }
+        Self { bundle_ballots: BTreeSet::new(), has_unknown: true }
     }
 
-    /// The gap that a chosen record leaves if it replaces `stored`. `complete` has the ballots of the rounds whose records all arrive with it.
-    pub fn left_by(record: &Record, stored: &Stored, complete: &[Ballot]) -> Self {
+    /// The gap that a chosen record leaves if it replaces the local row, `stored`. `complete_rounds` has the ballots of the bundles whose
+    /// records all arrive together with it. Those leave no gap.
+    pub fn left_by(record: &Record, stored: &Stored, complete_rounds: &[Ballot]) -> Self {
         let mut gap = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
             // The row has this version already: it was chosen again, or only read.
             return gap;
         }
         // The copy has all that was chosen up to its GC floor (rule 10 of docs/protocol.md).
-        let here = stored.ballot().max(stored.floor);
+        let local_ballot = stored.ballot().max(stored.floor);
         // Walk back from the record to the local row. Each bundle on the way was skipped here, so its other keys may lack it.
         for ballot in record.history() {
-            if ballot <= here {
+            if ballot <= local_ballot {
                 return gap;
             }
-            if ballot.kind() != RoundKind::Single && !complete.contains(&ballot) {
-                gap.named.insert(ballot);
+            if ballot.kind() != RoundKind::Single && !complete_rounds.contains(&ballot) {
+                gap.bundle_ballots.insert(ballot);
             }
         }
         // The lineage ended before it reached the local row.
@@ -60,56 +63,56 @@ impl Gap {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.named.is_empty() && !self.has_unknown
+        self.bundle_ballots.is_empty() && !self.has_unknown
     }
 
     fn add(&mut self, other: Self) {
-        self.named.extend(other.named);
-        if self.has_unknown || other.has_unknown || self.named.len() > NAMED_MAX {
+        self.bundle_ballots.extend(other.bundle_ballots);
+        if self.has_unknown || other.has_unknown || self.bundle_ballots.len() > LISTED_BUNDLES_MAX {
             *self = Self::unknown();
         }
     }
 }
 
-/// All gaps of one copy. The copy is *inconsistent* while it has any.
+/// Tracks the gaps of one copy across fetches of all its rows. The copy is *inconsistent* while it has any.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Gaps {
     /// Gaps from before the last fetch began. Their bundles were chosen by then, so that fetch brings them.
-    fetched_for: Gap,
+    before_fetch: Gap,
     /// Gaps that opened after the last fetch began.
-    since: Gap,
+    after_fetch: Gap,
 }
 
 impl Gaps {
     pub fn is_inconsistent(&self) -> bool {
-        !self.fetched_for.is_empty() || !self.since.is_empty()
+        !self.before_fetch.is_empty() || !self.after_fetch.is_empty()
     }
 
     /// Whether there is a gap that only a fetch can close.
     pub fn has_unknown(&self) -> bool {
-        self.fetched_for.has_unknown || self.since.has_unknown
+        self.before_fetch.has_unknown || self.after_fetch.has_unknown
     }
 
     pub fn open(&mut self, gap: Gap) {
-        self.since.add(gap);
+        self.after_fetch.add(gap);
     }
 
     /// Closes the gaps of the rounds with these ballots: all their records, or later ones, are in the copy.
-    pub fn close(&mut self, complete: &[Ballot]) {
-        for ballot in complete {
-            self.fetched_for.named.remove(ballot);
-            self.since.named.remove(ballot);
+    pub fn close(&mut self, complete_rounds: &[Ballot]) {
+        for ballot in complete_rounds {
+            self.before_fetch.bundle_ballots.remove(ballot);
+            self.after_fetch.bundle_ballots.remove(ballot);
         }
     }
 
     /// Notes the start of a fetch of all rows from a majority.
     pub fn begin_fetch(&mut self) {
-        self.fetched_for.add(std::mem::take(&mut self.since));
+        self.before_fetch.add(std::mem::take(&mut self.after_fetch));
     }
 
     /// Notes that all rows of the fetch are in the copy. They may have left gaps of their own.
     pub fn end_fetch(&mut self) {
-        self.fetched_for = Gap::default();
+        self.before_fetch = Gap::default();
     }
 }
 
@@ -121,7 +124,8 @@ impl Record {
 }
 
 impl Bundle {
-    /// The rounds in which it was voted on.
+    /// The ballots of the rounds in which it was voted on, newest first. A bundle's id is the ballot of its first round, and each later
+    /// round adds the previous ballot to the lineage of every record. So these are the newest ballots of any record, down to the id.
     pub fn rounds(&self) -> Vec<Ballot> {
         let history = self.records.first().into_iter().flat_map(|(_, record)| record.history());
         history.take_while(|ballot| *ballot >= self.id).collect()
@@ -137,12 +141,15 @@ impl Entry {
 }
 
 impl Acceptor {
-    /// The GC floor that this replica is about to set, if the record builds on it. In that case another replica has already set the
-    /// floor, which requires that all replicas have everything up to it (rule 10 of docs/protocol.md).
+    /// The GC floor that this replica is about to set, if the record's lineage ends with it.
+    ///
+    /// A record that was built on an absent key ends its lineage with the GC floor of a replica. So some replica has already set this
+    /// floor, which it does only once all replicas have everything up to it (rule 10 of docs/protocol.md). The record then skips nothing
+    /// up to the floor.
     pub fn floor_named_by(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
-        // Before a floor is set, each replica refuses all ballots up to it. A record built on an absent key ends its lineage with the
-        // floor.
-        self.refused.get(shard).copied().filter(|floor| record.lineage.0.last() == Some(floor))
+        // Before a replica sets a floor, it refuses all ballots up to it.
+        let pending_floor = self.refused.get(shard).copied()?;
+        (record.lineage.0.last() == Some(&pending_floor)).then_some(pending_floor)
     }
 
     /// Journals that the copy may be inconsistent. Returns the journal position of that entry.
@@ -159,8 +166,8 @@ impl Acceptor {
 impl Restored {
     /// The shards whose copies may have been inconsistent when the node stopped.
     pub fn inconsistent(&self) -> BTreeSet<ShardId> {
-        let notes = self.bundles.iter().filter(|(bundle, _)| bundle.records.is_empty());
-        notes.map(|(bundle, _)| bundle.shard.clone()).collect()
+        let marks = self.bundles.iter().filter(|(bundle, _)| bundle.records.is_empty());
+        marks.map(|(bundle, _)| bundle.shard.clone()).collect()
     }
 }
 

@@ -2,6 +2,10 @@
 //! receive the records.
 //!
 //! Rule 17 says that a copy which holds only a part of a transaction has a *gap*, and so knows that it is inconsistent.
+//!
+//! - A record's *lineage* lists the latest ballots that it was built on. If it names a transaction that is newer than the local row, the
+//!   copy has skipped that transaction, and opens a gap (`Gap::left_by`). A lineage that does not reach the local row opens one too.
+//! - A transaction's gap closes when all its records arrive together. Any gap closes at the end of a fetch that began after it opened.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,7 +20,7 @@ use crate::types::Slot;
 const KEYS: usize = 3;
 const WRITES: usize = 4;
 /// The keys that one write may have.
-const SHAPES: [&[usize]; 5] = [&[0], &[1], &[0, 1], &[1, 2], &[0, 1, 2]];
+const KEY_SETS: [&[usize]; 5] = [&[0], &[1], &[0, 1], &[1, 2], &[0, 1, 2]];
 
 /// The records of one round, with their keys.
 type Write = Vec<(usize, Record)>;
@@ -34,8 +38,8 @@ enum Fault {
 
 /// One state of the search: a node's copy of the shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-struct Copy {
-    /// How many writes are chosen.
+struct ShardCopyState {
+    /// How many writes of the history are chosen so far. Only those can arrive.
     chosen: usize,
     /// The ballot of each key's row in this copy.
     rows: [Ballot; KEYS],
@@ -44,19 +48,20 @@ struct Copy {
     fetching: Option<usize>,
 }
 
-/// Every sequence of `WRITES` writes. The digits of a history's number, in base `SHAPES.len()`, pick the keys of its writes.
+/// Every sequence of `WRITES` writes. The digits of a history's number, in base `KEY_SETS.len()`, pick the keys of its writes.
 fn histories() -> impl Iterator<Item = Vec<Write>> {
-    (0..SHAPES.len().pow(WRITES as u32)).map(|mut number| {
+    (0..KEY_SETS.len().pow(WRITES as u32)).map(|mut number| {
         let mut clock = HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO);
-        let mut last: [(Ballot, Lineage); KEYS] = Default::default();
+        // The ballot and the lineage of each key's latest record.
+        let mut latest: [(Ballot, Lineage); KEYS] = Default::default();
         let mut write = || {
-            let keys = SHAPES[number % SHAPES.len()];
-            number /= SHAPES.len();
+            let keys = KEY_SETS[number % KEY_SETS.len()];
+            number /= KEY_SETS.len();
             // A ballot shows whether its round is a bundle. `1 << 40` is an arbitrary, fixed wall-clock time.
             let ballot = clock.issue_for(if keys.len() == 1 { RoundKind::Single } else { RoundKind::Bundle }, 1 << 40);
             let record = |&key: &usize| {
-                last[key] = (ballot, Lineage::on(last[key].0, &last[key].1));
-                (key, Record { ballot, upd: ballot, op: Op::Del, lineage: last[key].1.clone() })
+                latest[key] = (ballot, Lineage::on(latest[key].0, &latest[key].1));
+                (key, Record { ballot, upd: ballot, op: Op::Del, lineage: latest[key].1.clone() })
             };
             keys.iter().map(record).collect()
         };
@@ -64,41 +69,50 @@ fn histories() -> impl Iterator<Item = Vec<Write>> {
     })
 }
 
-impl Copy {
+impl ShardCopyState {
     /// Whether the copy has this record, or a newer one of its key.
     fn has(&self, (key, record): &(usize, Record)) -> bool {
         self.rows[*key] >= record.ballot
     }
 
-    /// The copy after these records have arrived. `whole` has their ballot if they are all the records of their round.
-    fn take(&self, records: &[(usize, Record)], whole: &[Ballot], fault: Option<Fault>) -> Self {
+    /// The copy after all records of a write have arrived together.
+    fn receive_write(&self, write: &Write, fault: Option<Fault>) -> Self {
+        let (_, first_record) = &write[0];
+        self.receive(write, Some(first_record.ballot), fault)
+    }
+
+    /// The copy after these records have arrived. `complete_round` is their ballot if they are all the records of their round.
+    fn receive(&self, records: &[(usize, Record)], complete_round: Option<Ballot>, fault: Option<Fault>) -> Self {
         let mut copy = self.clone();
         for (key, record) in records {
-            let ballot = copy.rows[*key];
-            let stored = Stored { row: Some(StoredRow { op: Op::Del, upd: ballot, ballot }), floor: Ballot::ZERO };
+            let local = copy.rows[*key];
+            let stored =
+                Stored { row: Some(StoredRow { op: Op::Del, upd: local, ballot: local }), floor: Ballot::ZERO };
             let mut record = record.clone();
             match fault {
-                Some(Fault::LineageIgnored) => record.lineage.0 = [ballot].into(),
-                Some(Fault::ShortLineageTrusted) => record.lineage.0 = [&*record.lineage.0, &[ballot]].concat().into(),
+                // Pretend that the record was built directly on the local row.
+                Some(Fault::LineageIgnored) => record.lineage.0 = [local].into(),
+                // Pretend that the local row comes right after the end of the lineage.
+                Some(Fault::ShortLineageTrusted) => record.lineage.0 = [&*record.lineage.0, &[local]].concat().into(),
                 _ => {}
             }
-            copy.gaps.open(Gap::left_by(&record, &stored, whole));
-            copy.rows[*key] = ballot.max(record.ballot);
+            copy.gaps.open(Gap::left_by(&record, &stored, complete_round.as_slice()));
+            copy.rows[*key] = local.max(record.ballot);
         }
-        copy.gaps.close(whole);
+        copy.gaps.close(complete_round.as_slice());
         copy
     }
 
     /// The states one step later: another write is chosen, a write arrives in full, one record arrives with any prefix of its lineage, or a
     /// fetch from a majority begins or ends.
-    fn next(&self, history: &[Write], fault: Option<Fault>) -> Vec<Self> {
+    fn successors(&self, history: &[Write], fault: Option<Fault>) -> Vec<Self> {
         let mut next = vec![Self { chosen: history.len().min(self.chosen + 1), ..self.clone() }];
         for write in &history[..self.chosen] {
-            next.push(self.take(write, &[write[0].1.ballot], fault));
+            next.push(self.receive_write(write, fault));
             for (key, record) in write {
-                for remembered in 0..=record.lineage.len() {
-                    let lineage = Lineage(record.lineage.0[..remembered].into());
-                    next.push(self.take(&[(*key, Record { lineage, ..record.clone() })], &[], fault));
+                for lineage_len in 0..=record.lineage.len() {
+                    let lineage = Lineage(record.lineage.0[..lineage_len].into());
+                    next.push(self.receive(&[(*key, Record { lineage, ..record.clone() })], None, fault));
                 }
             }
         }
@@ -122,14 +136,14 @@ impl Copy {
 fn search(fault: Option<Fault>) -> Result<usize, usize> {
     let mut states = 0;
     for history in histories() {
-        let (mut seen, mut left) = (HashSet::new(), vec![Copy::default()]);
-        while let Some(copy) = left.pop() {
+        let (mut seen, mut to_visit) = (HashSet::new(), vec![ShardCopyState::default()]);
+        while let Some(copy) = to_visit.pop() {
             states += 1;
-            let is_part = |write: &Write| write.iter().any(|part| copy.has(part) != copy.has(&write[0]));
-            if !copy.gaps.is_inconsistent() && history.iter().any(is_part) {
+            let is_partly_held = |write: &Write| write.iter().any(|part| copy.has(part) != copy.has(&write[0]));
+            if !copy.gaps.is_inconsistent() && history.iter().any(is_partly_held) {
                 return Err(states);
             }
-            left.extend(copy.next(&history, fault).into_iter().filter(|next| seen.insert(next.clone())));
+            to_visit.extend(copy.successors(&history, fault).into_iter().filter(|next| seen.insert(next.clone())));
         }
     }
     Ok(states)
@@ -149,11 +163,13 @@ fn a_copy_without_gaps_holds_no_part_of_a_transaction() {
 fn writes_that_overtake_each_other_need_no_fetch() {
     for history in histories() {
         let has_bundles = history.iter().any(|write| write.len() > 1);
-        let mut copy = Copy::default();
+        let mut copy = ShardCopyState::default();
         for write in history.iter().rev() {
-            copy = copy.take(write, &[write[0].1.ballot], None);
-            // A history without transactions never opens a gap.
-            assert!(has_bundles || !copy.gaps.is_inconsistent(), "single writes tear nothing");
+            copy = copy.receive_write(write, None);
+            assert!(
+                has_bundles || !copy.gaps.is_inconsistent(),
+                "a history without transactions must never open a gap"
+            );
         }
         assert!(!copy.gaps.is_inconsistent(), "{history:?}");
     }

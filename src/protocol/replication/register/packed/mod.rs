@@ -18,23 +18,23 @@ use crate::store::update::Op;
 use crate::types::{Ballot, Key, Namespace, Org, ShardId, Value};
 
 /// MessagePack's markers for short maps, lists and strings. The length is added to the marker, so both take one byte.
-const SHORT_MAP: u8 = 0x80;
-const SHORT_LIST: u8 = 0x90;
-const SHORT_TEXT: u8 = 0xa0;
+const FIXMAP: u8 = 0x80;
+const FIXARRAY: u8 = 0x90;
+const FIXSTR: u8 = 0xa0;
 /// Markers that are followed by a length or a number of as many bits as their names say.
-const BYTES_8: u8 = 0xc4;
-const BYTES_16: u8 = 0xc5;
-const BYTES_32: u8 = 0xc6;
-const NUMBER_64: u8 = 0xcf;
-const TEXT_8: u8 = 0xd9;
-const TEXT_16: u8 = 0xda;
-const TEXT_32: u8 = 0xdb;
-const LIST_16: u8 = 0xdc;
-const LIST_32: u8 = 0xdd;
+const BIN_8: u8 = 0xc4;
+const BIN_16: u8 = 0xc5;
+const BIN_32: u8 = 0xc6;
+const UINT_64: u8 = 0xcf;
+const STR_8: u8 = 0xd9;
+const STR_16: u8 = 0xda;
+const STR_32: u8 = 0xdb;
+const ARRAY_16: u8 = 0xdc;
+const ARRAY_32: u8 = 0xdd;
 
 /// The encoded beginnings of a list of two, a `Record`, an `Op::Put`, and two kinds of `Entry`.
-const PAIR: &[u8] = &[SHORT_LIST + 2];
-const RECORD: &[u8] = &[SHORT_LIST + 4];
+const PAIR: &[u8] = &[FIXARRAY + 2];
+const RECORD: &[u8] = &[FIXARRAY + 4];
 const PUT: &[u8] = b"\x81\xa1p";
 const ACCEPTED_ENTRY: &[u8] = b"\x81\xa1a\x92";
 const COMMITTED_ENTRY: &[u8] = b"\x81\xa1c\x92";
@@ -55,7 +55,7 @@ impl PackedWriter<'_> {
 
     /// Begins a struct of less than 16 fields.
     pub(in crate::replication) fn fields(&mut self, count: u8) {
-        self.0.push(SHORT_MAP + count);
+        self.0.push(FIXMAP + count);
     }
 
     pub(in crate::replication) fn messages(&mut self, messages: &[Message]) -> Result<(), Error> {
@@ -104,14 +104,14 @@ impl PackedWriter<'_> {
         if ballot.0 <= i64::from(u32::MAX) {
             return self.any(&ballot).map(|()| self);
         }
-        let mut bytes = [NUMBER_64; 9];
+        let mut bytes = [UINT_64; 9];
         bytes[1..].copy_from_slice(&ballot.0.to_be_bytes());
         Ok(self.put(&bytes))
     }
 
     pub(in crate::replication) fn text(&mut self, text: &str) -> Result<&mut Self, Error> {
         match u8::try_from(text.len()) {
-            Ok(length @ ..32) => Ok(self.put(&[SHORT_TEXT + length]).put(text.as_bytes())),
+            Ok(length @ ..32) => Ok(self.put(&[FIXSTR + length]).put(text.as_bytes())),
             _ => self.any(&text).map(|()| self),
         }
     }
@@ -119,9 +119,9 @@ impl PackedWriter<'_> {
     /// Writes the header of a list. The caller writes the elements.
     fn list(&mut self, length: usize) -> Result<(), Error> {
         match u32::try_from(length).map_err(|_| Error::UnknownLength)?.to_be_bytes() {
-            [0, 0, 0, short @ ..16] => self.put(&[SHORT_LIST + short]),
-            [0, 0, high, low] => self.put(&[LIST_16, high, low]),
-            long => self.put(&[LIST_32]).put(&long),
+            [0, 0, 0, short @ ..16] => self.put(&[FIXARRAY + short]),
+            [0, 0, high, low] => self.put(&[ARRAY_16, high, low]),
+            long => self.put(&[ARRAY_32]).put(&long),
         };
         Ok(())
     }
@@ -158,7 +158,7 @@ impl<'a> PackedReader<'a> {
 
     /// The number of fields of a struct.
     pub(in crate::replication) fn fields(&mut self) -> Option<u8> {
-        self.byte()?.checked_sub(SHORT_MAP).filter(|count| *count < 16)
+        self.byte()?.checked_sub(FIXMAP).filter(|count| *count < 16)
     }
 
     /// Passes over the name of a field, which has to be this one.
@@ -226,9 +226,9 @@ impl<'a> PackedReader<'a> {
         }
         Some(Op::Put(if self.skip(PAIR).is_some() {
             self.value()?.expiring(Some(self.any()?))
-        } else if self.skip(&[SHORT_MAP + 1]).is_some() {
+        } else if self.skip(&[FIXMAP + 1]).is_some() {
             let kind = self.any()?;
-            self.skip(&[SHORT_LIST + 3])?.value()?.of_kind(kind).expiring(self.any()?).caused_by(self.any()?)
+            self.skip(&[FIXARRAY + 3])?.value()?.of_kind(kind).expiring(self.any()?).caused_by(self.any()?)
         } else {
             self.value()?
         }))
@@ -236,9 +236,9 @@ impl<'a> PackedReader<'a> {
 
     fn value(&mut self) -> Option<Value> {
         let length = match self.byte()? {
-            BYTES_8 => self.length::<1>(),
-            BYTES_16 => self.length::<2>(),
-            BYTES_32 => self.length::<4>(),
+            BIN_8 => self.length::<1>(),
+            BIN_16 => self.length::<2>(),
+            BIN_32 => self.length::<4>(),
             _ => None,
         };
         Some(Bytes::copy_from_slice(self.rest.split_off(..length?)?).into())
@@ -247,7 +247,7 @@ impl<'a> PackedReader<'a> {
     #[inline]
     fn ballot(&mut self) -> Option<Ballot> {
         match self.rest.split_first_chunk::<9>() {
-            Some((&[NUMBER_64, number @ ..], rest)) => {
+            Some((&[UINT_64, number @ ..], rest)) => {
                 self.rest = rest;
                 u64::from_be_bytes(number).try_into().map(Ballot).ok()
             }
@@ -257,10 +257,10 @@ impl<'a> PackedReader<'a> {
 
     fn text(&mut self) -> Option<&'a str> {
         let length = match self.byte()? {
-            short @ SHORT_TEXT..0xc0 => Some(usize::from(short - SHORT_TEXT)),
-            TEXT_8 => self.length::<1>(),
-            TEXT_16 => self.length::<2>(),
-            TEXT_32 => self.length::<4>(),
+            short @ FIXSTR..0xc0 => Some(usize::from(short - FIXSTR)),
+            STR_8 => self.length::<1>(),
+            STR_16 => self.length::<2>(),
+            STR_32 => self.length::<4>(),
             _ => None,
         };
         std::str::from_utf8(self.rest.split_off(..length?)?).ok()
@@ -269,9 +269,9 @@ impl<'a> PackedReader<'a> {
     /// Reads the header of a list, and returns its length.
     fn list(&mut self) -> Option<usize> {
         match self.byte()? {
-            short @ SHORT_LIST..SHORT_TEXT => Some(usize::from(short - SHORT_LIST)),
-            LIST_16 => self.length::<2>(),
-            LIST_32 => self.length::<4>(),
+            short @ FIXARRAY..FIXSTR => Some(usize::from(short - FIXARRAY)),
+            ARRAY_16 => self.length::<2>(),
+            ARRAY_32 => self.length::<4>(),
             _ => None,
         }
     }

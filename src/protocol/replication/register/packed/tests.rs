@@ -103,13 +103,13 @@ proptest! {
     ) {
         let whole = packed(&messages);
         // With one byte changed, whatever the reader accepts must equal what serde reads. Input that is cut off there is always rejected.
-        for (place, byte) in changes {
-            let (mut changed, place) = (whole.clone(), place.index(whole.len()));
-            changed[place] = byte;
+        for (offset, byte) in changes {
+            let (mut changed, offset) = (whole.clone(), offset.index(whole.len()));
+            changed[offset] = byte;
             if let Some(read) = PackedReader::new(&changed).messages(usize::MAX) {
                 prop_assert!(by_serde(&read) == by_serde(&messagepack::decode::<Vec<Message>>(&changed).unwrap()));
             }
-            prop_assert!(PackedReader::new(&whole[..place]).messages(usize::MAX).is_none());
+            prop_assert!(PackedReader::new(&whole[..offset]).messages(usize::MAX).is_none());
         }
     }
 }

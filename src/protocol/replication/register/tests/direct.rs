@@ -14,7 +14,7 @@ struct Writer {
 
 impl Writer {
     fn new() -> Self {
-        let (acceptor, proposer) = node(0, Restored::default(), 3);
+        let (acceptor, proposer) = new_node();
         let mut writer = Self { acceptor, proposer, stored: Stored::default() };
         assert!(matches!(writer.write(0), Body::Prepare { .. }));
         writer.finish(0);
@@ -23,23 +23,23 @@ impl Writer {
 
     /// Writes the key, and returns the first request that the node sends for it.
     fn write(&mut self, ms: u64) -> Body {
-        self.ask(ms, Update::always(Change::Add(1)), Ballot::ZERO)
+        self.first_request_for(ms, Update::always(Change::Add(1)), Ballot::ZERO)
     }
 
-    /// Proposes the update, and returns the first request for it. `own` is the version of a local write that waits on this node, or zero.
-    fn ask(&mut self, ms: u64, update: Update, own: Ballot) -> Body {
+    /// Proposes the update, and returns the first request for it. `local_write_version` is that of a waiting local write, or zero.
+    fn first_request_for(&mut self, ms: u64, update: Update, local_write_version: Ballot) -> Body {
         let deadline = at(ms).monotonic + Duration::from_secs(2);
         self.proposer.propose(address(), OpId(ms), update, deadline);
         self.proposer.take_actions();
-        self.proposer.start(at(ms), &address(), &mut self.acceptor, &self.stored, own);
-        self.asked()
+        self.proposer.start(at(ms), &address(), &mut self.acceptor, &self.stored, local_write_version);
+        self.take_request()
     }
 
     /// The request that the proposer has just queued. There must be exactly one.
-    fn asked(&mut self) -> Body {
+    fn take_request(&mut self) -> Body {
         match &self.proposer.take_actions()[..] {
             [Action::Ask { message, .. }] => message.body.clone(),
-            other => panic!("one question was expected: {other:?}"),
+            other => panic!("expected one request: {other:?}"),
         }
     }
 
@@ -47,7 +47,7 @@ impl Writer {
     fn finish(&mut self, ms: u64) {
         let ballot = self.proposer.clock.latest();
         self.answer(ms, &Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
-        let Body::Accept { record, .. } = self.asked() else { panic!("a vote is asked for") };
+        let Body::Accept { record, .. } = self.take_request() else { panic!("a vote is asked for") };
         self.accept(ms, record);
     }
 
@@ -102,22 +102,22 @@ fn a_prepare_is_needed_once_the_ballots_of_a_tick_are_used_up() {
 #[test]
 fn direct_rounds_need_a_recent_prepare_while_a_replica_is_away_and_a_new_one_after() {
     // Replica 1 becomes unreachable. That change needs a new Prepare, at 1 ms.
-    let apart = || {
+    let partitioned = || {
         let mut writer = Writer::new();
         writer.proposer.set_reachable([0, 2].into());
         assert!(!is_direct(&writer.write(1)));
         writer.finish(1);
         writer
     };
-    let mut writer = apart();
+    let mut writer = partitioned();
     let Body::Accept { record, .. } = writer.write(200) else { panic!() };
     writer.accept(200, record);
     assert!(!is_direct(&writer.write(300)));
 
     // When the replica returns, a Prepare is needed at once, because it may have taken local writes while it was away.
-    let mut whole = apart();
-    whole.proposer.set_reachable([0, 1, 2].into());
-    assert!(!is_direct(&whole.write(200)), "it may have taken some meanwhile");
+    let mut reconnected = partitioned();
+    reconnected.proposer.set_reachable([0, 1, 2].into());
+    assert!(!is_direct(&reconnected.write(200)), "a replica's return needs a new Prepare");
 }
 
 /// Otherwise two different records could share a ballot, and be mistaken for each other. The client's deadline is 2 s.
@@ -146,7 +146,7 @@ fn a_prepare_is_needed_after_another_nodes_round_or_a_change_of_voters() {
     // A configuration was installed since the last write. That counts as a change even with the same voters.
     let mut changed = Writer::new();
     changed.proposer.set_electorate(at(1), Quorums::majority_of(0..3));
-    assert!(!is_direct(&changed.write(2)), "others decide now");
+    assert!(!is_direct(&changed.write(2)), "a new configuration needs a new Prepare");
 }
 
 /// A direct round's ballot is just above the row's, so it could be below the version of a newer local write.
@@ -154,11 +154,17 @@ fn a_prepare_is_needed_after_another_nodes_round_or_a_change_of_voters() {
 fn no_direct_round_is_numbered_below_a_local_write() {
     let version = |writer: &Writer| writer.stored.row.as_ref().unwrap().upd;
     // A local write waits on this node while another update is proposed.
-    let mut own = Writer::new();
-    let local = Ballot(version(&own).0 + 10);
-    assert!(!is_direct(&own.ask(1, Update::always(Change::Add(1)), local)), "a local write is newer");
+    let mut with_outbox = Writer::new();
+    let local = Ballot(version(&with_outbox).0 + 10);
+    assert!(
+        !is_direct(&with_outbox.first_request_for(1, Update::always(Change::Add(1)), local)),
+        "a local write is newer"
+    );
     // The local write itself is proposed. With `Condition::Below` it keeps its version, so the round's ballot has to be above that.
-    let mut kept = Writer::new();
+    let mut proposing_local = Writer::new();
     let update = Update { condition: Condition::Below(local), change: Change::Put(Value::from("7")) };
-    assert!(!is_direct(&kept.ask(1, update, Ballot::ZERO)), "one that keeps its version");
+    assert!(
+        !is_direct(&proposing_local.first_request_for(1, update, Ballot::ZERO)),
+        "a local write with a higher version needs a Prepare"
+    );
 }

@@ -1,0 +1,82 @@
+//! How an acceptor takes in a chosen record. It learns either that its own vote is chosen (`on_commit`), or the record in full
+//! (`install`). Both yield a `Commit`, which is `Sealed` until the record is in the journal, and which the driver then applies to the
+//! shard. Until that is done (`on_applied`), the record is *pending*: the acceptor keeps it in memory.
+//!
+//! `stored` is what the shard holds of the key. Rule numbers refer to docs/protocol.md.
+
+use super::{Acceptor, Commit, Entry, Learned, PendingVote};
+use crate::clock::Now;
+use crate::replication::register::message::Address;
+use crate::replication::register::record::Record;
+use crate::replication::register::sealed::Sealed;
+use crate::store::Stored;
+use crate::types::Ballot;
+
+impl Acceptor {
+    /// Learns that the record of `ballot` is chosen. There is nothing to do if this node knows that already, or has a newer record.
+    pub fn on_commit(&mut self, address: &Address, ballot: Ballot, stored: &Stored) -> Learned {
+        if stored.ballot() >= ballot {
+            return Learned::Known;
+        }
+        let Some(pending) = self.keys.get_mut(address).and_then(|state| state.pending.as_mut()) else {
+            return Learned::Missing;
+        };
+        // This node has voted only in an earlier round, so it lacks the chosen record.
+        if pending.record.ballot < ballot {
+            return Learned::Missing;
+        }
+        if pending.chosen || pending.record.ballot > ballot {
+            return Learned::Known;
+        }
+        pending.chosen = true;
+        let commit = Sealed::new(pending.lsn, Commit { address: address.clone(), record: pending.record.clone() });
+        self.append(Entry::Committed(address.clone(), ballot));
+        Learned::Commit(commit)
+    }
+
+    /// Stores a record that is known to be chosen, whatever was promised (rule 8). The record is dropped if the key's
+    /// tombstone has been garbage-collected since. This never counts as a vote.
+    pub fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> Option<Sealed<Commit>> {
+        let pending = self.pending_vote(address);
+        let is_already_learned =
+            pending.is_some_and(|pending| pending.chosen && pending.record.ballot >= record.ballot);
+        if is_already_learned || stored.ballot() >= record.ballot {
+            return None;
+        }
+        let own_vote = pending.map(|pending| (pending.record.ballot, pending.lsn));
+        let lsn = self.append(Entry::Chosen(address.clone(), record.clone()));
+        // A later vote stays pending. The chosen record is committed in either case.
+        if own_vote.is_none_or(|(ballot, _)| ballot <= record.ballot) {
+            // If this acceptor voted for the record, it is on disk as soon as that vote is.
+            let record_lsn = match own_vote {
+                Some((ballot, vote_lsn)) if ballot == record.ballot => vote_lsn,
+                _ => lsn,
+            };
+            let pending = PendingVote { record: record.clone(), lsn: record_lsn, chosen: true, since: now.monotonic };
+            self.set_pending(address, pending);
+        }
+        Some(Sealed::new(lsn, Commit { address: address.clone(), record }))
+    }
+
+    /// Learns that a chosen record is in its shard, so that it need not be kept here.
+    pub fn on_applied(&mut self, commit: &Commit) {
+        let Commit { address, record } = commit;
+        self.lineages.remember(address, record);
+        self.on_stored(address, record.ballot);
+    }
+
+    /// Learns that the shard holds a record as new as `ballot`, and drops the older state of the key. After a restart,
+    /// this is what removes a pending record whose commit reached the shard file but not the journal.
+    pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
+        self.lift(address, ballot);
+        let Some(state) = self.keys.get_mut(address) else { return };
+        if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
+            let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.weight());
+            self.pending -= 1;
+            self.pending_bytes = self.pending_bytes.saturating_sub(freed_bytes);
+        }
+        if state.pending.is_none() && state.promised <= ballot {
+            self.keys.remove(address);
+        }
+    }
+}

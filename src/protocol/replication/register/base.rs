@@ -1,0 +1,164 @@
+//! Finds the *base* of a round: the highest record that a majority of the replicas reports for the key. The round evaluates its updates
+//! on the base, and its new record builds on it (rule 4 of docs/protocol.md).
+
+use std::collections::BTreeMap;
+
+use super::message::Refusal;
+use super::record::{Lineage, Record, Vote};
+use crate::cluster::membership::Quorums;
+use crate::store::update::{Op, Row};
+use crate::types::Ballot;
+
+/// The highest record that a majority reports for a key, or the key's absence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Base {
+    /// The record's ballot. For an absent key, the GC floor.
+    pub(super) ballot: Ballot,
+    /// The ballots that the record was built on.
+    pub(super) lineage: Lineage,
+    /// The record's version and effect. `None` if the key has no record, not even a tombstone.
+    pub(super) record: Option<(Ballot, Op)>,
+    /// It is certainly chosen: a replica has said so, or a majority has reported this same ballot (rule 4).
+    pub(super) is_chosen: bool,
+    /// A replica has said that it is chosen, so this node need not announce that.
+    pub(super) reported_chosen: bool,
+}
+
+/// The answers to one Prepare or Read, by voter.
+#[derive(Debug, Clone, Default)]
+pub(super) struct VoteTally {
+    pub(super) votes: BTreeMap<usize, Vote>,
+    pub(super) refused: BTreeMap<usize, Refusal>,
+}
+
+impl VoteTally {
+    pub(super) fn add(&mut self, voter: usize, vote: Vote) {
+        self.votes.insert(voter, vote);
+    }
+
+    /// The base, once a majority has answered, and `required_replica` too. Votes leave out a value that the proposer already has, so
+    /// `local_record` supplies it. `None` while answers are missing, or if the value is nowhere to be had.
+    pub(super) fn base(
+        &self,
+        quorums: &Quorums,
+        required_replica: Option<usize>,
+        local_record: Option<&Record>,
+    ) -> Option<Base> {
+        let has_answered = |voter| self.votes.contains_key(&voter);
+        if !quorums.is_met(has_answered) || !required_replica.is_none_or(has_answered) {
+            return None;
+        }
+        // At equal ballots a record ranks above an absence.
+        let highest = self.votes.values().max_by_key(|vote| (vote.ballot(), matches!(vote, Vote::Record { .. })))?;
+        let ballot = highest.ballot();
+        let Vote::Record { upd, .. } = highest else {
+            // The highest vote is an absence, whose ballot is that replica's GC floor. No record is chosen above it.
+            return Some(Base {
+                ballot,
+                lineage: Lineage::default(),
+                record: None,
+                is_chosen: true,
+                reported_chosen: true,
+            });
+        };
+
+        // All votes at the highest ballot are for the same record, so any of them may supply its value.
+        let highest_votes = || self.votes.values().filter(|vote| vote.ballot() == ballot);
+        let reported_ops = highest_votes().filter_map(|vote| match vote {
+            Vote::Record { op, .. } => op.as_ref(),
+            Vote::Absent(_) => None,
+        });
+        let local_op = local_record.filter(|local| local.upd == *upd).map(|local| &local.op);
+        let op = reported_ops.chain(local_op).next()?.clone();
+
+        let reported_chosen = highest_votes().any(Vote::is_chosen);
+        let has_highest_vote = |voter| self.votes.get(&voter).is_some_and(|vote| vote.ballot() == ballot);
+        let is_chosen = reported_chosen || quorums.is_met(has_highest_vote);
+
+        // A replica that has forgotten the lineage of a committed row sends an empty one, so take the longest.
+        let lineages = highest_votes().filter_map(|vote| match vote {
+            Vote::Record { lineage, .. } => Some(lineage),
+            Vote::Absent(_) => None,
+        });
+        let lineage = lineages.max_by_key(|lineage| lineage.len()).cloned().unwrap_or_default();
+        Some(Base { ballot, lineage, record: Some((*upd, op)), is_chosen, reported_chosen })
+    }
+}
+
+impl Base {
+    /// A record that is known to be chosen.
+    pub(super) fn chosen(record: &Record) -> Self {
+        let Record { ballot, upd, op, lineage } = record.clone();
+        Self { ballot, lineage, record: Some((upd, op)), is_chosen: true, reported_chosen: true }
+    }
+
+    /// The version of the key's last change: that of its record, or else the GC floor, up to which tombstones are gone.
+    pub(super) fn version(&self) -> Ballot {
+        self.record.as_ref().map_or(self.ballot, |(upd, _)| *upd)
+    }
+
+    pub(super) fn row(&self) -> Option<Row> {
+        let (upd, op) = self.record.as_ref()?;
+        Some(Row { value: op.value()?.clone(), upd: *upd })
+    }
+
+    /// The base as a record. `None` if the key is absent.
+    pub(super) fn to_record(&self) -> Option<Record> {
+        let (upd, op) = self.record.clone()?;
+        Some(Record { ballot: self.ballot, upd, op, lineage: self.lineage.clone() })
+    }
+
+    /// The lineage of a new record that builds on this one.
+    pub(super) fn child_lineage(&self) -> Lineage {
+        Lineage::on(self.ballot, &self.lineage)
+    }
+
+    /// The base's record under a new ballot, with its version unchanged. Choosing it completes a write that may be unfinished.
+    pub(super) fn reproposed_at(&self, ballot: Ballot) -> Option<Record> {
+        let (upd, op) = self.record.clone()?;
+        Some(Record { ballot, upd, op, lineage: self.child_lineage() })
+    }
+
+    /// Decides how to answer updates that write nothing, such as reads and failed conditions, in the round of `ballot`. Their answers
+    /// come from this base, and are valid only once three things hold:
+    ///
+    /// - The base is chosen.
+    /// - The chosen record's ballot is at least `min_ballot`. That is zero, except for a read made by `Update::read_above`.
+    /// - No record that the round sent out earlier can still be chosen. `has_open_try` says that one can.
+    pub(super) fn without_write(&self, ballot: Ballot, min_ballot: Ballot, has_open_try: bool) -> WithoutWrite {
+        let is_chosen_too_low = self.is_chosen && self.ballot < min_ballot;
+        if self.is_chosen && !is_chosen_too_low && !has_open_try {
+            return WithoutWrite::AnswerNow;
+        }
+        // Have the same state chosen at `ballot`. An absent key has no record to propose again, so a deletion stands for it.
+        let record = match self.reproposed_at(ballot) {
+            Some(record) => record,
+            None if is_chosen_too_low => self.deletion(ballot),
+            None => return WithoutWrite::Unknown,
+        };
+        if has_open_try { WithoutWrite::SupersedeTries(record) } else { WithoutWrite::AnswerOnceChosen(record) }
+    }
+
+    /// The key's absence, written as a deletion.
+    pub(super) fn deletion(&self, ballot: Ballot) -> Record {
+        Record { ballot, upd: ballot, op: Op::Del, lineage: self.child_lineage() }
+    }
+
+    /// Whether its value has expired by the time of this ballot (rule 15).
+    pub(super) fn has_expired(&self, ballot: Ballot) -> bool {
+        let value = self.record.as_ref().and_then(|(_, op)| op.value());
+        value.is_some_and(|value| value.has_expired(ballot.nanos()))
+    }
+}
+
+/// The next step of a round whose updates write nothing.
+pub(super) enum WithoutWrite {
+    /// The base is chosen, so the clients are answered now.
+    AnswerNow,
+    /// The clients are answered once this record, which repeats the base, is chosen.
+    AnswerOnceChosen(Record),
+    /// Likewise, and choosing this record also rules out the records that the round sent out earlier. It counts as one more try.
+    SupersedeTries(Record),
+    /// No record would make the answers valid, so their outcome is unknown.
+    Unknown,
+}

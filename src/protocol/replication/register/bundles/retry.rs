@@ -1,0 +1,182 @@
+//! What becomes of a round over several keys if a step is refused or times out, its deadline passes, or the replicas change.
+//!
+//! - A *step* is one request to the replicas (Read, Prepare, Accept or Learn) and the wait for their answers.
+//! - A *try* is one evaluation of the transaction that was sent out for votes. A rejection tells the client that nothing was written. So
+//!   while a try may take effect, giving up is reported as a timeout.
+//! - A round is *heavy* if its messages have 1 MiB or more.
+//! - A *claim* is a long round's reservation of its keys on the acceptors, which then refuse other rounds (`claims.rs`).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::round::{BundlePhase, BundleRound, Purpose, RoundJob};
+use crate::clock::Now;
+use crate::replication::Decision;
+use crate::replication::register::action::Action;
+use crate::replication::register::contention::{OnLoss, check_quorum, crowded_out};
+use crate::replication::register::message::Refusal;
+use crate::replication::register::proposer::Proposer;
+use crate::store::transaction::{Transacted, Transaction};
+use crate::types::{Ballot, RoundKind};
+
+impl Proposer {
+    /// Counts a refusal by the replica `voter`. `above` is the ballot that a retry must exceed.
+    pub(super) fn on_bundle_refused(
+        &mut self,
+        now: Now,
+        ballot: Ballot,
+        mut round: BundleRound,
+        voter: usize,
+        why: Refusal,
+        above: Ballot,
+    ) {
+        round.refused.insert(voter);
+        if matches!(round.phase, BundlePhase::Reading(_)) {
+            return self.try_answer_read(now, ballot, round);
+        }
+        let is_required_replica = round.required_replica() == Some(voter);
+        if is_required_replica && voter != self.config.me && matches!(round.phase, BundlePhase::Preparing(_)) {
+            // The round was to settle that replica's vote. Either the vote is no longer open, or the replica will ask again.
+            return self.end_job(now, &round, None);
+        }
+        // A round that needs this replica must not wait for the others while its claim blocks other rounds.
+        let blocks_others_in_vain = is_required_replica && round.claim.is_some();
+        if !round.may_succeed() || blocks_others_in_vain {
+            return self.on_bundle_step_failed(now, ballot, round, why, above);
+        }
+        self.shorten_bundle_wait_after_refusal(now, &mut round, why);
+        self.transactions.running.insert(ballot, round);
+    }
+
+    /// The current step cannot succeed. The round prepares again at once, ends, or backs off.
+    fn on_bundle_step_failed(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
+        let is_first_claim = round.claim.is_some() && round.previous_claim.is_none();
+        if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
+            // On a busy key a long Prepare is always outbid by the time it arrives. Its claim still keeps other rounds away, so prepare
+            // again at once, without giving the claim up.
+            round.previous_claim = round.claim.take();
+            return self.send_bundle_prepare(now, round);
+        }
+        round.was_outbid = why.is_due_to_rival();
+        if !round.was_outbid {
+            // A claim helps only against rivals, and another node may do better. A round that only settles a bundle claims its keys while
+            // it is heavy, so resetting its size makes it stop.
+            round.message_bytes = 0;
+            return self.back_off_bundle(now, ballot, round);
+        }
+        // A replica that has just restarted also answers `Outbid`, with a ballot that is ahead of the clock. So a first failure proves a
+        // rival only if the winning ballot is that of a transaction, and is not in the future.
+        let is_rival_ballot = above.kind() == RoundKind::Bundle && above.nanos() <= now.wall;
+        let has_rival = round.retries > 0 || is_rival_ballot;
+        let has_open_try = round.tries.iter().any(|tried| tried.took_effect != Some(false));
+        if has_rival && round.job.on_loss == OnLoss::Return && !has_open_try {
+            return self.end_job(now, &round, Some(Decision::Reject(crowded_out())));
+        }
+        self.back_off_bundle(now, ballot, round);
+    }
+
+    /// Advances time for the transactions: see [`Proposer::on_tick`].
+    pub(in crate::replication::register) fn tick_transactions(&mut self, now: Now) {
+        if self.transactions.is_idle() {
+            return;
+        }
+        self.reject_late_waiting_jobs(now);
+        let must_end = |round: &BundleRound| {
+            let lost_quorum_before_any_try = round.tries.is_empty() && round.quorum_error.is_some();
+            round.job.deadline <= now.monotonic || lost_quorum_before_any_try
+        };
+        let due = self
+            .transactions
+            .running
+            .iter()
+            .filter(|(_, round)| round.step_deadline <= now.monotonic || must_end(round));
+        let due: Vec<Ballot> = due.map(|(ballot, _)| *ballot).collect();
+        for ballot in due {
+            let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
+            if must_end(&round) {
+                let decision = self.decision_on_giving_up(&mut round);
+                self.end_or_prolong(now, ballot, round, decision);
+                continue;
+            }
+            // Either a back-off has ended, or a step got too few answers in time. Only the latter counts as a timeout.
+            if !round.is_backing_off() {
+                round.retries += 1;
+                round.was_outbid = false;
+                round.timeouts += 1;
+            }
+            self.begin_bundle_prepare(now, round);
+        }
+    }
+
+    /// Rejects the transactions whose deadline has passed while they waited for their keys.
+    fn reject_late_waiting_jobs(&mut self, now: Now) {
+        let is_late = |job: &RoundJob| job.deadline <= now.monotonic;
+        let (late, waiting): (VecDeque<_>, _) =
+            std::mem::take(&mut self.transactions.waiting).into_iter().partition(is_late);
+        self.transactions.waiting = waiting;
+        for job in late {
+            if let Purpose::Client(id) = job.purpose {
+                let why = self.find_quorum(&job.shard).err().unwrap_or_else(crowded_out);
+                self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+            }
+        }
+    }
+
+    /// What to tell the client of a round that has run out of time, or has lost its quorum.
+    fn decision_on_giving_up(&self, round: &mut BundleRound) -> Decision<Transacted> {
+        if !round.tries.is_empty() {
+            return Decision::Timeout;
+        }
+        Decision::Reject(match round.quorum_error.take() {
+            Some(no_quorum) => no_quorum,
+            None if round.was_outbid => crowded_out(),
+            None => self.deadline_rejection(&round.job.shard, round.is_backing_off()),
+        })
+    }
+
+    /// Answers the client of a round that has to give up. A round with a heavy bundle then continues once more without its client, because
+    /// a new round would have no more time than this one had.
+    fn end_or_prolong(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
+        let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
+        let has_heavy_bundle = round.settles_heavy_bundle() || (round.is_heavy() && is_voting);
+        if !has_heavy_bundle || round.is_prolonged || self.find_quorum(&round.job.shard).is_err() {
+            return self.end_job(now, &round, Some(decision));
+        }
+        if let Purpose::Client(id) = round.job.purpose {
+            self.actions.push(Action::Transacted(id, decision));
+            round.job.purpose = Purpose::Settle { required_replica: None };
+            round.job.transaction = Transaction::read(round.job.keys.to_vec());
+        }
+        round.prolong(now);
+        self.transactions.running.insert(ballot, round);
+    }
+
+    /// Restarts all rounds after a change of voters. See [`Proposer::set_electorate`].
+    pub(in crate::replication::register) fn restart_bundle_rounds(&mut self, now: Now) {
+        for round in self.transactions.running.values_mut() {
+            round.electors = self.config.electorate.on(&round.job.shard);
+            round.phase = BundlePhase::BackingOff;
+            round.step_deadline = now.monotonic;
+        }
+    }
+
+    /// Reacts to a change in the reachable replicas: see [`Proposer::set_reachable`]. If too few are left, a round that has not
+    /// yet asked for votes ends at the next tick, even if they are back by then.
+    pub(in crate::replication::register) fn on_reachable_changed_for_bundles(&mut self) {
+        let (electorate, reachable) = (&self.config.electorate, &self.reachable);
+        for round in self.transactions.running.values_mut() {
+            if !round.asked.is_subset(reachable) {
+                Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
+                if round.is_heavy() && !round.may_succeed() {
+                    // Retry at the next tick: the timeout of a heavy step is long.
+                    round.phase = BundlePhase::BackingOff;
+                    round.step_deadline = Duration::ZERO;
+                }
+            }
+            if round.tries.is_empty() && round.quorum_error.is_none() {
+                round.quorum_error = check_quorum(electorate, &round.job.shard, reachable).err();
+            }
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! When a proposer's rounds over several keys begin and end. This node uses a key for one *job* at a time: a client's transaction, or the
+//! settling of a *bundle* (the records of one transaction) that was left unfinished, and still has *write intents* on its keys.
+//!
+//! A running job marks its keys as `busy`. Later transactions and single-key updates on those keys wait until it ends.
+
+use std::time::Duration;
+
+use super::round::{BundlePhase, BundleRound, Purpose, RoundJob, Transactions};
+use super::timing::claim_releases;
+use super::waiting::Reserved;
+use super::{Bundle, address};
+use crate::clock::Now;
+use crate::replication::Decision;
+use crate::replication::register::action::Action;
+use crate::replication::register::contention::OnLoss;
+use crate::replication::register::message::Address;
+use crate::replication::register::proposer::Proposer;
+use crate::replication::register::round::{KeyQueue, Phase};
+use crate::replication::register::updates::OpId;
+use crate::store::Rejection;
+use crate::store::transaction::{Transacted, Transaction};
+use crate::types::{Ballot, Key, ShardId};
+
+/// The most transactions that may wait for other transactions of this node on the same keys.
+const WAITING_MAX: usize = 4_096;
+
+impl Proposer {
+    /// Submits a client's transaction over keys of `shard`. The outcome is returned later, as an action.
+    pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
+        self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
+    }
+
+    /// Like `transact`. `on_loss` says what becomes of the transaction if another node's round outbids it.
+    pub fn transact_with(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        id: OpId,
+        transaction: Transaction,
+        deadline: Duration,
+        on_loss: OnLoss,
+    ) {
+        if let Err(why) = self.find_quorum(&shard) {
+            return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+        }
+        if self.transactions.waiting.len() >= WAITING_MAX {
+            let why = Rejection::Busy(format!("{WAITING_MAX} transactions wait for others on the same keys"));
+            return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
+        }
+        // A large transaction always retries. Its long first Prepare is often outbid, but reserves the keys for the second (`claims.rs`).
+        let mut job = RoundJob::new(shard, transaction, Purpose::Client(id), deadline);
+        job.on_loss = if job.is_large { OnLoss::Retry } else { on_loss };
+        self.transactions.waiting.push_back(job);
+        self.begin_waiting(now);
+    }
+
+    /// Settles the bundles with intents on these keys, unless a round of this node already has one of the keys. No client waits for it.
+    /// Set `needs_own_answer` if the intents are on this node: the quorum then has to include this node.
+    pub fn settle_bundles(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        keys: Vec<Key>,
+        needs_own_answer: bool,
+        deadline: Duration,
+    ) {
+        let required_replica = needs_own_answer.then_some(self.config.me);
+        self.begin_settling(now, RoundJob::settling(shard, keys, required_replica, deadline));
+    }
+
+    /// Like `settle_bundles`, for the bundle that has an intent on this key on the replica `voter`. The quorum has to include its answer.
+    pub(in crate::replication::register) fn settle_bundle_of(
+        &mut self,
+        now: Now,
+        voter: usize,
+        address: Address,
+        deadline: Duration,
+    ) {
+        self.begin_settling(now, RoundJob::settling(&address.shard, vec![address.key], Some(voter), deadline));
+    }
+
+    fn begin_settling(&mut self, now: Now, job: RoundJob) {
+        let is_free = job.addresses().all(|address| !self.transactions.is_busy(&address));
+        if is_free && self.find_quorum(&job.shard).is_ok() {
+            self.begin_job(now, job);
+        }
+    }
+
+    /// Whether a transaction or a settling round of this node has the key.
+    pub fn is_bundling(&self, shard: &ShardId, key: &Key) -> bool {
+        self.transactions.is_busy(&address(shard, key))
+    }
+
+    /// Whether the round of this ballot has yet to hear what its keys hold.
+    pub fn awaits_votes(&self, ballot: Ballot) -> bool {
+        let phase = self.transactions.running.get(&ballot).map(|round| &round.phase);
+        matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
+    }
+
+    /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
+    fn begin_waiting(&mut self, now: Now) {
+        // The keys of the jobs that have to go on waiting. Later jobs must not overtake them.
+        let mut reserved = Reserved::default();
+        let mut position = 0;
+        loop {
+            let Transactions { waiting, busy, .. } = &mut self.transactions;
+            let Some(job) = waiting.get_mut(position) else { break };
+            if reserved.blocks(job, busy) {
+                reserved.add(job);
+                position += 1;
+            } else if let Some(job) = self.transactions.waiting.remove(position) {
+                self.begin_job(now, job);
+            }
+        }
+    }
+
+    /// Marks the job's keys as busy, and starts its round: with a Read for a client's read-only transaction, and otherwise with a Prepare.
+    fn begin_job(&mut self, now: Now, job: RoundJob) {
+        self.transactions.busy.extend(job.addresses());
+        let electors = self.config.electorate.on(&job.shard);
+        let round = BundleRound::new(job, electors);
+        match round.job.purpose {
+            Purpose::Client(_) if round.job.transaction.is_read() => self.begin_bundle_read(now, round),
+            _ => self.begin_bundle_prepare(now, round),
+        }
+    }
+
+    /// Whether the round may make way for a job that only clears away this bundle. See `yield_to`.
+    pub(super) fn may_yield(&self, round: &BundleRound, bundle: &Bundle) -> bool {
+        // A round that has sent records out for votes has to stay, to find out what becomes of them.
+        let can_start_over = round.tries.is_empty();
+        // A round that is itself clearing a bundle backs off once first. If different majorities report two bundles, it would otherwise
+        // alternate between them without a pause.
+        let must_back_off_first = round.job.clears_bundle.is_some() && round.retries == 0;
+        let is_free = |key: &Key| round.job.has_key(key) || !self.is_bundling(&round.job.shard, key);
+        can_start_over && !must_back_off_first && bundle.keys().all(is_free)
+    }
+
+    /// The bundles that block this round have too many keys for one Prepare. So the round's job goes back to the queue, while another job
+    /// clears away the `latest` of them, using only that bundle's keys.
+    pub(super) fn yield_to(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
+        self.free_keys(now, &round);
+        let mut clearing =
+            RoundJob::settling(&latest.shard, latest.keys().cloned().collect(), None, round.job.deadline);
+        clearing.clears_bundle = Some(latest.ballot);
+        if round.job.clears_bundle.is_some() {
+            // This round was only clearing a bundle too. The new job replaces it and inherits its deadline, so that they do not pile up.
+            clearing.deadline = round.job.deadline;
+            self.begin_settling(now, clearing);
+        } else {
+            self.begin_settling(now, clearing);
+            self.transactions.waiting.push_front(round.job);
+        }
+        self.begin_waiting(now);
+    }
+
+    /// Ends the round, and starts whatever waits for its keys. Its client, if it has one, gets the `decision`, if there is one.
+    pub(super) fn end_job(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
+        if let (Some(decision), Purpose::Client(id)) = (decision, round.job.purpose) {
+            self.actions.push(Action::Transacted(id, decision));
+        }
+        self.free_keys(now, round);
+        self.begin_waiting(now);
+    }
+
+    /// Gives up the round's claim on the acceptors (`claims.rs`), and lets this node's other rounds use its keys.
+    fn free_keys(&mut self, now: Now, round: &BundleRound) {
+        self.actions.extend(claim_releases(round));
+        for address in round.job.addresses() {
+            self.transactions.busy.remove(&address);
+            self.resume_single_key_updates(now, address);
+        }
+    }
+
+    /// Ends the back-off of the key's single-key round, or asks for a round if updates wait.
+    fn resume_single_key_updates(&mut self, now: Now, address: Address) {
+        match self.keys.get_mut(&address) {
+            Some(KeyQueue { round: Some(round), .. }) if matches!(round.phase, Phase::BackingOff) => {
+                round.step_deadline = now.monotonic;
+            }
+            Some(KeyQueue { round: None, waiting }) if !waiting.is_empty() => {
+                self.actions.push(Action::Start(address));
+            }
+            _ => {}
+        }
+    }
+}
