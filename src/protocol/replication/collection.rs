@@ -1,24 +1,16 @@
-//! Garbage collection of tombstones (rule 10 of docs/protocol.md): which shards are due, and whether all replicas hold the rows that make
-//! it safe.
+//! Garbage collection of tombstones (rule 10 of docs/protocol.md). It has nothing to do with hashes, lists and other collections of values.
+//! `Schedule` decides which shards are due, and `Agreement` whether the replicas hold the rows that make it safe. Both are pure: the I/O is
+//! in `quorum/garbage/collect.rs`.
 //!
-//! A *tombstone* is the row that a deletion leaves. It is kept for a *grace* period. A shard is due once it has a tombstone older than two
-//! grace periods. G is then the ballot of one grace period ago. Every replica refuses all ballots up to G, so that nothing more is chosen
-//! up to there, and the replicas compare their rows up to G. If they agree, no replica has an older value that could come back, and G
-//! becomes the shard's *GC floor*, the ballot up to which tombstones are removed. `Schedule` picks the shards, and `Agreement` compares
-//! their *digests*: one checksum for each *bucket* of keys.
+//! A *tombstone* is the row that a deletion leaves. It is kept for at least a *grace* period. Ballots are timestamps, so they show its age.
+//! A shard is due once it has a tombstone older than two grace periods. With G as the ballot of one grace period ago:
 //!
-//! A shard is collected at most about once per grace period, because every replica has to read all its rows. So a tombstone
-//! is kept for one to two grace periods, and for as long as a replica is unreachable.
+//! 1. Every replica refuses all ballots up to G, so that nothing more is chosen up to there.
+//! 2. The replicas compare their rows up to G, by *digests*: one checksum for each *bucket* of keys.
+//! 3. If they agree, no replica has an older value that could come back. G becomes the shard's *GC floor*, the ballot up to which
+//!    tombstones are removed.
 //!
-//! **Comparing.** Two replicas agree up to G if they hold the same rows with versions up to G. Meanwhile newer writes replace rows, at a
-//! different moment on each replica, so under load all buckets hardly ever agree at once. It is enough that each bucket has agreed in one
-//! comparison. It was complete then, and stays so: nothing new is chosen up to G, and rows are only replaced by ones chosen above G.
-//!
-//! **If ballots are ahead of the clock**, because the cluster's clocks once were, a ballot does not show its age. This process then samples
-//! its ceiling, a bound on the ballots that it has voted on. The ceiling of an hour ago stands for the time of an hour ago: ballots below
-//! it are about that old.
-//!
-//! Pure. The I/O is in `quorum/garbage/collect.rs`.
+//! Every replica has to read all its rows for this, so a shard is collected at most about once per grace period.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -29,12 +21,12 @@ use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Ballot, ShardId};
 
 /// A tombstone is due once it is this many grace periods old.
-const GRACES_NOTED: u32 = 2;
+const DUE_AFTER_GRACES: u32 = 2;
 /// Ballots count as ahead of the clock beyond this, which is more than small clock skew and the ceiling's margin explain.
 const AHEAD_OF_TIME: Duration = Duration::from_secs(60);
 /// The most samples of the ceiling that are kept.
-const NOTES_MAX: usize = 64;
-/// The most calls of `Agreement::look` for one shard, after which the collection gives up.
+const SAMPLES_MAX: usize = 64;
+/// The most *looks* in one collection, after which it gives up. A look is one comparison of the replicas' digests (`Agreement::look`).
 pub const LOOKS_MAX: usize = 6;
 /// The most shards whose tombstones are counted at a time. A count reads every tombstone.
 const COUNTED_AT_ONCE_MAX: usize = 64;
@@ -43,13 +35,30 @@ const COUNTED_AT_ONCE_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Schedule {
     grace: Duration,
-    shards: BTreeMap<ShardId, ShardNotes>,
-    /// Samples of the ceiling with their times, oldest first. Empty unless ballots are ahead of the clock.
-    noted: VecDeque<(Duration, Ballot)>,
+    shards: BTreeMap<ShardId, ShardTombstones>,
+    /// Oldest first. Empty unless ballots are ahead of the clock.
+    ceiling_samples: VecDeque<CeilingSample>,
+}
+
+/// This node's *ceiling*, a bound on the ballots that it has voted on, at one moment.
+///
+/// If the cluster's clocks were once ahead, ballots are in the future, and do not show their age. Samples then stand in for the clock:
+/// the ballots below the ceiling of an hour ago are about an hour old, or older.
+#[derive(Debug)]
+struct CeilingSample {
+    /// By the monotonic clock.
+    taken_at: Duration,
+    ceiling: Ballot,
+}
+
+impl CeilingSample {
+    fn age(&self, now: Now) -> Duration {
+        now.monotonic.saturating_sub(self.taken_at)
+    }
 }
 
 #[derive(Debug)]
-struct ShardNotes {
+struct ShardTombstones {
     /// The checksum of the tombstones when they were counted.
     sum: u64,
     tombstones: Tombstones,
@@ -61,62 +70,66 @@ impl Schedule {
     /// A schedule that keeps tombstones for at least `grace`.
     #[must_use]
     pub fn new(grace: Duration) -> Self {
-        Self { grace, shards: BTreeMap::new(), noted: VecDeque::new() }
+        Self { grace, shards: BTreeMap::new(), ceiling_samples: VecDeque::new() }
     }
 
-    /// Samples this node's ceiling. May be called at any rate.
+    /// Takes a sample of this node's ceiling, if ballots are ahead of the clock and a sample is due. May be called at any rate.
     pub fn note(&mut self, now: Now, ceiling: Ballot) {
         let ahead = ceiling.nanos().saturating_sub(now.wall);
         if ahead <= nanos(AHEAD_OF_TIME) {
-            return self.noted.clear();
+            return self.ceiling_samples.clear();
         }
         // Spaced so that half of the samples span the age at which a tombstone is due.
-        let apart = self.grace * GRACES_NOTED / u32::try_from(NOTES_MAX / 2).unwrap_or(u32::MAX);
-        if self.noted.back().is_none_or(|(at, _)| now.monotonic.saturating_sub(*at) >= apart) {
-            self.noted.push_back((now.monotonic, ceiling));
+        let interval = self.grace * DUE_AFTER_GRACES / u32::try_from(SAMPLES_MAX / 2).unwrap_or(u32::MAX);
+        if self.ceiling_samples.back().is_none_or(|latest| latest.age(now) >= interval) {
+            self.ceiling_samples.push_back(CeilingSample { taken_at: now.monotonic, ceiling });
         }
-        let is_old = |(at, _): &(Duration, Ballot)| now.monotonic.saturating_sub(*at) > self.grace * (GRACES_NOTED + 1);
-        let excess = self.noted.len().saturating_sub(NOTES_MAX);
-        let old = self.noted.iter().take_while(|note| is_old(note)).count();
-        self.noted.drain(..excess.max(old));
+        let age_max = self.grace * (DUE_AFTER_GRACES + 1);
+        let too_old = self.ceiling_samples.iter().take_while(|sample| sample.age(now) > age_max).count();
+        let too_many = self.ceiling_samples.len().saturating_sub(SAMPLES_MAX);
+        self.ceiling_samples.drain(..too_many.max(too_old));
     }
 
     /// The ballot below which everything is older than this many grace periods.
-    fn ago(&self, now: Now, graces: u32) -> Ballot {
-        let time = self.grace * graces;
-        let noted = self.noted.iter().rev().find(|(at, _)| now.monotonic.saturating_sub(*at) >= time);
-        Ballot(now.wall.saturating_sub(nanos(time))).max(noted.map_or(Ballot::ZERO, |(_, ceiling)| *ceiling))
+    fn ballot_graces_ago(&self, now: Now, graces: u32) -> Ballot {
+        let age = self.grace * graces;
+        let by_clock = Ballot(now.wall.saturating_sub(nanos(age)));
+        let sample = self.ceiling_samples.iter().rev().find(|sample| sample.age(now) >= age);
+        by_clock.max(sample.map_or(Ballot::ZERO, |sample| sample.ceiling))
     }
 
-    /// Takes the summaries of the shards that have tombstones, and drops all other shards. Returns some whose tombstones need counting.
+    /// Keeps only the shards in `summaries`, which are those that have tombstones. Returns a limited number of them whose tombstones have
+    /// changed since they were last counted, or were never counted. The caller passes each to [`Schedule::count`].
     pub fn keep(&mut self, summaries: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         self.shards.retain(|shard, _| summaries.contains_key(shard));
-        let is_known = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
-        let changed = summaries.iter().filter(|(shard, summary)| !is_known(shard, summary.sum.dead));
-        changed.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
+        let is_counted = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
+        let uncounted = summaries.iter().filter(|(shard, summary)| !is_counted(shard, summary.sum.dead));
+        uncounted.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
     }
 
     /// Stores the count of a shard's tombstones. `sum` is their checksum from before the count, so that a change meanwhile causes a
     /// recount.
     pub fn count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
         let not_before = self.shards.get(&shard).map_or(Duration::ZERO, |known| known.not_before);
-        self.shards.insert(shard, ShardNotes { sum, tombstones, not_before });
+        self.shards.insert(shard, ShardTombstones { sum, tombstones, not_before });
     }
 
     /// The shards that are due, and the GC floor to raise them to.
     #[must_use]
     pub fn due(&self, now: Now) -> (Vec<ShardId>, Ballot) {
-        let old = self.ago(now, GRACES_NOTED);
-        let is_due = |known: &ShardNotes| {
-            known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < old)
+        let due_below = self.ballot_graces_ago(now, DUE_AFTER_GRACES);
+        let is_due = |known: &ShardTombstones| {
+            known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < due_below)
         };
         let due = self.shards.iter().filter(|(_, known)| is_due(known)).map(|(shard, _)| shard.clone());
-        // `overwritten` marks the floor as a ballot that no round has. Otherwise a proposer that found its own ballot in a lineage (a
-        // row's recent versions) would take it for that of a record.
-        (due.collect(), self.ago(now, 1).overwritten())
+        // The floor must not be the ballot of any round. A record built on a collected key lists the floor among its predecessors, and a
+        // retrying proposer would take its own ballot there as proof that its write took effect. `overwritten` gives the next lower
+        // number that no round can have.
+        let floor = self.ballot_graces_ago(now, 1).overwritten();
+        (due.collect(), floor)
     }
 
-    /// Leaves a shard alone until then.
+    /// Postpones the shard's next collection until this time of the monotonic clock.
     pub fn put_off(&mut self, shard: &ShardId, until: Duration) {
         if let Some(known) = self.shards.get_mut(shard) {
             known.not_before = until;
@@ -129,7 +142,7 @@ impl Schedule {
         self.shards.values().map(|known| known.tombstones.count).sum()
     }
 
-    /// How old the oldest of them is.
+    /// The age of the oldest tombstone.
     #[must_use]
     pub fn age(&self, now: Now) -> Duration {
         let oldest = self.shards.values().filter_map(|known| known.tombstones.oldest).min();
@@ -138,22 +151,27 @@ impl Schedule {
     }
 }
 
-/// A comparison of the old rows of all replicas. It holds the buckets that have been equal on all of them at least once, and is done when
-/// that is every bucket.
+/// A comparison of the rows up to G on all replicas.
+///
+/// Newer writes replace rows meanwhile, at a different moment on each replica, so under load all buckets hardly ever agree at once. It is
+/// enough that each bucket has agreed once. It was complete then, and stays so: nothing new is chosen up to G, and rows are only replaced
+/// by ones chosen above G.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
-pub struct Agreement(Buckets);
+pub struct Agreement {
+    /// The buckets that have been equal on all replicas at least once.
+    agreed: Buckets,
+}
 
 impl Agreement {
-    /// Compares one digest from each replica. Returns whether every replica is now known to hold everything.
-    pub fn look(&mut self, replicas: &[Digest]) -> bool {
-        let differing = |pair: &[Digest]| match pair {
-            [one, other] => one.differing(other),
-            _ => Buckets::default(),
-        };
-        let differing = replicas.windows(2).map(differing).fold(Buckets::default(), |all, some| all.or(&some));
-        self.0 = self.0.or(&differing.not());
-        self.0 == Buckets::all()
+    /// Compares one digest from each replica. Returns whether every bucket has now agreed, so that every replica holds everything.
+    pub fn look(&mut self, digests: &[Digest]) -> bool {
+        let mut differing = Buckets::default();
+        for (one, next) in digests.iter().zip(digests.iter().skip(1)) {
+            differing = differing.or(&one.differing(next));
+        }
+        self.agreed = self.agreed.or(&differing.not());
+        self.agreed == Buckets::all()
     }
 }
 
@@ -195,8 +213,7 @@ mod tests {
         let (due, floor) = schedule.due(at(1_201));
         assert_eq!(due, [shard("a")]);
         assert!(floor.nanos() <= at(1_101).wall && floor.nanos() > at(1_100).wall);
-        // The floor is odd, which no round's ballot is.
-        assert!(floor.0 & 1 == 1, "nobody's ballot");
+        assert!(floor.0 & 1 == 1, "the floor must be odd, which no round's ballot is");
         schedule.put_off(&shard("a"), Duration::from_secs(1_300));
         assert_eq!((schedule.due(at(1_299)).0, schedule.due(at(1_300)).0.len()), (Vec::new(), 1));
     }
@@ -206,23 +223,24 @@ mod tests {
     fn tombstones_age_even_if_ballots_are_ahead_of_the_clock() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
         let year = 31_536_000_000_000_000;
-        let count = |n: i64| Ballot(at(1_000).wall + year + n * 4_096);
-        schedule.count(shard("a"), 1, Tombstones { count: 1, oldest: Some(count(5)) });
+        // The nth ballot of a node whose ballots are a year ahead.
+        let future_ballot = |n: i64| Ballot(at(1_000).wall + year + n * 4_096);
+        schedule.count(shard("a"), 1, Tombstones { count: 1, oldest: Some(future_ballot(5)) });
         for second in 1_000..1_230 {
             // The ceiling rises by ten ballots a second, and is sampled every 7 s. The first sample above the tombstone is that of second
             // 1,007, so the shard is due two grace periods later. The floor stays at least one grace period behind.
-            schedule.note(at(second), count((i64::try_from(second).unwrap() - 1_000) * 10));
+            schedule.note(at(second), future_ballot((i64::try_from(second).unwrap() - 1_000) * 10));
             let (due, floor) = schedule.due(at(second));
             assert_eq!(due.is_empty(), second < 1_207, "{second}");
             assert!(
-                due.is_empty() || floor < count((i64::try_from(second).unwrap() - 1_100) * 10 + 1),
-                "a grace is kept"
+                due.is_empty() || floor < future_ballot((i64::try_from(second).unwrap() - 1_100) * 10 + 1),
+                "the floor stays a grace period behind the ceiling"
             );
         }
-        assert!(schedule.noted.len() <= NOTES_MAX);
+        assert!(schedule.ceiling_samples.len() <= SAMPLES_MAX);
         // Once the ceiling matches the clock again, the samples are dropped, and age goes by the clock.
         schedule.note(at(1_230), Ballot(at(1_230).wall));
-        assert_eq!(schedule.due(at(1_230)).0, [], "numbers are times again");
+        assert_eq!(schedule.due(at(1_230)).0, [], "by the clock, the tombstone is in the future and not due");
     }
 
     /// A count reads every tombstone, so it is not repeated without need.
@@ -233,8 +251,7 @@ mod tests {
         assert_eq!(schedule.keep(&summaries(&[("a", 1)])), []);
         assert_eq!(schedule.keep(&summaries(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
         assert_eq!(schedule.keep(&summaries(&[("b", 5)])), [shard("b")]);
-        // Shard a was dropped with its count, and b has not been counted.
-        assert_eq!(schedule.total(), 0, "all of the other are forgotten");
+        assert_eq!(schedule.total(), 0, "shard a was dropped with its count, and b has not been counted");
         let many: Vec<String> = (0..200).map(|n| format!("s{n}")).collect();
         let many: Vec<_> = many.iter().map(|name| (name.as_str(), 1)).collect();
         assert_eq!(schedule.keep(&summaries(&many)).len(), COUNTED_AT_ONCE_MAX);
@@ -242,16 +259,18 @@ mod tests {
 
     /// Rows that are replaced on one replica after another are never all equal at once.
     #[test]
-    fn a_bucket_that_was_equal_in_any_pass_counts_as_agreed() {
+    fn a_bucket_that_was_equal_in_any_look_counts_as_agreed() {
         assert_ne!(bucket_of("k"), bucket_of("l"));
-        let whole = || digest(&[("k", 1), ("l", 2)]);
+        let complete = || digest(&[("k", 1), ("l", 2)]);
         let without =
             |key: &str| digest(&[("k", 1), ("l", 2)].into_iter().filter(|row| row.0 != key).collect::<Vec<_>>());
-        // The bucket of k differs in the first two passes, where that of l agrees. In the third, that of k agrees, which completes the set.
         let mut agreement = Agreement::default();
-        assert!(!agreement.look(&[whole(), without("k"), whole()]));
-        assert!(!agreement.look(&[whole(), whole(), without("k")]), "not by looks that differ in the same place");
-        assert!(agreement.look(&[whole(), without("l"), whole()]), "l was alike before, and k is now");
+        assert!(!agreement.look(&[complete(), without("k"), complete()]));
+        assert!(!agreement.look(&[complete(), complete(), without("k")]), "the bucket of k has not agreed yet");
+        assert!(
+            agreement.look(&[complete(), without("l"), complete()]),
+            "the bucket of l agreed before, and that of k does now"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //!   wire        the messages between drivers
 //!   repair      which rows to fetch from a peer
 //!   outbox      local writes that have yet to be proposed to a quorum
-//!   collection  which tombstones to garbage-collect
+//!   collection  garbage collection: which tombstones may be removed
 //!   scrub       which replica is right if rows differ that should be equal
 //! ```
 

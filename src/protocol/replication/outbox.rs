@@ -3,12 +3,13 @@
 //! 1. `put` adds a write, which the caller journals.
 //! 2. After `on_durable` it is visible on this node, and its client is answered.
 //! 3. `next` hands it out to be proposed, on the condition that the key's version is still below the write's own (`upd`).
-//! 4. `decided` queues it for a retry if there was no quorum, or if the outcome is unknown.
-//! 5. `on_chosen` removes it.
+//! 4. `on_chosen` removes it once its version, or a higher one, is chosen and visible here.
+//! 5. `decided` gets the proposal's answer, and queues the write for a retry if there was no quorum, or if the outcome is unknown.
 //!
-//! The outbox holds one write per key. A later write replaces an earlier one, which it would supersede anyway. While the
-//! earlier write is being proposed the later one waits, so a key's writes arrive in order. A write leaves once its version
-//! or a higher one is known to be chosen, whichever node got it chosen and whatever answer its proposer received.
+//! The outbox holds one write per key. A later local write of the key *replaces* an earlier one. While the earlier write is being proposed
+//! the later one waits, so a key's writes arrive in order. A write is *superseded* if a newer version from any node is chosen first.
+//!
+//! A version is a timestamp from this node's clock, which never issues the same one twice. So it identifies a write among all keys.
 //!
 //! The outbox has no promises and no votes, on purpose. A local write is not a vote, and no acceptor looks at it.
 
@@ -24,10 +25,10 @@ use crate::types::Ballot;
 pub const OUTBOX_ENTRIES_LIMIT: usize = 1_000_000;
 /// The most that [`OutboxBounds::bytes_max`] may be, for the same reason.
 pub const OUTBOX_BYTES_LIMIT: usize = 1 << 30;
-/// The most writes that are proposed at a time.
+/// The most proposals that are in flight at a time.
 pub const DRAINED_AT_ONCE: usize = 256;
 /// No further write is proposed while those in flight have this many bytes, because clients' rounds queue behind them.
-const DRAINED_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// The delay before retrying a write that could not be proposed, or whose outcome is unknown.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// What a write costs in memory beside its key and value, roughly, in bytes.
@@ -51,11 +52,11 @@ impl Default for OutboxBounds {
 /// How many writes have left the outbox since the start, by cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OutboxCounts {
-    /// Chosen.
+    /// Delivered: the write itself was chosen.
     pub drained: u64,
-    /// Lost to a newer version that was chosen.
+    /// A newer version was chosen instead.
     pub superseded: u64,
-    /// Lost to a later write of the same key here.
+    /// A later local write of the same key took its place in the outbox.
     pub replaced: u64,
 }
 
@@ -63,16 +64,24 @@ pub struct OutboxCounts {
 struct QueuedWrite {
     write: LocalWrite,
     is_durable: bool,
-    /// The highest version of the key that is known to be chosen. `on_durable` checks it, because a write that this one replaced may become
-    /// durable later, and must not be shown if it is no newer.
-    chosen: Ballot,
+    /// The highest version of the key that is known to be chosen. No local write up to it may become visible. For example, local write 1
+    /// is replaced by 5, and another node's version 3 is chosen. If write 1 reaches the disk only now, it must not hide version 3.
+    chosen_version: Ballot,
     /// The proposal in flight for this key: of this write, or of one that it replaced.
-    proposed: Option<OpId>,
+    proposal: Option<OpId>,
     /// When it is due to be proposed, if it is queued for that.
     due: Option<Duration>,
 }
 
-/// A write that left the outbox because its proposal was answered, though no chosen row replaces it here (see `decided`).
+/// A proposal that has not been answered yet.
+#[derive(Debug, Clone)]
+struct InFlightWrite {
+    address: Address,
+    upd: Ballot,
+    value_bytes: usize,
+}
+
+/// A write that was superseded, though no newer row has arrived on this node. The caller has to hide it from local reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overtaken {
     pub address: Address,
@@ -88,12 +97,11 @@ pub struct Outbox {
     bytes: usize,
     /// The versions (`upd`) of all waiting writes, to find the oldest.
     versions: BTreeSet<Ballot>,
-    /// Durable and not being proposed, by when they are due and how old they are.
+    /// The writes that are durable and not in flight, by the time at which they are due, and then by version.
     due: BTreeMap<(Duration, Ballot), Address>,
-    /// The proposals in flight: each one's key, version and size in bytes.
-    proposed: HashMap<OpId, (Address, Ballot, usize)>,
-    /// The sum of those sizes.
-    proposed_bytes: usize,
+    in_flight: HashMap<OpId, InFlightWrite>,
+    /// The bytes of the values in flight.
+    in_flight_bytes: usize,
     counts: OutboxCounts,
 }
 
@@ -105,7 +113,7 @@ fn weight(address: &Address, write: &LocalWrite) -> usize {
 }
 
 impl Outbox {
-    /// An empty one.
+    /// An empty outbox with these limits.
     #[must_use]
     pub fn new(bounds: OutboxBounds) -> Self {
         Self { bounds, ..Self::default() }
@@ -129,7 +137,7 @@ impl Outbox {
         self.bytes
     }
 
-    /// The version of the oldest, which is the time at which it was accepted.
+    /// The version of the oldest write, which is the time at which it was accepted.
     #[must_use]
     pub fn oldest(&self) -> Option<Ballot> {
         self.versions.first().copied()
@@ -164,17 +172,17 @@ impl Outbox {
         if entries <= entries_max && bytes <= bytes_max {
             return Ok(());
         }
-        let (len, held) = (self.len(), self.bytes);
+        let (len, used_bytes) = (self.len(), self.bytes);
         Err(Rejection::Busy(format!(
-            "{len} local writes of {held} bytes wait for a quorum, of {entries_max} and {bytes_max} bytes at most; try \
+            "{len} local writes of {used_bytes} bytes wait for a quorum, of {entries_max} and {bytes_max} bytes at most; try \
              again once one is in reach"
         )))
     }
 
-    /// Adds a write. `chosen` is the version of the key's chosen row, or zero if there is none. The write is neither visible
+    /// Adds a write. `chosen_version` is the version of the key's chosen row, or zero if there is none. The write is neither visible
     /// nor proposed until it is durable.
-    pub fn put(&mut self, address: Address, write: LocalWrite, chosen: Ballot) {
-        self.insert(address, write, false, chosen);
+    pub fn put(&mut self, address: Address, write: LocalWrite, chosen_version: Ballot) {
+        self.insert(address, write, false, chosen_version);
     }
 
     /// Adds a write that a restart found on disk. The limits are not checked, because the write was already accepted.
@@ -184,24 +192,25 @@ impl Outbox {
         self.schedule(address, upd, Duration::ZERO);
     }
 
-    fn insert(&mut self, address: Address, write: LocalWrite, is_durable: bool, chosen: Ballot) {
+    fn insert(&mut self, address: Address, write: LocalWrite, is_durable: bool, chosen_version: Ballot) {
         let earlier = self.waiting.get(&address).map(|waiting| waiting.write.upd);
         if earlier.is_some_and(|earlier| earlier >= write.upd) {
             return;
         }
         let earlier = self.remove(&address);
         self.counts.replaced += u64::from(earlier.is_some());
-        let (known, proposed) = earlier.map_or((Ballot::ZERO, None), |earlier| (earlier.chosen, earlier.proposed));
-        let chosen = chosen.max(known);
+        let (earlier_chosen, proposal) =
+            earlier.map_or((Ballot::ZERO, None), |earlier| (earlier.chosen_version, earlier.proposal));
+        let chosen_version = chosen_version.max(earlier_chosen);
         self.versions.insert(write.upd);
         self.bytes += weight(&address, &write);
-        self.waiting.insert(address, QueuedWrite { write, is_durable, chosen, proposed, due: None });
+        self.waiting.insert(address, QueuedWrite { write, is_durable, chosen_version, proposal, due: None });
     }
 
     /// Learns that a write is on disk. Returns true if it is to become visible, because nothing as new is known to be chosen.
     pub fn on_durable(&mut self, address: &Address, upd: Ballot) -> bool {
         let Some(waiting) = self.waiting.get_mut(address) else { return false };
-        if upd <= waiting.chosen {
+        if upd <= waiting.chosen_version {
             return false;
         }
         if waiting.write.upd == upd {
@@ -214,59 +223,75 @@ impl Outbox {
     /// Learns that a version of the key is chosen and visible here. Returns true if that ends the key's write.
     pub fn on_chosen(&mut self, address: &Address, upd: Ballot) -> bool {
         let Some(waiting) = self.waiting.get_mut(address) else { return false };
-        waiting.chosen = waiting.chosen.max(upd);
-        let mine = waiting.write.upd;
-        if upd < mine {
+        waiting.chosen_version = waiting.chosen_version.max(upd);
+        let queued_version = waiting.write.upd;
+        if upd < queued_version {
             return false;
         }
-        self.end(address, upd == mine);
+        self.remove(address);
+        if upd == queued_version {
+            self.counts.drained += 1;
+        } else {
+            self.counts.superseded += 1;
+        }
         true
     }
 
     /// The oldest writes that are due, as many as may be proposed now. Each is to be followed by [`Outbox::propose`].
     #[must_use]
     pub fn next(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
-        let capacity = DRAINED_AT_ONCE.saturating_sub(self.proposed.len());
-        let due = self.due.iter().take_while(|((due, _), _)| *due <= now).take(capacity);
-        let mut bytes = self.proposed_bytes;
-        let has_capacity = |(_, write): &(Address, LocalWrite)| {
-            let has_capacity = bytes < DRAINED_BYTES_MAX;
+        let free_slots = DRAINED_AT_ONCE.saturating_sub(self.in_flight.len());
+        let due = self.due.iter().take_while(|((due_at, _), _)| *due_at <= now).take(free_slots);
+        let mut bytes = self.in_flight_bytes;
+        let mut writes = Vec::new();
+        for (_, address) in due {
+            if bytes >= IN_FLIGHT_BYTES_MAX {
+                break;
+            }
+            let Some(write) = self.get(address) else { continue };
             bytes += write.op.weight();
-            has_capacity
-        };
-        due.filter_map(|(_, address)| Some((address.clone(), self.get(address)?.clone())))
-            .take_while(has_capacity)
-            .collect()
+            writes.push((address.clone(), write.clone()));
+        }
+        writes
     }
 
     /// Learns that the key's write is being proposed.
     pub fn propose(&mut self, address: &Address, id: OpId) {
         let Some(waiting) = self.waiting.get_mut(address) else { return };
         let upd = waiting.write.upd;
-        waiting.proposed = Some(id);
+        waiting.proposal = Some(id);
         if let Some(due) = waiting.due.take() {
             self.due.remove(&(due, upd));
         }
-        let bytes = waiting.write.op.weight();
-        self.proposed_bytes += bytes;
-        self.proposed.insert(id, (address.clone(), upd, bytes));
+        let value_bytes = waiting.write.op.weight();
+        self.in_flight_bytes += value_bytes;
+        self.in_flight.insert(id, InFlightWrite { address: address.clone(), upd, value_bytes });
     }
 
-    /// Learns how a proposal ended. If the write lost to something that is not a row here, such as a garbage-collected
-    /// deletion, only this call can end it. Such a write is returned.
+    /// Learns how a proposal ended. Returns the write if this answer ends it.
+    ///
+    /// That is rare. The answer comes only after the key's chosen record is visible here, so `on_chosen` has usually removed the write
+    /// already. But the newer version may have left no row, as with a deletion that has been garbage-collected.
     pub fn decided(&mut self, now: Duration, id: OpId, decision: &Decision) -> Option<Overtaken> {
-        let (address, upd, bytes) = self.proposed.remove(&id)?;
-        self.proposed_bytes -= bytes;
-        let waiting = self.waiting.get_mut(&address).filter(|waiting| waiting.proposed == Some(id))?;
-        waiting.proposed = None;
-        // `is_over`: the proposal got a definite answer. If a later write has replaced the proposed one, the later one is due at once.
-        let (mine, is_over) = (waiting.write.upd, matches!(decision, Decision::Accept(_)));
-        if is_over && mine == upd {
-            self.end(&address, false);
-            return Some(Overtaken { address, upd });
+        let InFlightWrite { address, upd, value_bytes } = self.in_flight.remove(&id)?;
+        self.in_flight_bytes -= value_bytes;
+        let waiting = self.waiting.get_mut(&address).filter(|waiting| waiting.proposal == Some(id))?;
+        waiting.proposal = None;
+        let queued_version = waiting.write.upd;
+        // `Accept` means that a round has evaluated the write, whether or not its condition held.
+        let was_evaluated = matches!(decision, Decision::Accept(_));
+        if !was_evaluated {
+            self.schedule(&address, queued_version, now + RETRY_AFTER);
+            return None;
         }
-        self.schedule(&address, mine, if is_over { Duration::ZERO } else { now + RETRY_AFTER });
-        None
+        if queued_version != upd {
+            // A later write has replaced the proposed one, and is due at once.
+            self.schedule(&address, queued_version, Duration::ZERO);
+            return None;
+        }
+        self.remove(&address);
+        self.counts.superseded += 1;
+        Some(Overtaken { address, upd })
     }
 
     /// Every write, as entries to write again before the journal deletes its old segments.
@@ -275,30 +300,23 @@ impl Outbox {
         self.waiting.iter().map(|(address, waiting)| Entry::Local(address.clone(), waiting.write.clone())).collect()
     }
 
-    /// Queues the key's write to be proposed at `until`, unless it is not durable yet, in flight or queued already.
-    fn schedule(&mut self, address: &Address, upd: Ballot, until: Duration) {
+    /// Queues the key's write to be proposed at `due_at`, unless it is not durable yet, in flight or queued already.
+    fn schedule(&mut self, address: &Address, upd: Ballot, due_at: Duration) {
         let Some(waiting) = self.waiting.get_mut(address) else { return };
-        if waiting.is_durable && waiting.proposed.is_none() && waiting.due.is_none() {
-            waiting.due = Some(until);
-            self.due.insert((until, upd), address.clone());
-        }
-    }
-
-    /// Removes the key's write, and counts it as chosen if `is_drained`, otherwise as superseded.
-    fn end(&mut self, address: &Address, is_drained: bool) {
-        if self.remove(address).is_some() {
-            *(if is_drained { &mut self.counts.drained } else { &mut self.counts.superseded }) += 1;
+        if waiting.is_durable && waiting.proposal.is_none() && waiting.due.is_none() {
+            waiting.due = Some(due_at);
+            self.due.insert((due_at, upd), address.clone());
         }
     }
 
     fn remove(&mut self, address: &Address) -> Option<QueuedWrite> {
-        let gone = self.waiting.remove(address)?;
-        self.versions.remove(&gone.write.upd);
-        self.bytes -= weight(address, &gone.write);
-        if let Some(due) = gone.due {
-            self.due.remove(&(due, gone.write.upd));
+        let removed = self.waiting.remove(address)?;
+        self.versions.remove(&removed.write.upd);
+        self.bytes -= weight(address, &removed.write);
+        if let Some(due) = removed.due {
+            self.due.remove(&(due, removed.write.upd));
         }
-        Some(gone)
+        Some(removed)
     }
 
     /// Hashes the state that decides future behaviour, without times. The model checker uses this to compare states.
@@ -307,11 +325,11 @@ impl Outbox {
         use std::hash::Hash;
         let mut all: Vec<_> = self.waiting.iter().collect();
         all.sort_by_key(|(_, waiting)| waiting.write.upd);
-        for (address, QueuedWrite { write, is_durable, chosen, proposed, due }) in all {
-            (address, write, is_durable, chosen, proposed, due.is_some()).hash(into);
+        for (address, QueuedWrite { write, is_durable, chosen_version, proposal, due }) in all {
+            (address, write, is_durable, chosen_version, proposal, due.is_some()).hash(into);
         }
-        let proposed: BTreeMap<_, _> = self.proposed.iter().map(|(id, (_, upd, _))| (id, upd)).collect();
-        proposed.hash(into);
+        let in_flight: BTreeMap<_, _> = self.in_flight.iter().map(|(id, write)| (id, write.upd)).collect();
+        in_flight.hash(into);
     }
 }
 
@@ -352,19 +370,22 @@ mod tests {
         outbox.propose(&address("a"), OpId(1));
         assert_eq!(due(&outbox, NOW), [2]);
         assert!(outbox.on_chosen(&address("a"), Ballot(1)));
-        // The write has left the outbox, so the answer to its proposal changes nothing.
-        assert_eq!(outbox.decided(NOW, OpId(1), &accept(Verdict::Written)), None, "that is known already");
+        assert_eq!(
+            outbox.decided(NOW, OpId(1), &accept(Verdict::Written)),
+            None,
+            "the write has already left the outbox"
+        );
         assert!(!outbox.on_chosen(&address("b"), Ballot(1)), "an older version ends nothing");
         assert!(outbox.on_chosen(&address("b"), Ballot(3)));
         assert!(outbox.is_empty() && outbox.bytes() == 0 && outbox.oldest().is_none() && due(&outbox, NOW).is_empty());
         assert_eq!(outbox.counts(), OutboxCounts { drained: 1, superseded: 1, replaced: 0 });
     }
 
-    /// Each write has half of `DRAINED_BYTES_MAX`, so only two may be in flight.
+    /// Each write has half of `IN_FLIGHT_BYTES_MAX`, so only two may be in flight.
     #[test]
     fn few_large_writes_are_proposed_at_once() {
         let mut outbox = Outbox::default();
-        let op = Op::Put(Value::from(vec![0; DRAINED_BYTES_MAX / 2]));
+        let op = Op::Put(Value::from(vec![0; IN_FLIGHT_BYTES_MAX / 2]));
         for (key, upd) in [("a", 1), ("b", 2), ("c", 3)] {
             outbox.restore(&address(key), LocalWrite { upd: Ballot(upd), op: op.clone() });
         }
@@ -401,18 +422,17 @@ mod tests {
         outbox.propose(&address("a"), OpId(1));
         outbox.put(address("a"), write(2), Ballot::ZERO);
         assert!(outbox.on_durable(&address("a"), Ballot(2)));
-        // Version 2 is not due while the proposal of version 1 is in flight.
-        assert!(due(&outbox, NOW).is_empty(), "the first is under way");
+        assert!(due(&outbox, NOW).is_empty(), "version 2 waits while version 1 is in flight");
         assert!(!outbox.on_chosen(&address("a"), Ballot(1)));
         assert_eq!(outbox.decided(NOW, OpId(1), &accept(Verdict::Written)), None);
         assert_eq!((due(&outbox, NOW), outbox.len()), (vec![2], 1));
         outbox.put(address("a"), write(1), Ballot::ZERO);
-        assert_eq!(due(&outbox, NOW), [2], "an older one never comes back");
+        assert_eq!(due(&outbox, NOW), [2], "an older write does not replace a newer one");
     }
 
     /// Regression: a newer version was chosen and had already left memory for its file when the older write was about to become visible.
     #[test]
-    fn what_was_overtaken_before_it_was_durable_is_not_shown() {
+    fn a_write_that_is_superseded_before_it_is_durable_is_not_shown() {
         let mut outbox = Outbox::default();
         outbox.put(address("a"), write(1), Ballot::ZERO);
         outbox.put(address("a"), write(5), Ballot::ZERO);

@@ -47,11 +47,17 @@ pub enum Verdict {
 }
 
 /// Judges this node's row of a key, `mine`, in a shard with this GC floor, by the reports of the other replicas that could be asked.
-/// `replicas` is the number of all the shard's replicas. `votes` says whether this node is a replica itself.
+/// `replicas` is the number of all the shard's replicas. `is_replica` says whether this node is a replica itself.
 #[must_use]
-pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replicas: usize, votes: bool) -> Verdict {
+pub fn judge(
+    floor: Ballot,
+    mine: Option<Seen>,
+    others: &[ReplicaReport],
+    replicas: usize,
+    is_replica: bool,
+) -> Verdict {
     // Only a contradiction needs a verdict. This node's row is then right if a majority shares it, and wrong if one shares another.
-    let conflicts = |report: &&ReplicaReport| is_at_odds(floor, mine, **report);
+    let conflicts = |report: &&ReplicaReport| rows_conflict(floor, mine, **report);
     if !others.iter().any(|report| conflicts(&report)) {
         return Verdict::Stays;
     }
@@ -59,14 +65,14 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replic
     let holds =
         |seen: Option<Seen>| others.iter().filter(|report| report.seen == seen && report.floor == floor).count();
     let enough = majority(replicas);
-    if holds(mine) + usize::from(votes) >= enough {
+    if holds(mine) + usize::from(is_replica) >= enough {
         return Verdict::Stays;
     }
     let winner = others.iter().filter(conflicts).find(|report| holds(report.seen) >= enough);
     match winner {
         Some(report) => Verdict::Mend(report.seen),
         // Some replica has not answered, and may yet make a majority.
-        None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
+        None if others.len() + usize::from(is_replica) < replicas => Verdict::Stays,
         // A replica has another GC floor. The lower floor will be raised to match.
         None if others.iter().any(|report| report.floor != floor) => Verdict::Stays,
         // Newer versions will be fetched too. A key that is being written may have a different version on each replica.
@@ -76,7 +82,7 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[ReplicaReport], replic
 }
 
 /// Whether two replicas contradict each other, or differ in a way that comparing versions may not repair.
-fn is_at_odds(floor: Ballot, mine: Option<Seen>, ReplicaReport { floor: theirs, seen }: ReplicaReport) -> bool {
+fn rows_conflict(floor: Ballot, mine: Option<Seen>, ReplicaReport { floor: theirs, seen }: ReplicaReport) -> bool {
     match (mine, seen) {
         (None, None) => false,
         (Some(mine), Some(seen)) if mine.upd == seen.upd => mine.print != seen.print,

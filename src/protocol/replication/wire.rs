@@ -18,7 +18,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
 /// The most messages of one batch.
 pub const BATCH_MESSAGES_MAX: usize = 131_072;
 
-/// Messages of one tick for one peer.
+/// The Paxos messages that the driver has queued for one peer since it last sent to that peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Batch {
     /// The sender's epoch. An acceptor takes part only in rounds of its own epoch.
@@ -40,13 +40,13 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Gives the same bytes as [`encode`], faster. The argument is an estimate of their number.
-    pub fn encode(&self, bytes: usize) -> Result<Bytes, Malformed> {
-        self.encode_behind(Vec::with_capacity(bytes))
+    /// Gives the same bytes as [`encode`], faster.
+    pub fn encode(&self, estimated_bytes: usize) -> Result<Bytes, Malformed> {
+        self.encode_behind(Vec::with_capacity(estimated_bytes))
     }
 
-    /// Encodes the batch for its receiver to relay to other observers. It is appended to an empty batch, in the position that
-    /// `with_reading` uses for a clock reading.
+    /// Encodes the batch for its receiver to pass on to other observers. The result is two values, one after the other: an empty batch,
+    /// and then this one. A receiver handles the first value as usual, and looks for a second only if the first is empty.
     pub fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
         let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
         self.encode_behind(empty.encode(0)?.into())
@@ -90,63 +90,79 @@ impl Batch {
     }
 }
 
-/// A request to a peer, sent on a stream of its own. In a repair, each request narrows down what the previous answer showed to differ.
+/// A request to a peer, sent on a stream of its own. The names of the variants are part of the wire format.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks for the peer's shards with their summaries. Answered by [`Answer::Shards`].
+    // Repair. Each of the first four requests narrows down what the previous answer showed to differ.
+    /// Asks for the peer's shards, each with a checksum. Answered by [`Answer::Shards`].
     Shards,
-    /// Asks for the digest of this shard. Answered by one [`Answer::Digest`], once the peer is not fetching rows itself,
-    /// or after a timeout.
+    /// Asks for the digest of this shard: a checksum for each bucket of keys. Answered by one [`Answer::Digest`], once the peer is not
+    /// fetching rows itself, or after a timeout.
     Digest(ShardId),
-    /// Asks for the keys and versions in these buckets of the digest. Answered by [`Answer::Pairs`], in any order. A key may appear
-    /// again with another version.
+    /// Asks for the pairs of key and version in these buckets. Answered by [`Answer::Pairs`], in any order. A key may appear again with
+    /// another version.
     Pairs(ShardId, Buckets),
     /// Asks for the rows of these keys. Answered by [`Answer::Rows`].
     Rows(ShardId, Vec<Key>),
     /// Asks the peer to answer [`Answer::Done`] once it has committed everything of this shard that it accepted before this request.
     Settle(ShardId),
-    /// Asks what the peer may have promised as the owner of this slot. Answered by [`Answer::Ceiling`] once the peer has installed
-    /// this joint epoch and has committed everything that it voted for before.
+
+    // Changes of voters.
+    /// Asks for the promises that a new voter inherits: the highest ballot that the peer may have promised as the owner of this slot.
+    /// Answered by [`Answer::Ceiling`] once the peer has installed this joint epoch and has committed everything that it voted for before.
     Inherited {
         epoch: u64,
         /// The slot whose votes are meant. Its node may have come back with another disk since.
         slot: usize,
     },
-    /// Asks which keys of this shard were voted for again after their version was first written, and at which ballots.
-    /// Answered by [`Answer::Pairs`].
+    /// Asks for the keys of this shard whose ballot was raised above their version, because a later round chose the same value again.
+    /// Answered by [`Answer::Pairs`] of key and ballot.
     Raised(ShardId),
-    /// Asks with which old voters the peer has compared rows in the joint epoch. Answered by [`Answer::Scanned`].
+    /// Asks which old voters the peer has scanned, that is, compared rows with, in the joint epoch. Answered by [`Answer::Scanned`].
     Scanned,
-    /// Asks the peer to catch up with a majority on the shards that it newly replicates under this configuration, and then to answer
-    /// [`Answer::Done`]. The configuration is encoded as in its register.
+    /// Asks the peer to get level with a majority, that is, to catch up, on the shards that it newly replicates under this configuration.
+    /// It then answers [`Answer::Done`]. The value is the cluster's configuration, encoded as it is stored.
     Level(Value),
-    /// Asks for a slot for the sender on this disk. [`Answer::Done`] means that the registration is chosen.
+    /// Asks to register the sender, on this disk, as a member with a slot. [`Answer::Done`] means that the registration is chosen.
     Register(StorageId),
-    /// Asks with which disk this node is connected to the peer. Answered by one [`Answer::Disk`].
+    /// Asks with which disk the named node is connected to the peer. Answered by one [`Answer::Disk`].
     DiskOf(NodeId),
+
+    // Keeping copies of shards up to date.
     /// Subscribes the sender to the records that are chosen in these shards from now on. Answered by [`Answer::Done`] once
     /// everything that was chosen before is visible on the peer.
     Follow {
         #[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")]
         shards: Vec<ShardId>,
-        /// Whether to end the sender's subscriptions to all other shards.
+        /// Whether these shards replace the sender's earlier subscriptions, instead of adding to them.
         anew: bool,
     },
-    /// Asks for the root hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
+    /// Asks for one hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
     Root,
-    /// Asks the peer to refuse every ballot up to the floor from now on. Answered by [`Answer::Refused`] once that is on its
-    /// disk and it has no open vote up to the floor. `Refuse`, `Old` and `Forget` are the three steps of a garbage collection.
+
+    // Garbage collection of tombstones, in three steps. "The new floor" is `Collection::floor`.
+    /// Step 1 asks the peer to refuse every ballot up to the new floor from now on. Answered by [`Answer::Refused`] once that is on its
+    /// disk and it has no open vote up to there.
     Refuse(Collection),
-    /// Asks for the digest of the rows with versions up to the floor, without the tombstones up to this ballot.
-    /// Answered by one [`Answer::Digest`], and only by a replica that refuses the writes that the digest would miss.
-    Old(Collection, Ballot),
-    /// Tells the peer that it holds everything chosen up to the floor, provided that this is its disk. The peer sets its GC
-    /// floor and drops the older tombstones. Answered by [`Answer::Done`] once that is on its disk.
-    Forget(Collection, StorageId),
-    /// Asks whether the peer has the same live rows in this shard, values included. Answered by one
+    /// Step 2 asks for the digest of the old rows: those with versions up to the new floor. Answered by one [`Answer::Digest`], and only by
+    /// a replica that has done step 1.
+    Old(
+        Collection,
+        /// The highest floor that any replica already has. That replica has dropped the tombstones up to it, so all digests leave them out.
+        Ballot,
+    ),
+    /// Step 3 tells the peer to set the new floor and to forget the tombstones up to it. Answered by [`Answer::Done`] once that is on its
+    /// disk.
+    Forget(
+        Collection,
+        /// The disk whose rows were compared. A peer that runs on another disk by now declines.
+        StorageId,
+    ),
+
+    // Scrubs, which look for corrupted values.
+    /// Asks whether the peer has the same live rows in a range of keys, by their fingerprints, which cover the values too. Answered by one
     /// [`Answer::SamePrints`], or by [`Answer::Prints`] in key order, tombstones included.
     Prints {
-        /// Of which shard.
         shard: ShardId,
         /// The range starts after this key, or at the first key.
         after: Option<Key>,
@@ -157,12 +173,12 @@ pub enum Request {
     },
 }
 
-/// A garbage collection of one shard's tombstones on all replicas.
+/// One garbage collection of a shard's tombstones, on all its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
     #[serde(rename = "s")]
     pub shard: ShardId,
-    /// Tombstones up to this ballot are collected. No round has this ballot.
+    /// The new floor: tombstones up to this ballot are collected. No round has this ballot.
     #[serde(rename = "f")]
     pub floor: Ballot,
     /// The requester's epoch: the set of replicas depends on it.
@@ -195,9 +211,9 @@ pub enum Answer {
     Scanned(u64, BTreeSet<usize>),
     /// The replica refuses the ballots that it was asked to refuse.
     Refused(Refused),
-    /// The rows are the same. The shard has this GC floor.
+    /// The fingerprints of the rows are the same. The shard has this GC floor.
     SamePrints(Ballot),
-    /// The rows differ. Carries the shard's GC floor and some of the peer's rows. A tombstone has no fingerprint.
+    /// The rows differ. Carries the shard's GC floor, and the key, version and fingerprint of some rows. A tombstone has no fingerprint.
     Prints(
         Ballot,
         #[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, Ballot, Option<Fingerprint>)>,
@@ -218,7 +234,7 @@ pub enum Answer {
 pub const SHARDS_PER_ANSWER_MAX: usize = 1024;
 /// The most keys in one [`Answer::Pairs`]. Even the longest keys then fit into one message of the transport.
 pub const PAIRS_PER_ANSWER_MAX: usize = 1024;
-/// The most rows in one [`Answer::Rows`]. They are installed together, and block the register meanwhile.
+/// The most rows in one [`Answer::Rows`]. The receiver's driver installs them in one go, and handles no votes meanwhile.
 pub const ROWS_PER_ANSWER_MAX: usize = 256;
 /// Bytes of values after which an [`Answer::Rows`] is sent off.
 pub const ROWS_BYTES_PER_ANSWER: usize = 1 << 20;
@@ -239,9 +255,9 @@ pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
     rmp_serde::to_vec_named(message).map(Bytes::from).map_err(Malformed::because)
 }
 
-/// Appends a node's clock reading to a hello or a batch. Older nodes ignore the extra bytes.
-pub fn with_reading(first: &[u8], reading: Reading) -> Bytes {
-    [first, &encode(&reading).unwrap_or_default()].concat().into()
+/// Appends a node's clock reading to an encoded hello or batch, as a second value. Older nodes ignore the extra bytes.
+pub fn with_reading(encoded: &[u8], reading: Reading) -> Bytes {
+    [encoded, &encode(&reading).unwrap_or_default()].concat().into()
 }
 
 /// Decodes any message type of this file. Names and keys are checked as they are read.
@@ -267,7 +283,7 @@ mod tests {
     #[test]
     fn claimed_lengths_take_no_memory() {
         // MessagePack headers of an array, a map, a string and a binary, each of the largest length.
-        const CLAIMS: [&[u8]; 4] =
+        const HUGE_HEADERS: [&[u8]; 4] =
             [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"];
         const GIB_IN_KIB: u64 = 1 << 20;
         let key = || Key::parse("k").unwrap();
@@ -283,7 +299,7 @@ mod tests {
         let address = Address { shard: shard(), key: key() };
         let body = Body::Chosen { record: record() };
         let messages = vec![Message { address, body }];
-        let seeds = [
+        let valid_messages = [
             encode(&Batch { epoch: 1, wall: 1, correction: 0, messages, bundles: Vec::new() }).unwrap(),
             encode(&Answer::Shards(vec![(shard(), digest.summary())])).unwrap(),
             encode(&Answer::Digest(digest)).unwrap(),
@@ -297,15 +313,15 @@ mod tests {
         ];
         let before = peak_kib();
         let mut tried = 0;
-        for seed in &seeds {
+        for valid in &valid_messages {
             // Put each header in place of each of the first 200 bytes. Decoding may fail, but must not reserve the claimed memory.
-            for at in 0..seed.len().min(200) {
-                for claim in CLAIMS {
-                    let bomb = [&seed[..at], claim, &seed[at + 1..]].concat();
-                    let _ = Batch::decode(&bomb);
-                    let _ = decode::<Answer>(&bomb);
-                    let _ = decode::<Request>(&bomb);
-                    let _ = Hello::decode(&bomb);
+            for at in 0..valid.len().min(200) {
+                for header in HUGE_HEADERS {
+                    let forged = [&valid[..at], header, &valid[at + 1..]].concat();
+                    let _ = Batch::decode(&forged);
+                    let _ = decode::<Answer>(&forged);
+                    let _ = decode::<Request>(&forged);
+                    let _ = Hello::decode(&forged);
                     tried += 1;
                 }
             }
@@ -316,7 +332,7 @@ mod tests {
 
     /// Regression: a list of five-byte items that filled a message took a hundred bytes per item in memory.
     #[test]
-    fn an_answer_holds_no_more_than_its_sender_may_put_in() {
+    fn an_answer_with_too_many_pairs_is_refused() {
         let pairs = |n: usize| encode(&Answer::Pairs(vec![(Key::parse("k").unwrap(), Ballot(1)); n])).unwrap();
         assert!(
             matches!(decode(&pairs(PAIRS_PER_ANSWER_MAX)), Ok(Answer::Pairs(read)) if read.len() == PAIRS_PER_ANSWER_MAX)
@@ -342,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_and_a_lineage_hold_no_more_than_they_may() {
+    fn an_oversized_batch_or_lineage_is_refused() {
         let address = Address { shard: ShardId::parse("", "s").unwrap(), key: Key::parse("k").unwrap() };
         let body = Body::Commit { ballot: Ballot(1) };
         let message = Message { address, body };
