@@ -217,11 +217,11 @@ impl Digest {
         }
     }
 
-    /// Corrects a digest that did not match its rows. `taken` is an earlier snapshot of this digest, and `found` is what the rows of that
+    /// Corrects a digest that did not match its rows. `snapshot` is an earlier copy of this digest, and `actual` is what the rows of that
     /// moment really added up to. Changes since the snapshot are kept.
-    pub fn correct(&mut self, taken: &Self, found: &Self) {
-        for (sum, (taken, found)) in self.sums.iter_mut().zip(taken.sums.iter().zip(&found.sums)) {
-            *sum = sum.plus(found.minus(*taken));
+    pub fn correct(&mut self, snapshot: &Self, actual: &Self) {
+        for (sum, (snapshot, actual)) in self.sums.iter_mut().zip(snapshot.sums.iter().zip(&actual.sums)) {
+            *sum = sum.plus(actual.minus(*snapshot));
         }
     }
 
@@ -294,7 +294,7 @@ impl Buckets {
     /// Whether the bucket is in the set.
     #[must_use]
     pub fn contains(&self, bucket: u16) -> bool {
-        let (word, bit) = place(bucket);
+        let (word, bit) = word_and_mask(bucket);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
@@ -353,7 +353,7 @@ impl Buckets {
 }
 
 /// The index of a bucket's word in the set, and the mask of its bit.
-fn place(bucket: u16) -> (usize, u64) {
+fn word_and_mask(bucket: u16) -> (usize, u64) {
     (usize::from(bucket) / WORD_BITS, 1 << (usize::from(bucket) % WORD_BITS))
 }
 
@@ -361,7 +361,7 @@ impl FromIterator<u16> for Buckets {
     fn from_iter<I: IntoIterator<Item = u16>>(buckets: I) -> Self {
         let mut some = Self::default();
         for bucket in buckets {
-            let (word, bit) = place(bucket);
+            let (word, bit) = word_and_mask(bucket);
             some.0.get_mut(word).into_iter().for_each(|word| *word |= bit);
         }
         some
@@ -478,12 +478,12 @@ mod tests {
     #[test]
     fn a_correction_keeps_changes_made_since_the_snapshot() {
         let of = |key: &str, upd| digest(&BTreeMap::from([(key.to_owned(), (upd, true))]));
-        let (taken, mut found) = (of("a", 1), of("a", 2));
-        let mut kept = taken.clone();
+        let (snapshot, mut actual) = (of("a", 1), of("a", 2));
+        let mut kept = snapshot.clone();
         kept.merge(&of("b", 3));
-        kept.correct(&taken, &found);
-        found.merge(&of("b", 3));
-        assert_eq!(kept, found);
+        kept.correct(&snapshot, &actual);
+        actual.merge(&of("b", 3));
+        assert_eq!(kept, actual);
     }
 
     type Rows = BTreeMap<String, (i64, bool)>;

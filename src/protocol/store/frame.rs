@@ -26,7 +26,8 @@ pub trait Subscriber: Send + Sync + 'static {
     /// node must see the frame.
     fn on_commit(&self, frame: &Frame);
 
-    /// Takes frames of one shard that were agreed on together: no read on this node may see some of them and not the others.
+    /// Takes frames of one shard that were agreed on together: no read on this node may see some of them and not the others. The default
+    /// passes them on one by one, which does not ensure that. So a subscriber that serves reads, as the store does, has to override it.
     fn on_commit_together(&self, frames: &[Frame]) {
         frames.iter().for_each(|frame| self.on_commit(frame));
     }

@@ -2,6 +2,7 @@
 
 pub mod digest;
 mod frame;
+mod op;
 mod rejection;
 mod rows;
 mod seen;

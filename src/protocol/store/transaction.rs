@@ -88,19 +88,19 @@ impl Transaction {
     /// Its keys, each once.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<&Key> {
-        self.mentions().collect()
+        self.key_mentions().collect()
     }
 
     /// The bytes of its keys and values. Unlike in `size`, a key counts each time that a condition or a change mentions it.
     #[must_use]
     pub fn weight(&self) -> usize {
-        self.mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
+        self.key_mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
     }
 
     /// An estimate of the work that its keys cause, expressed in bytes. A key counts at every mention, and values do not count.
     #[doc(hidden)]
     pub fn cost(&self) -> usize {
-        self.mentions().count() * KEY_COST_BYTES
+        self.key_mentions().count() * KEY_COST_BYTES
     }
 
     /// Whether it exceeds the limits of a small transaction, and so needs protocol level 4 (`ProtocolLevel::LARGE_TRANSACTIONS`).
@@ -108,7 +108,7 @@ impl Transaction {
     pub fn is_large(&self) -> bool {
         let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;
         // The cheap estimate comes first. It counts a key at every mention, so it is never too low.
-        exceeds((self.mentions().count(), self.weight())) && exceeds(self.size())
+        exceeds((self.key_mentions().count(), self.weight())) && exceeds(self.size())
     }
 
     /// How many keys it has, and its bytes with each key counted once.
@@ -119,7 +119,7 @@ impl Transaction {
     }
 
     /// The keys of all conditions and changes, with repetitions.
-    fn mentions(&self) -> impl Iterator<Item = &Key> {
+    fn key_mentions(&self) -> impl Iterator<Item = &Key> {
         let changed = self.then.iter().chain(&self.otherwise).map(|(key, _)| key);
         self.when.iter().map(|(key, _)| key).chain(changed)
     }
@@ -252,9 +252,9 @@ mod tests {
         assert_eq!(invalid.outcomes[0].after, invalid.outcomes[0].before);
     }
 
-    /// The "earlier limits" are `SMALL_KEYS_MAX` and `SMALL_BYTES_MAX`. A key that is mentioned several times counts once.
+    /// The limits are `SMALL_KEYS_MAX` and `SMALL_BYTES_MAX`. A key that is mentioned several times counts once.
     #[test]
-    fn a_transaction_within_the_earlier_limits_is_not_large() {
+    fn a_transaction_within_the_small_limits_is_not_large() {
         let reads = |keys: usize| Transaction::read((0..1_024).map(|n| key(&(n % keys).to_string())));
         assert!(!reads(128).is_large() && reads(129).is_large());
         let puts = |bytes: usize| Transaction {

@@ -4,11 +4,12 @@
 //! on the row that its round has read from a quorum, and the HTTP and Redis front ends build their reply from the
 //! [`Outcome`].
 //!
-//! An update is a `Condition` and a `Change`. The file ends with `Op`, the put or delete that a change comes down to once it is evaluated.
+//! An update is a [`Condition`] and a [`Change`]. A row's version, `upd`, is normally the ballot of the round that wrote it.
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+pub use super::op::Op;
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Causes, Expiry, Value};
 
@@ -53,20 +54,22 @@ pub enum Condition {
     ValueIsNot(Value),
     /// The key has a value whose expiry matches this.
     Expires(ExpiryIs),
-    /// The key's last change, even a deletion, has a version below this one. The write then gets this version instead of
-    /// its round's ballot. So a local write that one node accepted earlier is ordered by its timestamp, and applied at
-    /// most once however often it is retried. The round's ballot must be above this version. This condition is never
-    /// sent to another node.
+    /// Marks a *local write*: one that this node accepted earlier without a quorum, and gave this version. It has two effects:
+    ///
+    /// - The condition holds if the key's last change, even a deletion, has a version below this one.
+    /// - The write keeps this version, instead of getting its round's ballot. That ballot must be higher.
+    ///
+    /// So local writes are ordered by their timestamps, and each is applied at most once. This condition is never sent to another node.
     #[serde(skip)]
     Below(Ballot),
 }
 
-/// When a value expires, compared with a time.
+/// A condition on when a value expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ExpiryIs {
-    /// Never.
+    /// It has no expiry.
     Never,
-    /// At some time.
+    /// It has an expiry, whenever that is.
     Ever,
     /// Before this time.
     Before(Expiry),
@@ -78,7 +81,7 @@ pub enum ExpiryIs {
 
 impl ExpiryIs {
     /// Whether a value with this expiry (`None` for never) matches.
-    fn is_of(self, expires: Option<Expiry>) -> bool {
+    fn matches(self, expires: Option<Expiry>) -> bool {
         match self {
             Self::Never => expires.is_none(),
             Self::Ever => expires.is_some(),
@@ -90,7 +93,8 @@ impl ExpiryIs {
 }
 
 impl Condition {
-    fn holds(&self, row: Option<&Row>, version: Ballot) -> bool {
+    /// `last_version` is that of the key's last change, even a deletion.
+    fn holds(&self, row: Option<&Row>, last_version: Ballot) -> bool {
         match self {
             Self::Always => true,
             Self::Absent => row.is_none(),
@@ -105,8 +109,8 @@ impl Condition {
             Self::ValueIsNot(value) => {
                 row.is_none_or(|row| !row.value.is_collection() && row.value.as_bytes() != value.as_bytes())
             }
-            Self::Expires(expiry) => row.is_some_and(|row| expiry.is_of(row.value.expires())),
-            Self::Below(upd) => version < *upd,
+            Self::Expires(expiry) => row.is_some_and(|row| expiry.matches(row.value.expires())),
+            Self::Below(upd) => last_version < *upd,
         }
     }
 }
@@ -256,14 +260,17 @@ impl Update {
         Self::always(Change::Del)
     }
 
-    /// A read that completes only once the key's chosen record has at least this `ballot`. If the record is older, it is chosen again at
-    /// a new ballot. No other read has a condition, so `UpdIs` is used here to carry the ballot, which `least` returns.
+    /// A read that completes only once the key's chosen record is at or above `ballot`. If the record is older, it is chosen again at a new
+    /// ballot. This is for the protocol's own use, which needs that effect and no verdict.
+    ///
+    /// The ballot travels in an `UpdIs` condition, since no other read has a condition. So the verdict is usually `ConditionFailed`, and
+    /// means nothing. The rows in the outcome are right.
     #[must_use]
     pub fn read_above(ballot: Ballot) -> Self {
         Self { condition: Condition::UpdIs(ballot), change: Change::Read }
     }
 
-    /// The lowest ballot that the chosen record must have before this update is answered.
+    /// The least ballot that the chosen record must have before this update is answered: that of [`Update::read_above`], or else zero.
     #[must_use]
     pub fn least(&self) -> Ballot {
         match (&self.condition, &self.change) {
@@ -294,7 +301,7 @@ impl Update {
         self.change == Change::Read
     }
 
-    /// The update's own fixed version, if it has one. Otherwise the round assigns the version.
+    /// The version that a local write keeps in every round (see [`Condition::Below`]). `None` for any other update.
     #[must_use]
     pub fn kept_version(&self) -> Option<Ballot> {
         match self.condition {
@@ -309,22 +316,28 @@ impl Update {
         self.kept_version().unwrap_or(ballot)
     }
 
-    /// Evaluates the update on `before`. `version` is that of the key's last change, even a deletion. A write in the round
-    /// of `ballot` gets the version that [`Update::version`] returns. No value grows beyond `value_bytes_max`. A value
-    /// that has expired by the time of `ballot` counts as absent (rule 15 of docs/protocol.md).
+    /// Evaluates the update on the row `before`, in the round of `ballot`. `last_version` is that of the key's last change, even a
+    /// deletion. No value grows beyond `value_bytes_max`. A value that has expired by the time of `ballot` counts as absent (rule 15 of
+    /// docs/protocol.md).
     #[must_use]
-    pub fn evaluate(&self, before: Option<Row>, version: Ballot, ballot: Ballot, value_bytes_max: usize) -> Outcome {
+    pub fn evaluate(
+        &self,
+        before: Option<Row>,
+        last_version: Ballot,
+        ballot: Ballot,
+        value_bytes_max: usize,
+    ) -> Outcome {
         let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
         let unwritten = |verdict, before: Option<Row>| Outcome { verdict, after: before.clone(), before };
-        if !self.condition.holds(before.as_ref(), version) {
+        if !self.condition.holds(before.as_ref(), last_version) {
             return unwritten(Verdict::ConditionFailed, before);
         }
-        let upd = self.version(ballot);
+        let new_version = self.version(ballot);
         let current = before.as_ref().map_or(&[][..], |row| row.value.as_bytes());
         let expires = before.as_ref().and_then(|row| row.value.expires());
         let value = match &self.change {
             Change::Read => return unwritten(Verdict::Unchanged, before),
-            // A deletion with its own version still leaves a tombstone, because an older write may yet arrive.
+            // Deleting an absent key writes nothing. Only a local write leaves a tombstone even then, since an older one may yet arrive.
             Change::Del if before.is_none() && self.kept_version().is_none() => {
                 return unwritten(Verdict::Unchanged, before);
             }
@@ -348,7 +361,7 @@ impl Update {
             Change::Add(by) => add(before.is_some().then_some(current), *by).map(|value| value.expiring(expires)),
         };
         match value {
-            Ok(value) => Outcome { verdict: Verdict::Written, before, after: Some(Row { value, upd }) },
+            Ok(value) => Outcome { verdict: Verdict::Written, before, after: Some(Row { value, upd: new_version }) },
             Err(why) => unwritten(Verdict::Invalid(why), before),
         }
     }
@@ -377,39 +390,11 @@ fn integer(bytes: &[u8]) -> Result<i64, InvalidChange> {
     if number.to_string() == text { Ok(number) } else { Err(InvalidChange::NotAnInteger) }
 }
 
-/// What a frame does to its key.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Op {
-    /// The key has this value from now on.
-    #[serde(rename = "p")]
-    Put(Value),
-    /// Deletes the key and leaves a tombstone.
-    #[serde(rename = "d")]
-    Del,
-}
-
-impl Op {
-    /// Bytes of its value.
-    #[must_use]
-    pub fn weight(&self) -> usize {
-        self.value().map_or(0, |value| value.as_bytes().len())
-    }
-
-    /// The value that the key has after this.
-    #[must_use]
-    pub fn value(&self) -> Option<&Value> {
-        match self {
-            Self::Put(value) => Some(value),
-            Self::Del => None,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MAX: usize = 8;
+    const VALUE_LIMIT: usize = 8;
 
     fn row(value: &'static str, upd: i64) -> Row {
         Row { value: Value::from(value), upd: Ballot(upd) }
@@ -418,7 +403,7 @@ mod tests {
     /// Evaluates the update in a round with ballot 9, so whatever it writes has version 9.
     fn run(update: &Update, before: Option<Row>) -> Outcome {
         let version = before.as_ref().map_or(Ballot::ZERO, |row| row.upd);
-        update.evaluate(before, version, Ballot(9), MAX)
+        update.evaluate(before, version, Ballot(9), VALUE_LIMIT)
     }
 
     #[test]
@@ -461,7 +446,7 @@ mod tests {
 
     /// A write that needs no quorum is applied whatever the key holds, so its condition would be ignored.
     #[test]
-    fn what_has_a_condition_is_not_blind() {
+    fn only_an_unconditional_put_or_delete_is_blind() {
         let put = Update::put(Value::from("v"));
         assert_eq!((put.blind(), Update::del().blind()), (Some(Op::Put(Value::from("v"))), Some(Op::Del)));
         assert_eq!(Update { condition: Condition::Absent, ..put }.blind(), None);
@@ -498,15 +483,13 @@ mod tests {
             (Some(row("late", 5)), 5, false),
             (Some(row("x", 6)), 6, false),
         ] {
-            let outcome = put.evaluate(before.clone(), Ballot(version), Ballot(9), MAX);
+            let outcome = put.evaluate(before.clone(), Ballot(version), Ballot(9), VALUE_LIMIT);
             assert_eq!(outcome.verdict == Verdict::Written, written, "{before:?} at {version}");
             assert_eq!(outcome.after, if written { Some(row("late", 5)) } else { before });
         }
-        // `Condition::Below` cannot be serialized, so it never reaches another node.
-        assert!(rmp_serde::to_vec_named(&put).is_err(), "it is for this node alone to say");
-        // A late deletion of an absent key still writes a tombstone.
-        let del = late(Change::Del).evaluate(None, Ballot(4), Ballot(9), MAX);
-        assert_eq!(del.verdict, Verdict::Written, "a deletion of nothing is remembered");
+        assert!(rmp_serde::to_vec_named(&put).is_err(), "`Condition::Below` must not be sent to another node");
+        let del = late(Change::Del).evaluate(None, Ballot(4), Ballot(9), VALUE_LIMIT);
+        assert_eq!(del.verdict, Verdict::Written, "a late deletion of an absent key still writes a tombstone");
     }
 
     #[test]
@@ -564,6 +547,9 @@ mod tests {
     fn a_value_cannot_grow_past_its_limit() {
         let append = Update::always(Change::Append(Value::from("12345")));
         assert_eq!(run(&append, Some(row("abc", 1))).after.unwrap().value, Value::from("abc12345"));
-        assert_eq!(run(&append, Some(row("abcd", 1))).verdict, Verdict::Invalid(InvalidChange::TooLarge { max: MAX }));
+        assert_eq!(
+            run(&append, Some(row("abcd", 1))).verdict,
+            Verdict::Invalid(InvalidChange::TooLarge { max: VALUE_LIMIT })
+        );
     }
 }
