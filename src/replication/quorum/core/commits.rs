@@ -1,15 +1,15 @@
 //! The commit path: how a chosen record becomes durable and visible. Other effects that wait for the journal take the same path.
 //!
-//! 1. `learn` or `install` journals the record, and gets a *sealed* effect: one that is held back until those entries are durable.
-//! 2. `take` holds the effect until the journal has been synced, and `effect` then carries it out.
+//! 1. `commit_own_record` or `install_record` journals the record, and gets a *sealed* effect: one that depends on those entries.
+//! 2. `run_when_durable` holds the effect until the journal has been synced, and `run_effect` then carries it out.
 //! 3. `publish` hands the record to the store, which makes it visible to reads.
-//! 4. `committed` notifies all that waited: the configuration, background tasks, peers that asked for the record (*pulls*), and clients.
+//! 4. `notify_waiters` informs all that waited: the configuration, background tasks, peers that asked for the record (*pulls*), and
+//!    clients.
 //!
 //! `stored` is the key's current row. A *gap* is a part of a transaction that this copy lacks.
 
-use super::bundles::step;
 use super::effect::Group;
-use super::{Core, Effect};
+use super::{Core, Effect, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
 use crate::replication::Decision;
@@ -18,69 +18,74 @@ use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
 
 impl Core {
-    /// Commits a chosen record. If this node has voted for it, only the commit is journalled. Otherwise `install` journals the record.
-    pub(super) fn learn(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
+    /// Commits a record that this node's proposer got chosen. If this node has voted for it, only the commit has to be journalled.
+    pub(super) fn commit_own_record(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
         match self.rounds.on_commit(address, record.ballot, stored) {
-            Learned::Commit(commit) => self.take_commit(now, commit, stored),
+            Learned::Commit(commit) => self.commit_when_durable(now, commit, stored),
+            // `Known` may only mean that a newer vote has replaced this one. The record is then still needed, as its clients wait for it.
             Learned::Known | Learned::Missing => {
-                self.install(now, address, record, stored);
+                self.install_record(now, address, record, stored);
             }
         }
     }
 
     /// Journals and commits a chosen record without a vote for it here. Returns false if it is already here.
-    pub(super) fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
-        let settled = self.rounds.acceptor().known_beneath(address, record.ballot).cloned().and_then(|bundle| {
-            // The record builds on a chosen bundle that still has a write intent on the key. Apply that bundle first, to avoid a gap,
-            // and read the row again.
-            self.on_settled(now, bundle, None);
-            self.files.stored(address).ok()?
-        });
-        let stored = settled.as_ref().unwrap_or(stored);
-        let commit = self.rounds.install(now, address, record, stored, &self.files);
-        commit.map(|commit| self.take(now, commit)).is_some()
+    pub(super) fn install_record(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
+        let mut reloaded = None;
+        // The record may build on a chosen bundle that is not committed here yet. Commit that first, to avoid a gap.
+        if let Some(bundle) = self.rounds.chosen_bundle_below(address, record.ballot).cloned() {
+            self.commit_bundle(now, bundle, None);
+            reloaded = self.files.stored(address).ok().flatten();
+        }
+        let stored = reloaded.as_ref().unwrap_or(stored);
+        let Some(commit) = self.rounds.install_record(now, address, record, stored, &self.files) else { return false };
+        self.run_when_durable(now, commit);
+        true
     }
 
-    /// `take` for the commit of one record, which replaces the row `stored`.
-    pub(super) fn take_commit(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
+    /// Makes one record visible once its journal entries are durable. It replaces the row `stored`.
+    pub(super) fn commit_when_durable(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
         let sealed = self.rounds.seal_commit(commit, stored, &self.files);
-        self.take(now, sealed);
+        self.run_when_durable(now, sealed);
     }
 
     /// Carries out a *sealed* effect, one that depends on journal entries: now if they are durable, otherwise once they are.
-    pub(super) fn take(&mut self, now: Now, sealed: Sealed<Effect>) {
-        if let Some(effect) = self.rounds.hold(sealed) {
-            self.effect(now, effect);
+    pub(super) fn run_when_durable(&mut self, now: Now, sealed: Sealed<Effect>) {
+        if let Some(effect) = self.rounds.release_or_hold(sealed) {
+            self.run_effect(now, effect);
         }
     }
 
-    pub(super) fn effect(&mut self, now: Now, effect: Effect) {
+    pub(super) fn run_effect(&mut self, now: Now, effect: Effect) {
         // A message of a round must not leave once the epoch has changed.
         if effect.is_stale(self.members.epoch()) {
             return;
         }
         match effect {
-            Effect::Send { to, message, .. } => match self.rounds.acceptor().check_leaving(&message) {
+            Effect::Send { to, message, .. } => match self.rounds.check_outgoing(&message) {
                 Ok(()) => self.members.send(now, to, message),
-                Err(broken) => self.broken(&broken),
+                Err(broken) => self.on_rule_violation(&broken),
             },
-            Effect::SendBundle { to, message, patched, .. } => {
-                match self.rounds.acceptor().check_bundle_leaving(&message) {
-                    Ok(()) => self.members.send_patched_bundle(now, to, message, patched.as_ref()),
-                    Err(broken) => self.broken(&broken),
-                }
-            }
+            Effect::SendBundle { to, message, patched, .. } => match self.rounds.check_outgoing_bundle(&message) {
+                Ok(()) => self.members.send_patched_bundle(now, to, message, patched.as_ref()),
+                Err(broken) => self.on_rule_violation(&broken),
+            },
             Effect::Commit(commit) => {
                 self.publish(&commit);
-                self.committed(now, &commit);
+                self.notify_waiters(now, &commit);
             }
-            Effect::Together(group) => {
-                // `step` runs the closure here. If the cost is high, another thread serves the other async tasks meanwhile.
-                step(group.commits.len() * KEY_COST_BYTES, move || self.commit_together(now, &group));
+            Effect::CommitGroup(group) => {
+                block_in_place_if_costly(group.commits.len() * KEY_COST_BYTES, move || {
+                    self.commit_together(now, &group)
+                });
             }
-            Effect::Answer(id, transacted) => self.requests.answer(now, id, Decision::Accept(transacted)),
-            Effect::Accepted(accepted) => self.requests.accepted(now, accepted, &mut self.members, &mut self.files),
-            Effect::Done(done) => {
+            Effect::ReplyToTransaction(id, transacted) => {
+                self.requests.reply_to_transaction(now, id, Decision::Accept(transacted));
+            }
+            Effect::LocalWrite(write) => {
+                self.requests.on_local_write_durable(now, write, &mut self.members, &mut self.files);
+            }
+            Effect::Notify(done) => {
                 // The background task that waited for this may have ended.
                 let _ = done.send(());
             }
@@ -98,18 +103,18 @@ impl Core {
         group.commits.iter().for_each(|commit| self.requests.on_chosen(commit));
         self.files.publish_together(&group.commits);
         self.rounds.close_gaps(group);
-        group.commits.iter().for_each(|commit| self.committed(now, commit));
+        group.commits.iter().for_each(|commit| self.notify_waiters(now, commit));
     }
 
     /// Notifies everything that waited for a record that has become visible.
-    fn committed(&mut self, now: Now, commit: &Commit) {
+    fn notify_waiters(&mut self, now: Now, commit: &Commit) {
         let Commit { address, record } = commit;
         self.rounds.on_visible(commit);
-        if let Some(membership) = self.members.see_configuration(address, record) {
-            self.install_configuration(now, membership);
+        if let Some(membership) = self.members.adopt_configuration_row(address, record) {
+            self.switch_configuration(now, membership);
         }
         let Self { files, rounds, members, requests, .. } = self;
-        rounds.settled(address, record.ballot, files);
+        rounds.mark_settled(address, record.ballot, files);
         for to in rounds.take_pulls(address, record.ballot) {
             members.send(now, to, Message { address: address.clone(), body: Body::Chosen { record: record.clone() } });
         }
@@ -118,15 +123,15 @@ impl Core {
 
     /// Switches to a newer configuration. The configuration is stored in an ordinary register, and takes effect on a node once it
     /// is chosen and on that node's disk.
-    fn install_configuration(&mut self, now: Now, membership: Membership) {
+    fn switch_configuration(&mut self, now: Now, membership: Membership) {
         let Self { files, rounds, members, requests, .. } = self;
-        let former = members.begin_install(now, membership, rounds);
+        let former = members.begin_switch(now, membership, rounds);
         members.enforce_protocol_level(files);
-        // `meet_members` returns the peers that are members no more. Updates that were forwarded to them end with an unknown outcome.
-        for gone in members.meet_members(now, rounds, files) {
-            requests.home_lost(now, gone, members, rounds, files);
+        // Updates that were forwarded to peers that are members no more end with an unknown outcome.
+        for former_member in members.update_peers(now, rounds, files) {
+            requests.on_home_lost(now, former_member, members, rounds, files);
         }
-        for (node, batch) in members.end_install(now, &former, rounds, files) {
+        for (node, batch) in members.finish_switch(now, &former, rounds, files) {
             // The sender may have got its slot with this configuration.
             if let Some(from) = self.members.slot_of(&node) {
                 self.on_batch(now, from, batch);

@@ -1,5 +1,5 @@
-//! Effects that may have to wait for the journal. A part of the core returns an effect *sealed*, and `Core` carries it
-//! out once the journal entries that it depends on are durable.
+//! Effects that may have to wait for the journal. A part of the core returns an effect *sealed*: together with the journal position that it
+//! depends on. `Core` carries it out once the journal is durable up to there.
 
 use std::sync::Arc;
 
@@ -20,18 +20,19 @@ pub(super) enum Effect {
     /// Makes a chosen record visible.
     Commit(Commit),
     /// Makes several chosen records visible atomically.
-    Together(Group),
+    CommitGroup(Group),
     /// Answers the client of a transaction.
-    Answer(OpId, Transacted),
+    ReplyToTransaction(OpId, Transacted),
     /// Makes a local write visible, and answers its client.
-    Accepted(AcceptedWrite),
-    /// Notifies a helper task that all earlier effects are durable and visible.
-    Done(oneshot::Sender<()>),
+    LocalWrite(JournalledWrite),
+    /// Notifies a background task that all earlier effects are durable and visible.
+    Notify(oneshot::Sender<()>),
 }
 
 impl Effect {
     /// True for a vote, or a request for one, of another epoch than `current`: it is not sent.
     pub(super) fn is_stale(&self, current: u64) -> bool {
+        // `is_of_epoch` holds for the kinds of message that are valid only in one epoch.
         match self {
             Self::Send { epoch, message, .. } => message.body.is_of_epoch() && *epoch != current,
             Self::SendBundle { epoch, message, .. } => message.is_of_epoch() && *epoch != current,
@@ -40,22 +41,24 @@ impl Effect {
     }
 }
 
-/// Chosen records of one shard that become visible at one moment.
+/// Chosen records of one shard that become visible at one moment: a single record, or a transaction's bundle.
+///
+/// Commits can arrive out of order. If a record builds on a transaction that has not arrived here, the copy has a *gap*: it shows only part
+/// of that transaction (`rounds/gaps.rs`).
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) shard: ShardId,
     pub(super) commits: Vec<Commit>,
-    /// The ballots of the rounds that voted on this group's bundle. All their records arrive with this group, so a record that builds on
-    /// one of them leaves no gap. Empty for a single record.
-    pub(super) whole: Vec<Ballot>,
-    /// A commit may build on a transaction that has not arrived here. The copy would then have a *gap*: it would hold only part of that
-    /// transaction (`rounds/gaps.rs`).
+    /// The ballots of the rounds that voted on this bundle. The group has all records of those rounds, so it closes the gaps that wait for
+    /// them. Empty for a single record.
+    pub(super) complete_rounds: Vec<Ballot>,
+    /// One of the commits may build on a transaction that has not arrived here.
     pub(super) may_leave_gap: bool,
 }
 
 /// A local write that waits for the journal.
 #[derive(Debug)]
-pub(super) struct AcceptedWrite {
+pub(super) struct JournalledWrite {
     pub(super) address: Address,
     pub(super) write: LocalWrite,
     /// The key's visible row before this write.

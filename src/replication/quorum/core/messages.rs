@@ -1,14 +1,14 @@
 //! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the code that
-//! commits them, and forwarded updates to `requests`, which tracks clients' updates.
+//! commits them, and forwarded updates to `requests`.
 //!
-//! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's
-//! row (`stored`) and continue in `on_message`. `ask` is the other direction: it sends this node's own requests.
+//! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's row
+//! (`stored`), and continue in `on_message_with_row`. `send_request` is the other direction.
 //!
-//! `from` and `to` are *slots*, members' numbers in the configuration. `observe` shows a ballot to this node's proposer, so that its own
-//! can be higher. `take` carries out an effect once its journal entries are durable. `broken` stops voting, as a rule was violated.
-//! `note_missed` records that a chosen record was skipped, so that a later comparison of rows fetches it.
+//! `from` and `to` are slots. To *observe* a ballot is to show it to this node's proposer, so that its own ballots are higher.
 
-use super::members::IS_FULL;
+use bytes::Bytes;
+
+use super::members::DISK_FULL_NOTICE;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::messagepack;
@@ -29,36 +29,46 @@ impl Core {
                 self.rounds.on_peer_down(&node);
                 let Some(slot) = self.members.on_down(&node) else { return };
                 // Updates that were forwarded to this peer end as unknown. Commits that it was sending to observers may be lost.
-                self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
+                self.requests.on_home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
                 self.members.repair_after_loss_of(now, slot);
             }
-            // The enclosure, if there is one, holds the batch's delta-compressed messages.
-            Event::Message { node, message } => match patch::open(&message) {
-                Ok((enclosure, mut batch)) => {
-                    let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
-                    match self.members.slot_of(&node) {
-                        Some(from) => {
-                            if let Some(enclosure) = &enclosure {
-                                self.on_enclosure(now, from, enclosure, &mut batch);
-                            }
-                            self.on_batch(now, from, batch);
-                        }
-                        None => self.on_non_member(now, &node, batch),
-                    }
-                    // An empty batch may be followed by a second value: messages to relay, or a clock reading.
-                    if is_empty && enclosure.is_none() {
-                        match messagepack::decode_second(&message).zip(self.members.slot_of(&node)) {
-                            Some((relayed, from)) => self.members.relay(now, from, relayed),
-                            None => self.members.on_reading(&node, &message, &mut self.rounds),
-                        }
-                    }
+            Event::Message { node, message } => self.on_peer_message(now, &node, &message),
+        }
+    }
+
+    /// Decodes and handles what a peer has sent: a batch, with optional patches (delta-compressed messages) or an optional trailer.
+    fn on_peer_message(&mut self, now: Now, node: &NodeId, bytes: &Bytes) {
+        let (patches, mut batch) = match patch::open(bytes) {
+            Ok(decoded) => decoded,
+            Err(malformed) => {
+                self.metrics.malformed.increment(1);
+                return tracing::warn!(peer = %node, %malformed, "a batch was dropped");
+            }
+        };
+        let may_have_trailer = batch.messages.is_empty() && batch.bundles.is_empty() && patches.is_none();
+        match self.members.slot_of(node) {
+            Some(from) => {
+                if let Some(patches) = &patches {
+                    self.expand_patches(now, from, patches, &mut batch);
                 }
-                Err(malformed) => {
-                    self.metrics.malformed.increment(1);
-                    tracing::warn!(peer = %node, %malformed, "a batch was dropped");
-                }
-            },
+                self.on_batch(now, from, batch);
+            }
+            None => self.on_non_member(now, node, batch),
+        }
+        if may_have_trailer {
+            self.on_trailer(now, node, bytes);
+        }
+    }
+
+    /// Handles the second value that may follow an empty batch: a member's messages to relay, or a clock reading.
+    fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
+        if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
+            && let Some(from) = self.members.slot_of(node)
+        {
+            self.members.relay_for_observer(now, from, to_relay);
+        } else {
+            self.members.on_clock_reading(node, bytes, &mut self.rounds);
         }
     }
 
@@ -70,8 +80,7 @@ impl Core {
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;
         }
-        // Note whether the peer's votes come in time. A peer whose votes are too late to count gets its requests in larger batches.
-        self.members.judge_promptness(from, &batch.messages, &self.rounds);
+        self.members.update_lagging(from, &batch.messages, &self.rounds);
         let mut bundles = batch.bundles.into_iter().peekable();
         for message in batch.messages {
             // A batch has separate lists for single keys and for bundles. Take the bundles with lower ballots before a chosen record: it
@@ -90,46 +99,45 @@ impl Core {
 
     /// Handles a batch from a node that is not a known member. It may carry the configuration that makes the sender one.
     fn on_non_member(&mut self, now: Now, node: &NodeId, batch: Batch) {
-        self.members.see_epoch(now, node, batch.epoch);
+        self.members.reconcile_epoch(now, node, batch.epoch);
         for Message { address, body } in batch.messages {
             if let Body::Chosen { record } = body
                 && self.members.is_configuration(&address)
             {
-                self.run(now, Task::Install(address, record));
+                self.run_task(now, Task::Install(address, record));
             }
         }
     }
 
     /// Sends a request to every replica of the shard, including this node. This node votes at once if `stored` has the key's row.
-    pub(super) fn ask(&mut self, now: Now, ballot: Ballot, question: &Message, stored: Option<&Stored>) {
+    pub(super) fn send_request(&mut self, now: Now, ballot: Ballot, request: &Message, stored: Option<&Stored>) {
         let (me, epoch) = (self.members.me(), self.members.epoch());
-        // A read promises nothing and its number never becomes a ballot, so it need not wait for the disk.
-        let is_read = matches!(question.body, Body::Read { .. });
+        // A read promises nothing, and uses `ballot` only as the ID of its request. So it need not wait for the disk.
+        let is_read = matches!(request.body, Body::Read { .. });
         // This node has lost its slot, so rounds that began under that slot are abandoned.
         if me.is_none() && !is_read {
             return;
         }
-        self.trace_question(now, &question.address.shard, || RoundMessage::of_key(question));
-        let electors = self.rounds.proposer().electors(&question.address.shard);
+        self.trace_request(now, &request.address.shard, || RoundMessage::of_key(request));
+        let replica_set = self.rounds.replica_set(&request.address.shard);
         if !is_read {
-            // Make sure that a majority is asked without the delay that lagging replicas get.
-            self.members.keep_majority_prompt(&electors);
+            self.members.ensure_prompt_majority(&replica_set);
         }
         // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
-        let may_leave = is_read || ballot <= self.rounds.acceptor().ceiling();
-        if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
-            return self.broken(&broken);
+        let may_send_now = is_read || ballot <= self.rounds.acceptor().ceiling();
+        if may_send_now && let Err(broken) = self.rounds.check_outgoing(request) {
+            return self.on_rule_violation(&broken);
         }
         // A delta-compressed form of the request, for the peers that can use it.
-        let patched = may_leave.then(|| self.patch_question(question, stored)).flatten();
-        for &to in &electors.replicas {
-            let message = question.clone();
-            if !may_leave {
-                let sealed = self.rounds.after_ceiling(now, ballot, Effect::Send { epoch, to, message });
-                self.take(now, sealed);
+        let patched = may_send_now.then(|| self.patch_request(request, stored)).flatten();
+        for &to in &replica_set.replicas {
+            let message = request.clone();
+            if !may_send_now {
+                let sealed = self.rounds.seal_until_ceiling_covers(now, ballot, Effect::Send { epoch, to, message });
+                self.run_when_durable(now, sealed);
             } else if let Some(stored) = stored.filter(|_| me == Some(to)) {
                 if !is_read {
-                    self.rounds.observe(now, ballot);
+                    self.rounds.observe_ballot(now, ballot);
                 }
                 self.vote(now, to, message, stored);
             } else {
@@ -144,29 +152,29 @@ impl Core {
         | Body::Accept { record: Record { ballot, .. }, .. }
         | Body::Commit { ballot } = message.body
         {
-            self.rounds.observe(now, ballot);
+            self.rounds.observe_ballot(now, ballot);
         }
         let voted = match message.body {
             // Not the answer to a round: the peer announces that its disk is full.
-            Body::Refused { .. } if message.body == IS_FULL => return self.members.on_peer_full(now, from),
+            Body::Refused { .. } if message.body == DISK_FULL_NOTICE => return self.members.on_peer_full(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
             Body::Refused { .. } => {
-                self.members.ask_all_promptly();
+                // After a refusal every replica's vote may be needed, so no request is delayed any more.
+                self.members.clear_lagging();
                 None
             }
-            // The answer to a `Read`, which is not a vote.
+            // The answer to a `Read`. It is not a vote.
             Body::Held { .. } => None,
-            _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
+            _ => return self.run_task(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
-        self.trace_answer(from, || RoundMessage::of_key(&message));
-        // Only the answers of nodes that vote count.
-        if self.members.admit_answer(now, from, voted) {
+        self.trace_vote(from, || RoundMessage::of_key(&message));
+        if self.members.count_answer(now, from, voted) {
             self.rounds.on_answer(now, from, message);
         }
     }
 
     /// Handles a message other than an answer, now that its key's row is known.
-    pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
+    pub(super) fn on_message_with_row(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         match message.body {
             Body::Prepare { .. } | Body::Accept { .. } | Body::Read { .. } => self.vote(now, from, message, stored),
             Body::Commit { ballot } => self.on_commit(now, from, message.address, ballot, stored),
@@ -176,21 +184,23 @@ impl Core {
                     self.members.send(now, from, answer);
                 }
             }
-            Body::Chosen { .. } if !self.wants(&message.address) => {}
+            Body::Chosen { .. } if !self.wants_records(&message.address) => {}
             Body::Chosen { record } => {
                 if !self.gets_all_commits(&message.address.shard) {
-                    // A copy may get the record without an earlier Commit, so observe its ballot here.
-                    self.rounds.observe(now, record.ballot);
+                    // A node that is no replica may get the record without an earlier Commit, so observe its ballot here.
+                    self.rounds.observe_ballot(now, record.ballot);
                 }
-                if self.rounds.has_capacity(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
-                    self.install(now, &message.address, record, stored);
+                if self.rounds.can_store_records(&self.files)
+                    && self.files.has_space_for(&message.address.shard, [&record.op])
+                {
+                    self.install_record(now, &message.address, record, stored);
                 } else {
-                    self.files.note_missed();
+                    self.files.mark_record_dropped();
                 }
             }
             // Another node forwards its client's update to this one, the key's home.
             Body::Propose { .. } => {
-                self.requests.propose_for(now, from, message, &mut self.members, &mut self.rounds, &self.files);
+                self.requests.on_forwarded_update(now, from, message, &mut self.members, &mut self.rounds, &self.files);
             }
             // The home's answer to an update that this node forwarded. The client must be able to read its write here, so the answer is
             // withheld until the record of `ballot` is visible.
@@ -200,9 +210,9 @@ impl Core {
                     // The home may not know yet that this node follows the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
                 }
-                match self.requests.decided_at_home(id, decision, &mut self.rounds) {
-                    Some(decision) if is_visible => self.decide(now, id, decision, ballot),
-                    Some(decision) => self.requests.withhold(address, ballot, vec![(id, decision)]),
+                match self.requests.on_home_decision(id, decision, &mut self.rounds) {
+                    Some(decision) if is_visible => self.reply_to_update(now, id, decision, ballot),
+                    Some(decision) => self.requests.withhold_until_visible(address, ballot, vec![(id, decision)]),
                     None => {}
                 }
             }
@@ -212,64 +222,70 @@ impl Core {
 
     /// Lets the acceptor answer, unless another part of the core has a reason to refuse.
     fn vote(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
+        if let Some((ballot, why)) = self.refusal(&message) {
+            let body = Body::Refused { ballot, above: Ballot::ZERO, why };
+            return self.members.send(now, from, Message { address: message.address, body });
+        }
+        match &message.body {
+            Body::Read { .. } if self.members.active_slot().is_none() => return,
+            Body::Accept { record, .. } if self.members.me() == Some(from) => {
+                self.members.mark_urgent_if_waking(record, stored);
+            }
+            _ => {}
+        }
+        let epoch = self.members.epoch();
+        match self.rounds.vote(now, message, stored) {
+            Ok(Some(answer)) => {
+                self.run_when_durable(now, answer.map(|message| Effect::Send { epoch, to: from, message }));
+            }
+            Ok(None) => {}
+            Err(broken) => self.on_rule_violation(&broken),
+        }
+    }
+
+    /// The request's ballot and the reason, if this node refuses it without asking its acceptor.
+    fn refusal(&self, request: &Message) -> Option<(Ballot, Refusal)> {
         let Self { files, rounds, members, .. } = self;
-        let Address { shard, key } = &message.address;
-        // `Full`: no space for the value. `Bundled`: a transaction has claimed (reserved) the key. `Barred`: the shard's file is lost.
-        let refused = match &message.body {
-            Body::Accept { record, .. } if !members.may_vote_for(shard, [&record.op], rounds, files) => {
+        let Address { shard, key } = &request.address;
+        match &request.body {
+            Body::Accept { record, .. } if !members.has_space_to_vote(shard, [&record.op], rounds, files) => {
                 Some((record.ballot, Refusal::Full))
             }
+            // A transaction has reserved the key.
             Body::Prepare { ballot, .. } if rounds.is_claimed(shard, std::slice::from_ref(key), *ballot) => {
                 Some((*ballot, Refusal::Bundled))
             }
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
-                let is_new = matches!(&message.body, Body::Accept { record, .. } if record.is_new_value());
-                rounds.refusal(members.active_slot(), shard, is_new, files).map(|why| (*ballot, why))
+                let is_new_value = matches!(&request.body, Body::Accept { record, .. } if record.is_new_value());
+                rounds.reason_to_refuse(members.active_slot(), shard, is_new_value, files).map(|why| (*ballot, why))
             }
+            // The shard's file is lost.
             Body::Read { round, .. } if rounds.acceptor().has_lost(shard) => Some((*round, Refusal::Barred)),
-            Body::Read { .. } if members.active_slot().is_none() => return,
             _ => None,
-        };
-        if let Some((ballot, why)) = refused {
-            let body = Body::Refused { ballot, above: Ballot::ZERO, why };
-            return members.send(now, from, Message { address: message.address, body });
-        }
-        if let Body::Accept { record, .. } = &message.body
-            && members.me() == Some(from)
-        {
-            // Send without delay if blocked clients on other nodes may be waiting for this write.
-            members.hurry_for(record, stored);
-        }
-        let epoch = members.epoch();
-        match rounds.vote(now, message, stored) {
-            Ok(Some(answer)) => self.take(now, answer.map(|message| Effect::Send { epoch, to: from, message })),
-            Ok(None) => {}
-            Err(broken) => self.broken(&broken),
         }
     }
 
     /// Handles the notice that the record of this ballot is chosen. If this node lacks the record, it pulls it from the sender.
     fn on_commit(&mut self, now: Now, from: usize, address: Address, ballot: Ballot, stored: &Stored) {
-        if !self.wants(&address) {
+        if !self.wants_records(&address) {
             return;
         }
-        // The shard's home relays the commit of an observer whose version is too old to ask for a relay.
-        self.members.pass_on(now, from, &address, ballot);
+        self.members.relay_commit_as_home(now, from, &address, ballot);
         match self.rounds.on_commit(&address, ballot, stored) {
             Learned::Known => {}
-            Learned::Commit(commit) => self.take_commit(now, commit, stored),
+            Learned::Commit(commit) => self.commit_when_durable(now, commit, stored),
             // Records that cannot be stored must not pile up in memory either.
-            Learned::Missing if !self.rounds.has_capacity(&self.files) => self.files.note_missed(),
+            Learned::Missing if !self.rounds.can_store_records(&self.files) => self.files.mark_record_dropped(),
             // The record may be a deletion, but without a local row it would free nothing.
-            Learned::Missing if stored.row.is_none() && self.files.is_exhausted(&address.shard) => {
-                self.files.note_missed();
+            Learned::Missing if stored.row.is_none() && self.files.refuses_peer_values(&address.shard) => {
+                self.files.mark_record_dropped();
             }
             Learned::Missing => self.members.send(now, from, Message { address, body: Body::Pull { ballot } }),
         }
     }
 
     /// Whether to store records chosen for this address. The sender may not know yet that the shard is no longer used here.
-    fn wants(&self, address: &Address) -> bool {
+    fn wants_records(&self, address: &Address) -> bool {
         // An observer that is leaving ignores the configuration that removes it. So its disk keeps its slot, and it accepts local writes if
         // it restarts without peers.
         if self.requests.is_leaving() && self.members.is_configuration(address) {

@@ -19,9 +19,11 @@
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, and `traces` only observes.
 //!
-//! A *register* is the Paxos state of one key. A *sealed* effect is held back until the journal entries that it depends on are on disk.
-//! A *fenced* node must not vote, for example because its disk failed or lost data. A copy of a shard is *inconsistent* while it may hold
-//! only part of a transaction. The *outbox* holds the local writes that wait for a quorum.
+//! - A *register* is the Paxos state of one key.
+//! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
+//! - A *fenced* node has stopped voting, for example because its disk failed or lost data.
+//! - A copy of a shard is *inconsistent* while it may hold only part of a transaction.
+//! - The *outbox* holds the local writes that wait for a quorum.
 
 mod bundles;
 mod commits;
@@ -40,7 +42,6 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
-use self::bundles::step;
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
@@ -62,6 +63,18 @@ use crate::replication::register::{
 use crate::store::Rejection;
 use crate::telemetry;
 use crate::types::{Ballot, ShardId};
+
+/// Counters that must keep rising across restarts start at the boot count, shifted left by this many bits.
+const BOOT_SHIFT: u32 = 40;
+
+/// From this cost on, handling one message or commit of a transaction takes milliseconds.
+const COSTLY_BYTES_MIN: usize = 1 << 20;
+
+/// Runs `work`, whose cost is given in bytes. If that is high, this thread first hands its other async tasks (reads, probes and peer
+/// connections) to another thread.
+fn block_in_place_if_costly<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+    if cost >= COSTLY_BYTES_MIN { crate::blocking::in_place(work) } else { work() }
+}
 
 pub(super) struct Core {
     handles: Handles,
@@ -92,7 +105,7 @@ impl Core {
         handles: Handles,
         acceptor: Acceptor,
         proposer: Proposer,
-        disk: Appender,
+        appender: Appender,
         time: Time,
     ) -> Self {
         Self {
@@ -100,7 +113,7 @@ impl Core {
             requests: Requests::new(&config, handles.handshake.boot()),
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
-            files: Files::new(disk, &handles),
+            files: Files::new(appender, &handles),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received: false,
@@ -115,16 +128,14 @@ impl Core {
     }
 
     /// Applies the records that the journal knows to be chosen, and marks the keys with undecided votes.
-    pub(super) fn recover(&mut self, chosen: Vec<(Address, Record)>, open: Vec<(Address, Ballot)>) {
+    pub(super) fn recover(&mut self, chosen: Vec<(Address, Record)>, undecided: Vec<(Address, Ballot)>) {
         for (address, record) in chosen {
             self.publish(&Commit { address, record });
         }
-        // A joint epoch has to wait for the votes that are undecided now. Local reads of their keys wait in any epoch (`unsettle`).
-        self.rounds.inherit_votes(self.members.membership());
-        self.files.unsettle(open);
-        // Drop the votes on shards that this node no longer replicates, and note the shards whose files the journal lists as lost.
-        self.rounds.let_votes_go(self.members.me(), self.members.membership(), &mut self.files);
-        self.rounds.recover_lost(&mut self.files);
+        self.rounds.remember_pre_joint_votes(self.members.membership());
+        self.files.hold_reads(undecided);
+        self.rounds.drop_unreplicated_votes(self.members.me(), self.members.membership(), &mut self.files);
+        self.rounds.recover_lost_shards(&mut self.files);
         self.members.start(&mut self.rounds, &mut self.files);
     }
 
@@ -135,7 +146,7 @@ impl Core {
 
     /// Restores a local write from the journal. `stored` is the version of the key's row.
     pub(super) fn restore(&mut self, address: &Address, write: LocalWrite, stored: Ballot) {
-        self.requests.restore(address, write, stored, &self.rounds, &mut self.files);
+        self.requests.restore_local_write(address, write, stored, &self.rounds, &mut self.files);
     }
 
     pub(super) fn fence_at_start(&mut self, damage: Option<String>) {
@@ -156,12 +167,12 @@ impl Core {
 
     /// The number of updates in flight.
     pub(super) fn under_way(&self) -> usize {
-        self.requests.under_way()
+        self.requests.in_flight()
     }
 
     /// Whether the driver's fast timer is needed: the proposer has work in flight, or messages are held back that must leave soon.
     pub(super) fn is_busy(&self) -> bool {
-        self.rounds.proposer().is_busy() || self.members.holds_back()
+        self.rounds.proposer().is_busy() || self.members.has_delayed_messages()
     }
 
     /// The interval of the slow tick while this node is idle.
@@ -172,16 +183,16 @@ impl Core {
     /// Whether nothing waits for a slow tick. A voter's timers also finish what its peers begin, so it is not idle if a peer has sent it a
     /// message since the last call.
     pub(super) fn may_be_idle(&mut self, status: &QuorumStatus) -> bool {
-        let has_peer_activity = std::mem::take(&mut self.has_received) || self.members.has_unsent();
+        let has_peer_activity = std::mem::take(&mut self.has_received) || self.members.has_more_to_send();
         (self.members.is_observer() || !has_peer_activity)
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
-            && !self.rounds.has_inconsistent()
+            && !self.rounds.has_inconsistent_copy()
     }
 
     /// Whether announcements of commits to observers wait for [`Core::flush_paced`].
     pub(super) fn has_paced(&self) -> bool {
-        self.members.has_paced()
+        self.members.has_paced_announcements()
     }
 
     /// Sends the observers their announcements. Returns the pause before the next call, which grows with the number of observers.
@@ -191,7 +202,7 @@ impl Core {
 
     /// True if the node's readiness may have changed since the last call.
     pub(super) fn take_news(&mut self) -> bool {
-        self.members.take_news() | self.files.take_news()
+        self.members.take_readiness_changed() | self.files.take_readiness_changed()
     }
 
     /// Whether a reachable voter whose rows have not been compared with this node's yet may have rows that this node lacks.
@@ -205,14 +216,14 @@ impl Core {
         QuorumStatus {
             peers: members.peer_statuses(),
             reachable: members.reachable().into_iter().filter(|slot| members.membership().is_voter(*slot)).count(),
-            not_joined: members.not_registered(),
-            not_replaced: members.not_replaced(),
-            no_quorum: members.missing_voters().map(|why| format!("no quorum: {why}")),
-            not_compared: members.not_compared(),
-            barred: members.fenced().map(str::to_owned),
-            full: files.full(),
+            not_joined: members.why_not_joined_for_users(),
+            not_replaced: members.why_not_replaced(),
+            no_quorum: members.why_no_quorum().map(|why| format!("no quorum: {why}")),
+            not_compared: members.why_not_caught_up(),
+            barred: members.fence_reason().map(str::to_owned),
+            full: files.disk_full_error(),
             pending: rounds.acceptor().pending(),
-            unsettled: files.unsettled(),
+            unsettled: files.unsettled_keys(),
             decisions: requests.decisions(),
             outbox: requests.outbox_status(now),
             forwarded: requests.forwarded(),
@@ -229,20 +240,23 @@ impl Core {
             WriterEvent::Durable { durable, position, rotated_at, closed_segments } => {
                 let released = self.rounds.on_durable(durable);
                 self.handles.handshake.set_durable(self.rounds.acceptor().ceiling(), position);
-                let synced_before = self.files.on_durable(now, rotated_at, closed_segments);
+                let sync_request = self.files.on_durable(now, rotated_at, closed_segments);
                 for effect in released {
-                    self.effect(now, effect);
+                    self.run_effect(now, effect);
                 }
-                // If it is due, sync the shard files, so that the journal can drop its batches before `before`. That comes after the
-                // effects, because the records that they have just committed may be in those batches.
-                if let Some(before) = synced_before {
-                    self.files.sync(before);
+                // Sync the shard files after the effects, because the records that those have just committed may be in the batches that the
+                // journal then drops.
+                if let Some(first_kept_batch) = sync_request {
+                    self.files.sync_shard_files(first_kept_batch);
                 }
             }
             WriterEvent::Full(error) => self.files.on_journal_full(now, &error),
-            WriterEvent::RoomAgain => self.files.on_journal_space(),
-            // What this node knows of its peers' disks is now saved. The votes of the peers that waited for that count from now on.
-            WriterEvent::Remembered => self.members.on_remembered(self.files.on_remembered(), &mut self.rounds),
+            WriterEvent::RoomAgain => self.files.on_journal_has_space(),
+            // The record of the peers' disks was saved.
+            WriterEvent::Remembered => {
+                let durable_saves = self.files.on_peer_memory_saved();
+                self.members.on_peer_memory_saved(durable_saves, &mut self.rounds);
+            }
             WriterEvent::Failed(error) => {
                 self.files.on_journal_failed();
                 self.fence(error.to_string());
@@ -256,130 +270,135 @@ impl Core {
     }
 
     /// Periodic work that runs ten times a second, and less often on an idle node.
-    /// `waiting` is the number of queued inputs and events, for the metrics.
-    pub(super) fn on_slow_tick(&mut self, now: Now, waiting: usize) {
+    /// `queued_inputs` is the number of queued inputs and events, for the metrics.
+    pub(super) fn on_slow_tick(&mut self, now: Now, queued_inputs: usize) {
         let Self { files, rounds, members, requests, handles, .. } = self;
         let reachable = members.reachable();
         rounds.on_tick(now);
-        // Time out overdue requests and reservations of keys (claims), and complete votes that have been undecided for too long.
-        requests.end_overdue(now, members, files);
+        requests.time_out_overdue(now, members, files);
+        // A claim reserves keys for a transaction.
         rounds.expire_claims(now, &reachable);
-        requests.settle_stale(now, members, rounds);
-        rounds.note_repaired();
+        requests.settle_stale_votes(now, members, rounds);
+        rounds.record_repaired_copies();
         rounds.repair_inconsistent(now, &reachable, handles);
         // Chosen records were dropped for lack of space, and now there is space: get them by comparing rows with every peer.
-        if rounds.has_capacity(files) && files.take_missed() {
-            members.compare_anew(files);
+        if rounds.can_store_records(files) && files.take_refetch_due() {
+            members.restart_comparisons(files);
         }
-        // An observer that has missed commits compares its rows with the voters'.
         members.compare_if_missed(files);
         rounds.on_slow_tick(now);
         members.on_slow_tick(now, rounds);
-        // If it is due, save the peers' ceilings and journal positions. They reveal a disk that was rolled back.
-        members.save_figures(Some(now), files);
+        members.save_peer_memory_if_due(now, files);
         files.on_slow_tick(now);
-        members.announce_free_space(now, files);
+        members.announce_if_disk_full(now, files);
         for (shard, failure) in self.handles.manager.failures() {
             self.on_file_failed(&shard, &failure);
         }
         self.traced.end_overdue_votes(now.monotonic);
-        self.metrics.inbox.set(waiting as f64);
-        self.rounds.show_metrics();
-        self.requests.show_metrics(now);
+        self.metrics.inbox.set(queued_inputs as f64);
+        self.rounds.update_metrics();
+        self.requests.update_metrics(now);
     }
 
     /// Processes everything that follows from the inputs so far, until only work that waits for the disk or a peer is
     /// left.
     pub(super) fn pump(&mut self, now: Now) {
-        // Propose the local writes that are due. Then run the proposer's actions and this node's messages to itself until none is left.
-        self.requests.drain(now, &self.members, &mut self.rounds, &mut self.files);
+        self.requests.propose_outbox(now, &self.members, &mut self.rounds, &mut self.files);
+        // Run the proposer's actions and this node's messages to itself until none is left.
         loop {
             let actions = self.rounds.take_actions();
-            if actions.is_empty() && !self.members.has_local() {
+            if actions.is_empty() && !self.members.has_messages_to_self() {
                 break;
             }
             for action in actions {
-                self.act(now, action);
+                self.run_action(now, action);
             }
-            while let Some((me, message)) = self.members.take_local() {
+            while let Some((me, message)) = self.members.take_message_to_self() {
                 self.receive(now, me, message);
             }
-            while let Some((me, message)) = self.members.take_local_bundle() {
+            while let Some((me, message)) = self.members.take_bundle_to_self() {
                 self.receive_bundle(now, me, message);
             }
         }
-        self.trace_answered();
+        self.end_answered_traces();
         let Self { files, rounds, members, requests, handles, .. } = self;
         // Submit the new journal entries. The ceiling advances with the clock only if the clock is trusted.
-        rounds.append(Some(now).filter(|_| !handles.clock.is_in_doubt()), || requests.outbox().entries(), files);
+        let trusted_now = (!handles.clock.is_in_doubt()).then_some(now);
+        rounds.submit_to_journal(trusted_now, || requests.outbox().entries(), files);
         // A node that is leaving may get no later chance to send delayed messages.
-        match requests.is_leaving() {
-            true => members.flush(now),
-            false => members.flush_due(now),
+        if requests.is_leaving() {
+            members.flush(now);
+        } else {
+            members.flush_due(now);
         }
         // Updates that were to be forwarded but never left are proposed here instead, which yields new actions.
-        if requests.take_back_unsent(members, rounds) {
+        if requests.propose_dropped_forwards(members, rounds) {
             return self.pump(now);
         }
-        requests.see_whether_retired(members, rounds, files);
+        requests.notify_if_drained(members, rounds, files);
     }
 
     /// Does what the proposer asks for.
-    fn act(&mut self, now: Now, action: Action) {
+    fn run_action(&mut self, now: Now, action: Action) {
         match action {
-            Action::Start(address) => self.run(now, Task::Start(address)),
-            Action::Ask { ballot, message } => self.ask(now, ballot, &message, None),
+            Action::Start(address) => self.run_task(now, Task::Start(address)),
+            Action::Ask { ballot, message } => self.send_request(now, ballot, &message, None),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
                     self.members.announce(now, &address, &record, &self.rounds);
                 }
                 self.traced.on_chosen(|id| decisions.iter().any(|(chosen, _)| *chosen == id));
                 self.metrics.folded.record(decisions.len() as f64);
-                self.run(now, Task::Chosen { address, record, decisions });
+                self.run_task(now, Task::Chosen { address, record, decisions });
             }
             Action::Decide(id, Decision::Reject(why)) => {
-                self.decide(now, id, Decision::Reject(self.explain(now, id, why)), Ballot::ZERO);
+                self.reply_to_update(now, id, Decision::Reject(self.explain_rejection(now, id, why)), Ballot::ZERO);
             }
-            Action::Decide(id, decision) => self.decide(now, id, decision, Ballot::ZERO),
+            Action::Decide(id, decision) => self.reply_to_update(now, id, decision, Ballot::ZERO),
             Action::Contended(address) => self.requests.on_contended(now, address),
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
-            // If the message is costly, `step` lets another thread take over the runtime's other tasks meanwhile.
-            Action::AskAll { ballot, message } => step(message.cost(), || self.ask_all(now, ballot, &message)),
-            Action::Settled { bundle, noted, ended } => self.settled_bundle(now, bundle, &noted, ended),
+            Action::AskAll { ballot, message } => {
+                block_in_place_if_costly(message.cost(), || self.send_bundle_request(now, ballot, &message));
+            }
+            Action::Settled { bundle, noted: informed_replicas, ended: completed } => {
+                self.announce_and_commit_bundle(now, bundle, &informed_replicas, completed);
+            }
             Action::Transacted(id, Decision::Accept(transacted)) => {
-                if let Some(answer) = self.rounds.hold_for_reads(Effect::Answer(id, transacted)) {
-                    self.effect(now, answer);
+                if let Some(answer) =
+                    self.rounds.release_or_hold_read_answer(Effect::ReplyToTransaction(id, transacted))
+                {
+                    self.run_effect(now, answer);
                 }
             }
             Action::Transacted(id, Decision::Reject(why)) => {
-                self.requests.answer(now, id, Decision::Reject(self.explain(now, id, why)));
+                self.requests.reply_to_transaction(now, id, Decision::Reject(self.explain_rejection(now, id, why)));
             }
-            Action::Transacted(id, decision) => self.requests.answer(now, id, decision),
+            Action::Transacted(id, decision) => self.requests.reply_to_transaction(now, id, decision),
         }
     }
 
     /// Improves a "no quorum" rejection: the members part knows better than the proposer which voters are missing and
     /// what to do.
-    fn explain(&self, now: Now, id: OpId, why: Rejection) -> Rejection {
+    fn explain_rejection(&self, now: Now, id: OpId, why: Rejection) -> Rejection {
         if !matches!(why, Rejection::NoQuorum(_)) {
             return why;
         }
-        match (self.members.missing_voters(), self.requests.started(id)) {
+        match (self.members.why_no_quorum(), self.requests.started(id)) {
             (Some(missing), _) => Rejection::NoQuorum(missing),
-            // A voter that answered at first may have stopped since. A voter without the shard is not asked, so its silence means
-            // nothing.
+            // Only if every voter replicates every shard (`is_everywhere`). Otherwise a silent voter may just not have been asked.
             (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
                 // If enough voters have answered other requests in the second half of this one's wait, the cause is overload.
-                self.members.why_unanswered(started + now.monotonic.saturating_sub(started) / 2)
+                let halfway = started + now.monotonic.saturating_sub(started) / 2;
+                self.members.why_unanswered(halfway)
             }
             (None, _) => why,
         }
     }
 
-    /// Answers an update's client. `on` is the ballot of the record that the answer depends on, or zero.
-    fn decide(&mut self, now: Now, id: OpId, decision: Decision, on: Ballot) {
-        self.requests.decide(now, id, decision, on, &mut self.members, &mut self.files);
+    /// Answers an update's client. `depends_on` is the ballot of the record that the answer depends on, or zero.
+    fn reply_to_update(&mut self, now: Now, id: OpId, decision: Decision, depends_on: Ballot) {
+        self.requests.reply_to_update(now, id, decision, depends_on, &mut self.members, &mut self.files);
     }
 
     fn fence(&mut self, why: String) {
@@ -387,7 +406,7 @@ impl Core {
     }
 
     /// Fences this node after a protocol invariant was violated, which is a bug. The key is named only in the log.
-    fn broken(&mut self, rule: &BrokenRule) {
+    fn on_rule_violation(&mut self, rule: &BrokenRule) {
         tracing::error!(?rule, "a rule of the protocol is broken");
         self.fence(rule.to_string());
     }
@@ -395,7 +414,7 @@ impl Core {
     /// Ends the driver, and answers [`Input::Close`](super::Input::Close).
     pub(super) fn finish(mut self) {
         self.members.stop_comparing();
-        self.members.save_figures(None, &mut self.files);
+        self.members.save_peer_memory(&mut self.files);
         let closing = self.requests.finish();
         self.rounds.finish(&mut self.files);
         // The journal's thread ends here, after everything that was submitted.

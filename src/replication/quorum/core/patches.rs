@@ -1,8 +1,8 @@
-//! Decides which messages are sent as [patches](crate::replication::patch) (deltas against *base* values that the receiver has) and
-//! against which bases. Also finds the bases of the patches that peers send.
+//! Decides which messages are sent as [patches](crate::replication::patch), and expands the patches that peers send. A *patch* is a delta
+//! against *bases*: values that the receiver has, named by key and version (`upd`).
 //!
-//! A base is named by its key and its version, `upd`. Only rows *at hand* serve as bases: those that can be read without waiting for a
-//! file. A *question* is a round's request to the replicas. Each `patch_*` function returns `None` if the message is to be sent in full.
+//! Only rows that can be read without waiting for a file serve as bases. Each `patch_*` function returns `None` if the message is to be
+//! sent in full.
 
 use std::sync::Arc;
 
@@ -18,28 +18,24 @@ use crate::types::{Key, ShardId, Value};
 
 /// While this many bytes wait for the journal, patches are treated as if their bases were missing. The peer's send queue bounds a backlog
 /// of full messages, but a backlog of patches may expand to a thousand times its size.
-const ENTRIES_BYTES_MAX: usize = 16 << 20;
+const JOURNAL_BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// Smaller bundles are not patched: each step of a transaction needs its own patch, which would slow them by a tenth.
 const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
 
 impl Core {
     /// Patches a single-key Accept against the key's row, which is `stored` if the caller has it. Only for a collection, which is usually
     /// close to its previous version, whereas a string may change arbitrarily.
-    pub(super) fn patch_question(
-        &mut self,
-        question: &Message,
-        stored: Option<&Stored>,
-    ) -> Option<Arc<PatchedMessage>> {
-        let Message { address, body: Body::Accept { record, .. } } = question else { return None };
-        let is_worth = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
-        if !record.op.value().is_some_and(is_worth) || !self.is_patched_in(&address.shard) {
+    pub(super) fn patch_request(&mut self, request: &Message, stored: Option<&Stored>) -> Option<Arc<PatchedMessage>> {
+        let Message { address, body: Body::Accept { record, .. } } = request else { return None };
+        let is_large_collection = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
+        if !record.op.value().is_some_and(is_large_collection) || !self.any_replica_takes_patches(&address.shard) {
             return None;
         }
-        let row = stored.map_or_else(|| self.files.row_at_hand(address), |stored| stored.row.clone());
-        // Use the row only if the record builds directly on it. Otherwise this node is behind, and the others no longer have that row.
+        let row = stored.map_or_else(|| self.files.row_without_waiting(address), |stored| stored.row.clone());
+        // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
-        self.patcher.patch(|| AnyMessage::OfKey(question.clone()), &[base]).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::OfKey(request.clone()), &[base]).map(Arc::new)
     }
 
     /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Learn` and `Chosen` are patched
@@ -49,7 +45,7 @@ impl Core {
         else {
             return None;
         };
-        if message.weight() > PATCHED_BYTES_MAX || !self.is_patched_in(&message.shard) {
+        if message.weight() > PATCHED_BYTES_MAX || !self.any_replica_takes_patches(&message.shard) {
             return None;
         }
         if matches!(message.body, BundleBody::Accept(_)) {
@@ -59,9 +55,9 @@ impl Core {
         self.patch_bundle_on(message, &bases.collect::<Vec<_>>())
     }
 
-    /// Patches for nodes that only hold a copy, and so got no `Accept`. Only pages serve as bases: they arrive only in bundles, so a
-    /// copy has them all. The row of any other key may still be being fetched.
-    pub(super) fn patch_for_copies(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
+    /// Patches for subscribers, which hold a copy without being replicas, and so got no `Accept`. Only pages serve as bases: they arrive
+    /// only in bundles, so a copy has them all. The row of any other key may still be being fetched.
+    pub(super) fn patch_for_subscribers(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let BundleBody::Chosen(bundle) = &message.body else { return None };
         (message.weight() <= PATCHED_BYTES_MAX).then(|| self.patch_on_rows(message, bundle, Key::is_internal))?
     }
@@ -73,15 +69,18 @@ impl Core {
         bundle: &Bundle,
         may_be_base: fn(&Key) -> bool,
     ) -> Option<Arc<PatchedMessage>> {
-        let (mut rows, mut room) = (Vec::new(), PATCHED_BYTES_MAX);
+        let (mut rows, mut bytes_left) = (Vec::new(), PATCHED_BYTES_MAX);
         for (key, record) in bundle.records.iter().filter(|(key, _)| may_be_base(key)) {
-            // Likely to be similar: a page, a collection, or a value that the transaction only read, whose version stays below its ballot.
-            let is_near = |value: &Value| key.is_internal() || value.is_collection() || record.upd < record.ballot;
-            if record.op.value().is_some_and(is_near)
-                && let Some(row) = self.files.row_at_hand(&Address { shard: bundle.shard.clone(), key: key.clone() })
+            // A value that the transaction only read keeps its old version.
+            let is_unchanged = record.upd < record.ballot;
+            let is_page = key.is_internal();
+            let is_likely_similar = |value: &Value| is_page || value.is_collection() || is_unchanged;
+            if record.op.value().is_some_and(is_likely_similar)
+                && let Some(row) =
+                    self.files.row_without_waiting(&Address { shard: bundle.shard.clone(), key: key.clone() })
                 && record.follows(row.ballot)
             {
-                room = room.checked_sub(row.op.weight())?;
+                bytes_left = bytes_left.checked_sub(row.op.weight())?;
                 rows.push((key, row));
             }
         }
@@ -89,7 +88,8 @@ impl Core {
         self.patch_bundle_on(message, &bases)
     }
 
-    /// Patches an answer against the local values of `keys`, which the asking replica usually has too.
+    /// Patches the answer to a `Prepare` or a `Read`, which reports this node's record of each of `keys`. Each reported value is its own
+    /// base: the asking replica usually has the same version, and then needs only the reference to it.
     pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
         if answer.weight() > PATCHED_BYTES_MAX {
@@ -112,35 +112,38 @@ impl Core {
     }
 
     /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.
-    pub(super) fn keys_to_patch(&self, member: usize, question: &BundleMessage) -> Option<Vec<Key>> {
-        let is_patched = matches!(question.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
-            && question.cost() <= PATCHED_BYTES_MAX
+    pub(super) fn keys_to_patch(&self, member: usize, request: &BundleMessage) -> Option<Vec<Key>> {
+        let may_be_patched = matches!(request.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
+            && request.cost() <= PATCHED_BYTES_MAX
             && self.members.takes_patches(member)
-            && self.rounds.is_replica(Some(member), &question.shard);
-        is_patched.then(|| question.keys())
+            && self.rounds.is_replica(Some(member), &request.shard);
+        may_be_patched.then(|| request.keys())
     }
 
     /// Whether any other replica of the shard accepts patches.
-    fn is_patched_in(&self, shard: &ShardId) -> bool {
-        self.rounds.proposer().electors(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
+    fn any_replica_takes_patches(&self, shard: &ShardId) -> bool {
+        self.rounds.replica_set(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
     }
 
-    /// Handles the *enclosure* of a member's batch: its patches, and its report on the patches that this node sent. Expands the former into
-    /// `batch`, and resends in full the messages whose bases the member lacked.
-    pub(super) fn on_enclosure(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
+    /// Handles the `enclosure` of a member's batch, a prefix with its patches and its reports. Expands the patches into `batch`, and
+    /// resends in full the messages whose bases the member lacked.
+    pub(super) fn expand_patches(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
-        let is_behind = rounds.acceptor().entries_bytes() >= ENTRIES_BYTES_MAX;
+        let has_journal_backlog = rounds.acceptor().entries_bytes() >= JOURNAL_BACKLOG_BYTES_MAX;
         // Finds a base among this node's votes and rows.
-        let held = |address: &Address, upd| {
-            if is_behind {
+        let find_base = |address: &Address, upd| {
+            if has_journal_backlog {
                 return None;
             }
             let voted = rounds.acceptor().voted_for(address, upd).cloned();
-            voted.or_else(|| files.row_at_hand(address).filter(|row| row.upd == upd)?.op.value().cloned())
+            voted.or_else(|| files.row_without_waiting(address).filter(|row| row.upd == upd)?.op.value().cloned())
         };
-        let lacked = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
-        members.report_lacked(from, lacked);
-        members.send_whole(now, from, &enclosure.lacked);
+        // A late answer to a round that has ended need not be resent.
+        let is_still_needed = |round| rounds.proposer().awaits_votes(round);
+        let unexpanded_here = patcher.restore(enclosure, batch, find_base, is_still_needed);
+        members.report_unexpanded_patches(from, unexpanded_here);
+        let unexpanded_there = &enclosure.lacked;
+        members.resend_in_full(now, from, unexpanded_there);
         // The member reports that commits for this node were lost, so rows have to be compared.
         if enclosure.has_missed {
             members.on_missed_commits(files);

@@ -1,29 +1,28 @@
 //! Runs *tasks*: work that needs a key's stored row. A task runs at once if the row is in memory or in an open file. If the file is
 //! closed or slow, another thread reads it while the task is parked.
 
-use super::bundles::step;
-use super::{Core, Task};
+use super::{Core, Task, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::replication::Decision;
-use crate::replication::register::Address;
+use crate::replication::register::{Address, OpId, Record};
 use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
 impl Core {
     /// Runs a task with its key's row, or parks it if the shard's file is closed or slow.
-    pub(super) fn run(&mut self, now: Now, task: Task) {
-        if self.files.has_to_wait(&task) {
+    pub(super) fn run_task(&mut self, now: Now, task: Task) {
+        if self.files.would_block(&task) {
             return self.park(now, task);
         }
-        self.run_at_once(now, task);
+        self.run_task_at_once(now, task);
     }
 
     /// Runs a task even if its file is slow. The task waits only if the file is not open.
-    pub(super) fn run_at_once(&mut self, now: Now, task: Task) {
+    pub(super) fn run_task_at_once(&mut self, now: Now, task: Task) {
         match self.files.stored(task.address()) {
-            Ok(Some(stored)) => self.run_with(now, task, &stored),
+            Ok(Some(stored)) => self.run_task_with_row(now, task, &stored),
             Ok(None) => self.park(now, task),
-            Err(error) if self.files.is_passing(&error) => self.put_off(now, task, &error),
+            Err(error) if self.files.is_transient(&error) => self.retry_later(now, task, &error),
             Err(error) => {
                 self.on_file_failed(&task.address().shard, &error);
                 self.end_without_file(now, task);
@@ -31,84 +30,96 @@ impl Core {
         }
     }
 
-    /// Carries out a task, given its key's row. Votes and requests for votes are dropped if the epoch has changed since they arrived.
-    fn run_with(&mut self, now: Now, task: Task, stored: &Stored) {
+    /// Carries out a task, given its key's row. Votes and requests for votes are valid only in one epoch (`is_of_epoch`), so they are
+    /// dropped if that has changed since they arrived.
+    fn run_task_with_row(&mut self, now: Now, task: Task, stored: &Stored) {
         match task {
             Task::Message { epoch, message, .. } if epoch != self.members.epoch() && message.body.is_of_epoch() => {}
-            Task::Message { from, message, .. } => self.on_message(now, from, message, stored),
-            Task::Start(address) => self.start(now, &address, Some(stored)),
-            // This node's own round has succeeded. `decisions` are the answers for its clients, which may leave only once the record is
-            // visible here: at once if the row is that new already, and otherwise after the commit.
+            Task::Message { from, message, .. } => self.on_message_with_row(now, from, message, stored),
+            Task::Start(address) => self.start_round(now, &address, Some(stored)),
             Task::Chosen { address, record, decisions } => {
-                // If the record may wake blocked clients on other nodes, send the next batches to the peers without delay.
-                self.members.hurry_for(&record, stored);
-                let ballot = record.ballot;
-                if stored.ballot() >= ballot {
-                    self.rounds.on_stored(&address, ballot, &mut self.files);
-                    return decisions.into_iter().for_each(|(id, decision)| self.decide(now, id, decision, ballot));
-                }
-                // If no single-key client waits for the record, the answer to a read-only transaction may rest on it. `note_read_ahead`
-                // makes the next such answer wait for the journal.
-                if decisions.is_empty() {
-                    self.rounds.note_read_ahead();
-                } else {
-                    self.requests.withhold(address.clone(), ballot, decisions);
-                }
-                self.learn(now, &address, record, stored);
+                self.on_own_record_chosen(now, &address, record, decisions, stored);
             }
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
-            // `step` runs its closure here. If the cost is high, another thread serves the other async tasks meanwhile.
             Task::Bundle { from, address, message, .. } => {
-                step(message.cost(), || self.on_bundle(now, from, address, message));
+                block_in_place_if_costly(message.cost(), || self.on_bundle_request(now, from, address, message));
             }
-            Task::Settle { bundle, ended, .. } => step(bundle.cost(), || self.on_settled(now, bundle, ended)),
-            // A local write (rule 9 of docs/protocol.md), not a Paxos `Accept`: it is journalled now, and proposed later.
-            Task::Accept { address, op, id } => {
-                match self.requests.write_down(now, &address, op, id, stored, &mut self.rounds) {
-                    Ok(sealed) => self.take(now, sealed),
-                    Err(rejection) => self.decide(now, id, Decision::Reject(rejection), Ballot::ZERO),
+            Task::CommitBundle { bundle, completed, .. } => {
+                block_in_place_if_costly(bundle.cost(), || self.commit_bundle(now, bundle, completed));
+            }
+            Task::LocalWrite { address, op, id } => {
+                match self.requests.journal_local_write(now, &address, op, id, stored, &mut self.rounds) {
+                    Ok(sealed) => self.run_when_durable(now, sealed),
+                    Err(rejection) => self.reply_to_update(now, id, Decision::Reject(rejection), Ballot::ZERO),
                 }
             }
             // A chosen record from outside a round, such as a row that was fetched from a peer.
             Task::Install(address, record) => {
-                if self.install(now, &address, record, stored) {
+                if self.install_record(now, &address, record, stored) {
                     self.metrics.synced_rows.increment(1);
                 }
             }
         }
     }
 
+    /// Handles the success of this node's round. `decisions` are the replies for its clients, which may leave only once the record is
+    /// visible here: at once if the row is that new already, and otherwise after the commit.
+    fn on_own_record_chosen(
+        &mut self,
+        now: Now,
+        address: &Address,
+        record: Record,
+        decisions: Vec<(OpId, Decision)>,
+        stored: &Stored,
+    ) {
+        self.members.mark_urgent_if_waking(&record, stored);
+        let ballot = record.ballot;
+        if stored.ballot() >= ballot {
+            self.rounds.on_already_stored(address, ballot, &mut self.files);
+            return decisions.into_iter().for_each(|(id, decision)| self.reply_to_update(now, id, decision, ballot));
+        }
+        if decisions.is_empty() {
+            // No single-key client waits for the record, but a read-only transaction may have found it.
+            self.rounds.delay_next_read_answer();
+        } else {
+            self.requests.withhold_until_visible(address.clone(), ballot, decisions);
+        }
+        self.commit_own_record(now, address, record, stored);
+    }
+
     /// Begins the key's next round. This node's acceptor answers from the same row, if that could be read.
-    fn start(&mut self, now: Now, address: &Address, stored: Option<&Stored>) {
+    fn start_round(&mut self, now: Now, address: &Address, stored: Option<&Stored>) {
         // The version of the key's pending local write, or zero if there is none.
-        let own = self.requests.outbox().get(address).map(|own| own.upd).unwrap_or_default();
-        if let Some((ballot, question)) = self.rounds.start(now, address, stored.unwrap_or(&Stored::default()), own) {
-            self.ask(now, ballot, &question, stored);
+        let local_version = self.requests.outbox().get(address).map(|write| write.upd).unwrap_or_default();
+        if let Some((ballot, request)) =
+            self.rounds.start_round(now, address, stored.unwrap_or(&Stored::default()), local_version)
+        {
+            self.send_request(now, ballot, &request, stored);
         }
     }
 
     /// Queues the task until another thread has read its rows. Drops it if the queue is full.
     pub(super) fn park(&mut self, now: Now, task: Task) {
         if let Some((task, why)) = self.files.park(task) {
-            self.let_go(now, task, &why);
+            self.drop_task(now, task, &why);
         }
     }
 
     /// Handles a transient file error: a task with a chosen record is retried later, and any other is dropped.
-    fn put_off(&mut self, now: Now, task: Task, error: &store::Error) {
-        if let Some((task, why)) = self.files.put_off(task, error) {
-            self.let_go(now, task, &why);
+    fn retry_later(&mut self, now: Now, task: Task, error: &store::Error) {
+        if let Some((task, why)) = self.files.retry_later(task, error) {
+            self.drop_task(now, task, &why);
         }
     }
 
     /// Resumes the parked tasks of a shard after the read of its file has ended.
-    pub(super) fn was_read(&mut self, now: Now, shard: &ShardId, result: Result<(), store::Error>) {
+    pub(super) fn on_file_read(&mut self, now: Now, shard: &ShardId, result: Result<(), store::Error>) {
         let Some(tasks) = self.files.unpark(shard, result.is_ok()) else { return };
         match result {
-            Ok(()) => tasks.into_iter().for_each(|task| self.run_at_once(now, task)),
+            Ok(()) => tasks.into_iter().for_each(|task| self.run_task_at_once(now, task)),
             Err(store::Error::Closed) => {}
-            Err(error) if self.files.is_passing(&error) => {
-                tasks.into_iter().for_each(|task| self.put_off(now, task, &error));
+            Err(error) if self.files.is_transient(&error) => {
+                tasks.into_iter().for_each(|task| self.retry_later(now, task, &error));
             }
             Err(error) => {
                 self.on_file_failed(shard, &error);
@@ -119,34 +130,36 @@ impl Core {
 
     /// Drops a task. A request counts as lost: its sender retries or times out. A chosen record arrives with the next
     /// comparison of rows.
-    fn let_go(&mut self, now: Now, task: Task, why: &Rejection) {
+    fn drop_task(&mut self, now: Now, task: Task, why: &Rejection) {
         if task.is_chosen() {
-            self.files.note_missed();
+            self.files.mark_record_dropped();
         }
         match task {
-            Task::Start(address) => self.rounds.not_begun(&address, why),
-            Task::Accept { id, .. } => self.decide(now, id, Decision::Reject(why.clone()), Ballot::ZERO),
+            Task::Start(address) => self.rounds.reject_waiting_updates(&address, why),
+            Task::LocalWrite { id, .. } => self.reply_to_update(now, id, Decision::Reject(why.clone()), Ballot::ZERO),
             Task::Message { .. }
             | Task::Chosen { .. }
             | Task::Install(..)
             | Task::Bundle { .. }
-            | Task::Settle { .. } => {}
+            | Task::CommitBundle { .. } => {}
         }
     }
 
     /// Handles a shard file that has become unusable (rule 13 of docs/protocol.md). This node keeps voting on all other shards. The shard
     /// is named only in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
-        // Nothing new: this node is *fenced* (has stopped voting on all shards), or the file is known to be lost and the disk is sound.
-        if self.members.fenced().is_some() || (self.rounds.acceptor().has_lost(shard) && !error.is_of_disk()) {
+        let is_whole_disk = error.is_of_disk();
+        let has_stopped_voting = self.members.fence_reason().is_some();
+        let is_known = self.rounds.acceptor().has_lost(shard) && !is_whole_disk;
+        if has_stopped_voting || is_known {
             return;
         }
         // Stop voting altogether if the whole disk is at fault, or if the file is the cluster's own, without which the voters are unknown.
-        if error.is_of_disk() || shard.is_system() {
+        if is_whole_disk || shard.is_system() {
             tracing::error!(%shard, %error, "a shard file cannot be used");
             return self.fence(error.without_path());
         }
-        if let Err(why) = self.rounds.lose_shard(shard, &mut self.files) {
+        if let Err(why) = self.rounds.stop_voting_on_shard(shard, &mut self.files) {
             tracing::error!(%shard, %error, "a shard file cannot be used");
             return self.fence(why);
         }
@@ -154,32 +167,30 @@ impl Core {
             %shard, %error,
             "the file of this shard is lost: this node does not vote on the shard until it has from others what was in it"
         );
-        // This node no longer has all the rows that it had compared for a change of voters.
+        // This node no longer has all rows that it fetched for a change of voters, so it forgets with which peers it has caught up.
         self.handles.caught_up_with.lock().with.clear();
-        // Notify the background task that fetches lost shards again.
-        self.files.show_lost();
+        self.files.publish_lost_shards();
     }
 
     /// Ends a task whose shard file has failed. A chosen record stays chosen whatever this disk holds, so its clients are answered.
-    /// Reads of this shard now ask a quorum.
     fn end_without_file(&mut self, now: Now, task: Task) {
         match task {
             Task::Chosen { record, decisions, .. } => {
-                decisions.into_iter().for_each(|(id, decision)| self.decide(now, id, decision, record.ballot));
+                decisions.into_iter().for_each(|(id, decision)| self.reply_to_update(now, id, decision, record.ballot));
             }
-            Task::Settle { ended, .. } => {
-                if let Some((id, transacted)) = ended {
-                    self.requests.answer(now, id, Decision::Accept(transacted));
+            Task::CommitBundle { completed, .. } => {
+                if let Some((id, transacted)) = completed {
+                    self.requests.reply_to_transaction(now, id, Decision::Accept(transacted));
                 }
             }
             Task::Message { .. } | Task::Install(..) | Task::Bundle { .. } => {}
-            task @ (Task::Start(_) | Task::Accept { .. }) => {
-                let why = "this node's file of the shard failed, and is being replaced; try again soon";
-                match self.members.no_quorum_without_file(&task.address().shard, &self.rounds) {
-                    Some(why) => self.let_go(now, task, &why),
+            task @ (Task::Start(_) | Task::LocalWrite { .. }) => {
+                let try_again = "this node's file of the shard failed, and is being replaced; try again soon";
+                match self.members.reject_if_no_quorum_without_file(&task.address().shard, &self.rounds) {
+                    Some(why) => self.drop_task(now, task, &why),
                     // A round builds on what a majority holds, so it does not need the local row.
-                    None if matches!(task, Task::Start(_)) => self.start(now, task.address(), None),
-                    None => self.let_go(now, task, &Rejection::Busy(why.to_owned())),
+                    None if matches!(task, Task::Start(_)) => self.start_round(now, task.address(), None),
+                    None => self.drop_task(now, task, &Rejection::Busy(try_again.to_owned())),
                 }
             }
         }

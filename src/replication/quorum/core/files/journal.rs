@@ -1,8 +1,12 @@
-//! Submits entries to the journal and handles the replies of its thread. All shard files are synced before old segments are
-//! removed. A stalled or lost file cannot take its frames, so those are carried over into the new segment.
+//! Submits entries to the journal, and handles the replies of the journal's thread.
 //!
-//! Beginning a new segment is a *rotation*. `self.disk` is the driver's side of the journal, and `self.manager` is the store. `has_news`
-//! says that the node's readiness may have changed. The last methods have the journal's thread record facts about this disk and its peers.
+//! The journal is compacted in three steps (`appender.rs`):
+//!
+//! 1. A *rotation* begins a new segment, which repeats all entries that are still needed.
+//! 2. The shard files are synced. A stalled or lost file cannot take its frames, so those were *carried* into the new segment in step 1.
+//! 3. The old segments are removed.
+//!
+//! The journal's thread also writes the node header, a small file with facts about this disk and its peers' disks.
 
 use std::collections::BTreeSet;
 
@@ -20,99 +24,104 @@ impl Files {
     /// called only for a rotation. `now` is `None` while the node is unsure of the cluster's time.
     pub(crate) fn append(&mut self, now: Option<Now>, acceptor: &mut Acceptor, to_keep: impl FnOnce() -> Vec<Entry>) {
         let mut kept = Vec::new();
-        if self.disk.is_about_to_rotate() {
-            self.disk.carried = self.to_carry();
+        if self.journal.is_about_to_rotate() {
+            self.journal.carried_shards = self.shards_to_carry();
             kept = to_keep();
-            for shard in &self.disk.carried {
-                for (key, StoredRow { op, upd, ballot }) in self.manager.unapplied(shard) {
+            for shard in &self.journal.carried_shards {
+                for (key, StoredRow { op, upd, ballot }) in self.store.unapplied(shard) {
                     let record = Record { ballot, upd, op, lineage: Lineage::default() };
                     kept.push(Entry::Chosen(Address { shard: shard.clone(), key }, record));
                 }
             }
         }
-        // Once the store has seen a value that expires, the journal gets a mark that this data directory has held such values.
-        self.disk.needs_mark = self.manager.has_met_expiring();
-        self.disk.append(acceptor, kept, now);
+        // The marker keeps older builds, which would serve expired values for ever, from starting on this data directory.
+        self.journal.needs_expiry_marker = self.store.has_met_expiring();
+        self.journal.append(acceptor, kept, now);
     }
 
     /// Submits all that is left, before the journal is closed.
     pub(crate) fn append_last(&mut self, acceptor: &mut Acceptor) {
-        self.disk.append_last(acceptor);
+        self.journal.append_last(acceptor);
     }
 
     /// The shards whose file is stalled or lost, so that a new segment has to repeat their unapplied frames.
-    fn to_carry(&self) -> BTreeSet<ShardId> {
-        self.manager.stalled().into_iter().chain(self.lost.keys().cloned()).collect()
+    fn shards_to_carry(&self) -> BTreeSet<ShardId> {
+        self.store.stalled().into_iter().chain(self.lost.keys().cloned()).collect()
     }
 
-    /// Handles a batch that has become durable. If it is time to sync the shard files, returns the batch number to pass to
-    /// [`Files::sync`].
+    /// Handles a batch that has become durable. `rotated_at` is its number if it began a new segment. `closed_segments` counts the old
+    /// segments. If it is time to sync the shard files, returns the argument for [`Files::sync_shard_files`].
     pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
-        self.disk.on_durable(now, rotated_at, closed_segments)
+        self.journal.on_durable(now, rotated_at, closed_segments)
     }
 
-    /// Syncs the shard files on another thread, so that the journal can drop the batches numbered below `before`. The result comes back
-    /// to `on_synced`.
-    pub(crate) fn sync(&self, before: u64) {
-        let (manager, inputs) = (self.manager.clone(), self.inputs.clone());
-        let carried = self.disk.carried.clone();
+    /// Syncs the shard files on another thread, so that the journal can drop the batches numbered below `first_kept_batch`. The result
+    /// comes back to `on_synced`.
+    pub(crate) fn sync_shard_files(&self, first_kept_batch: u64) {
+        let (store, inputs) = (self.store.clone(), self.inputs.clone());
+        let carried = self.journal.carried_shards.clone();
         tokio::spawn(async move {
-            let synced = crate::blocking::spawn(move || manager.sync_all_but(&carried)).await;
+            let synced = crate::blocking::spawn(move || store.sync_all_but(&carried)).await;
+            let result = synced.unwrap_or(Err(store::Error::Closed));
             // The send fails only during shutdown.
-            let _ = inputs.send(Input::Synced { before, result: synced.unwrap_or(Err(store::Error::Closed)) }).await;
+            let _ = inputs.send(Input::Synced { before: first_kept_batch, result }).await;
         });
     }
 
-    pub(crate) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
+    pub(crate) fn on_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
         // Another file has stalled or failed since the segment began, so a new segment has to carry its frames too.
-        if result.is_err() && !self.to_carry().is_subset(&self.disk.carried) {
-            return self.disk.rotate_again();
+        if result.is_err() && !self.shards_to_carry().is_subset(&self.journal.carried_shards) {
+            return self.journal.rotate_again();
         }
-        self.disk.on_synced(now, before, result);
+        self.journal.on_synced(now, first_kept_batch, result);
     }
 
     pub(crate) fn on_journal_full(&mut self, now: Now, error: &JournalError) {
-        self.disk.on_full(now, error);
-        self.has_news = true;
+        self.journal.on_full(now, error);
+        self.readiness_changed = true;
     }
 
     /// Handles the news that the journal has disk space again, after `on_journal_full`.
-    pub(crate) fn on_journal_space(&mut self) {
-        self.disk.on_free_space();
-        self.has_news = true;
+    pub(crate) fn on_journal_has_space(&mut self) {
+        self.journal.on_free_space();
+        self.readiness_changed = true;
     }
 
     pub(crate) fn on_journal_failed(&mut self) {
-        self.disk.on_failed();
+        self.journal.on_failed();
     }
 
     /// True once nothing will be durable any more.
     pub(crate) fn is_journal_dead(&self) -> bool {
-        self.disk.is_dead()
+        self.journal.is_dead()
     }
 
-    /// Saves the record of the peers' disks, if one is given. Returns `Some(n)` if votes must wait until `n` saves are durable.
-    pub(crate) fn remember(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
-        self.disk.remember(memory)
+    /// Saves the *peer memory*, this node's record of its peers' disks, if one is given. Returns the number of the latest save, unless that
+    /// is durable already. A newly connected peer's votes count only after that save: otherwise a restart could hide that the peer's disk
+    /// was replaced.
+    pub(crate) fn save_peer_memory(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
+        self.journal.save_peer_memory(memory)
     }
 
     /// Counts one more durable save of the peer memory, and returns the total.
-    pub(crate) fn on_remembered(&mut self) -> u64 {
-        self.disk.on_remembered()
+    pub(crate) fn on_peer_memory_saved(&mut self) -> u64 {
+        self.journal.on_peer_memory_saved()
     }
 
     /// Records in the node header that the peers know this node's name with another disk.
-    pub(crate) fn note_displaced(&mut self, why: String) {
-        self.disk.note(Submission::Displace(why));
+    pub(crate) fn record_displaced(&mut self, why: String) {
+        self.journal.submit_header_change(Submission::Displace(why));
     }
 
     /// Records durably that this disk has caught up, as of this epoch, on all shards that its node replicates.
-    pub(crate) fn note_caught_up(&mut self, epoch: u64) {
-        self.disk.note(Submission::Level(epoch));
+    pub(crate) fn record_caught_up(&mut self, epoch: u64) {
+        let caught_up = Submission::Level(epoch);
+        self.journal.submit_header_change(caught_up);
     }
 
     /// Records durably that this disk must not vote any more, and why.
-    pub(crate) fn note_fenced(&mut self, why: &str) {
-        self.disk.note(Submission::Bar(why.to_owned()));
+    pub(crate) fn record_fenced(&mut self, why: &str) {
+        let fenced = Submission::Bar(why.to_owned());
+        self.journal.submit_header_change(fenced);
     }
 }

@@ -1,7 +1,7 @@
-//! The access of the driver's `Core` to the journal and the shard files: it reads rows, makes commits visible, and tracks free space. It
-//! depends on no other part of the core.
+//! `Files` is the core's access to the journal and to the store, which holds the shard files. It reads rows, makes commits visible, and
+//! tracks free space and lost files. It depends on no other part of the core.
 
-mod disk;
+mod appender;
 mod free_space;
 mod journal;
 mod parked;
@@ -12,9 +12,10 @@ use std::sync::Arc;
 use metrics::Gauge;
 use tokio::sync::{mpsc, watch};
 
-pub(in crate::replication::quorum) use self::disk::Appender;
+pub(in crate::replication::quorum) use self::appender::Appender;
 use self::parked::Parked;
 pub(super) use self::parked::Task;
+use super::BOOT_SHIFT;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
@@ -23,81 +24,84 @@ use crate::store::{self, Frame, InconsistencyFlag, Store, Stored, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
+/// A transaction may read its own keys, and those of one conflicting bundle.
+const READ_BYTES_MAX: usize = 2 * FOUND_BYTES_MAX;
+
 pub(super) struct Files {
-    /// The store.
-    manager: Arc<Store>,
+    store: Arc<Store>,
     /// The receivers of every committed frame.
     subscribers: Subscribers,
     /// Work on other threads reports its end here.
     inputs: mpsc::Sender<Input>,
     /// Writes to the journal.
-    disk: Appender,
+    journal: Appender,
     /// The number of the last frame.
     seq: u64,
     /// Tasks that wait while another thread opens or reads their shard's file, and their total number.
     parked: KeyMap<ShardId, Parked>,
     parked_tasks: usize,
     /// A chosen record was dropped for lack of space. Rows are compared again once there is space.
-    missed: bool,
+    has_dropped_records: bool,
     /// Keys whose last write before a restart is still undecided. Local reads of them wait.
     unsettled: KeyMap<Address, Ballot>,
     /// Shards whose file failed here, each with the highest ballot on which this node may have voted.
     lost: BTreeMap<ShardId, Ballot>,
     /// The shards of `lost`, for the task that fetches their rows again.
-    shown_lost: watch::Sender<BTreeSet<ShardId>>,
-    lost_shards: Gauge,
-    has_news: bool,
+    lost_watch: watch::Sender<BTreeSet<ShardId>>,
+    lost_gauge: Gauge,
+    /// The node's readiness may have changed, so its status has to be published again.
+    readiness_changed: bool,
 }
 
 impl Files {
-    pub(crate) fn new(disk: Appender, handles: &Handles) -> Self {
+    pub(crate) fn new(journal: Appender, handles: &Handles) -> Self {
         Self {
-            manager: handles.manager.clone(),
+            store: handles.manager.clone(),
             subscribers: handles.subscribers.clone(),
             inputs: handles.inputs.clone(),
-            disk,
+            journal,
             // The boot count is in the high bits, so the sequence rises across restarts without being saved.
-            seq: handles.handshake.boot() << 40,
+            seq: handles.handshake.boot() << BOOT_SHIFT,
             parked: KeyMap::default(),
             parked_tasks: 0,
-            missed: false,
+            has_dropped_records: false,
             unsettled: KeyMap::default(),
             lost: BTreeMap::new(),
-            shown_lost: handles.lost.clone(),
-            lost_shards: metrics::gauge!(telemetry::LOST_SHARDS),
-            has_news: false,
+            lost_watch: handles.lost.clone(),
+            lost_gauge: metrics::gauge!(telemetry::LOST_SHARDS),
+            readiness_changed: false,
         }
     }
 
     /// True if the node's readiness may have changed since the last call.
-    pub(crate) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(crate) fn take_readiness_changed(&mut self) -> bool {
+        std::mem::take(&mut self.readiness_changed)
     }
 
-    /// What is known of the key; `None` if the shard's file has to be opened for it.
+    /// The key's committed row and its shard's GC floor. `None` if the shard's file would have to be opened first.
     pub(crate) fn stored(&self, address: &Address) -> Result<Option<Stored>, store::Error> {
-        self.manager.known(&address.shard, &address.key)
+        self.store.known(&address.shard, &address.key)
     }
 
     /// The key's row, if it can be read without waiting for a closed or slow file.
-    pub(crate) fn row_at_hand(&self, address: &Address) -> Option<StoredRow> {
-        let has_to_wait = self.manager.has_to_wait(&address.shard, || vec![address.key.clone()]);
+    pub(crate) fn row_without_waiting(&self, address: &Address) -> Option<StoredRow> {
+        let has_to_wait = self.store.has_to_wait(&address.shard, || vec![address.key.clone()]);
         if has_to_wait { None } else { self.stored(address).ok()??.row }
     }
 
     /// The bytes of the key's row, if they are known without opening a file.
-    pub(crate) fn weight_of(&self, shard: &ShardId, key: &Key) -> Option<usize> {
-        self.manager.value_bytes(shard, key).or_else(|| Some(self.manager.known(shard, key).ok()??.row?.op.weight()))
+    pub(crate) fn row_bytes(&self, shard: &ShardId, key: &Key) -> Option<usize> {
+        self.store.value_bytes(shard, key).or_else(|| Some(self.store.known(shard, key).ok()??.row?.op.weight()))
     }
 
-    /// Whether the keys' rows are larger than twice `FOUND_BYTES_MAX`: the most that a transaction and one conflicting bundle may read
-    /// together. A proposer without a copy cannot check that itself. Up to `SMALL_KEYS_MAX` keys always pass.
-    pub(crate) fn hold_too_much(&self, shard: &ShardId, keys: &[Key]) -> bool {
+    /// Whether the keys' rows together are too large for one transaction. Replicas check this because the proposer may have no copy of the
+    /// shard. Requests with few keys are not checked.
+    pub(crate) fn rows_exceed_read_limit(&self, shard: &ShardId, keys: &[Key]) -> bool {
         let mut bytes = 0;
         keys.len() > SMALL_KEYS_MAX
             && keys.iter().any(|key| {
-                bytes += self.weight_of(shard, key).unwrap_or(0);
-                bytes > 2 * FOUND_BYTES_MAX
+                bytes += self.row_bytes(shard, key).unwrap_or(0);
+                bytes > READ_BYTES_MAX
             })
     }
 
@@ -124,77 +128,80 @@ impl Files {
         Frame { shard: shard.clone(), seq: self.seq, key: key.clone(), op: op.clone(), upd, ballot }
     }
 
-    /// Makes a local write visible to this node's clients. If it `is_newest`, reads of the key no longer wait for a vote that a
-    /// restart left undecided.
-    pub(crate) fn show_local(&mut self, address: &Address, write: &LocalWrite, is_newest: bool) {
-        self.manager.show(&address.shard, &address.key, &write.op, write.upd);
-        if is_newest {
-            self.manager.settle(&address.shard, &address.key);
-        }
+    /// Makes a local write visible to this node's clients.
+    pub(crate) fn show_local_write(&mut self, address: &Address, write: &LocalWrite) {
+        self.store.show(&address.shard, &address.key, &write.op, write.upd);
     }
 
-    /// Hides the key's local write of version `upd`, which has lost to something that is not a row here.
-    pub(crate) fn hide_local(&mut self, address: &Address, upd: Ballot) {
-        self.manager.hide(&address.shard, &address.key, upd);
+    /// Lets reads of the key go on in spite of [`Files::hold_reads`], because a local write is newer than the undecided vote.
+    pub(crate) fn release_reads_for_local_write(&mut self, address: &Address) {
+        self.store.settle(&address.shard, &address.key);
+    }
+
+    /// Hides the key's local write of version `upd`. It has lost to a newer write for which this node has no row, such as a deletion that
+    /// was garbage-collected.
+    pub(crate) fn hide_local_write(&mut self, address: &Address, upd: Ballot) {
+        self.store.hide(&address.shard, &address.key, upd);
     }
 
     /// The flag that marks the store's copy of the shard as inconsistent: it may hold only part of a transaction.
     pub(crate) fn inconsistency_flag(&self, shard: &ShardId) -> InconsistencyFlag {
-        self.manager.inconsistency_flag(shard)
+        self.store.inconsistency_flag(shard)
     }
 
     /// Makes local reads of these keys wait, because their last votes were undecided at the restart.
-    pub(crate) fn unsettle(&mut self, open: Vec<(Address, Ballot)>) {
-        for (address, ballot) in open {
-            self.manager.unsettle(&address.shard, &address.key);
+    pub(crate) fn hold_reads(&mut self, undecided: Vec<(Address, Ballot)>) {
+        for (address, ballot) in undecided {
+            self.store.unsettle(&address.shard, &address.key);
             self.unsettled.insert(address, ballot);
         }
     }
 
-    /// Learns that the key is decided up to this ballot. If that covers the vote that `unsettle` named, its local reads stop waiting.
-    pub(crate) fn settle(&mut self, address: &Address, ballot: Ballot) {
-        if self.unsettled.get(address).is_some_and(|open| *open <= ballot) {
+    /// Called when the key is decided up to this ballot. Its local reads stop waiting if that covers the vote for which they were held.
+    pub(crate) fn release_reads(&mut self, address: &Address, ballot: Ballot) {
+        if self.unsettled.get(address).is_some_and(|undecided| *undecided <= ballot) {
             self.unsettled.remove(address);
-            self.has_news |= self.unsettled.is_empty();
-            self.manager.settle(&address.shard, &address.key);
+            self.readiness_changed |= self.unsettled.is_empty();
+            self.store.settle(&address.shard, &address.key);
         }
     }
 
-    pub(crate) fn unsettled(&self) -> usize {
+    pub(crate) fn unsettled_keys(&self) -> usize {
         self.unsettled.len()
     }
 
     /// Whether this error is transient, so that the file may be usable again later.
-    pub(crate) fn is_passing(&self, error: &store::Error) -> bool {
-        self.manager.is_passing(error)
+    pub(crate) fn is_transient(&self, error: &store::Error) -> bool {
+        self.store.is_passing(error)
     }
 
-    pub(crate) fn has_lost_any(&self) -> bool {
+    pub(crate) fn has_lost_any_shard(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// Records that the shard's file is lost, and that this node may have voted in it up to the ballot `upto`.
-    pub(crate) fn note_lost(&mut self, shard: &ShardId, upto: Ballot) {
-        self.manager.lacks(shard);
-        self.lost.insert(shard.clone(), upto);
+    /// Records that the shard's file is lost. This node may have voted in the shard up to the ballot `highest_vote`.
+    pub(crate) fn mark_lost(&mut self, shard: &ShardId, highest_vote: Ballot) {
+        // Local reads of the shard fail from now on, until `has_all_again`.
+        self.store.lacks(shard);
+        self.lost.insert(shard.clone(), highest_vote);
     }
 
-    /// Publishes the set of lost shards to the helper that refetches them.
-    pub(crate) fn show_lost(&mut self) {
-        self.lost_shards.set(self.lost.len() as f64);
-        self.shown_lost.send_replace(self.lost.keys().cloned().collect());
-        self.has_news = true;
+    /// Publishes the set of lost shards to the background task that fetches their rows again.
+    pub(crate) fn publish_lost_shards(&mut self) {
+        self.lost_gauge.set(self.lost.len() as f64);
+        self.lost_watch.send_replace(self.lost.keys().cloned().collect());
+        self.readiness_changed = true;
     }
 
     /// The highest ballot on which this node may have voted in the shard, if its file is lost.
-    pub(crate) fn lost_upto(&self, shard: &ShardId) -> Option<Ballot> {
+    pub(crate) fn highest_lost_vote(&self, shard: &ShardId) -> Option<Ballot> {
         self.lost.get(shard).copied()
     }
 
     /// Records that the rows of a lost file are back.
-    pub(crate) fn note_regained(&mut self, shard: &ShardId) {
+    pub(crate) fn mark_restored(&mut self, shard: &ShardId) {
         self.lost.remove(shard);
-        self.manager.has_all_again(shard);
-        self.show_lost();
+        self.store.has_all_again(shard);
+        self.publish_lost_shards();
     }
 }

@@ -31,10 +31,10 @@ pub(crate) enum Task {
     Install(Address, Record),
     /// A message to this node's acceptor about several keys; the address is that of the first.
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
-    /// A settled bundle to commit. If it is a transaction of this node, `ended` has the id and the result for its client.
-    Settle { address: Address, bundle: Bundle, ended: Option<(OpId, Transacted)> },
-    /// A local write: journalled and answered here, and proposed later. This is not the Accept of Paxos.
-    Accept { address: Address, op: Op, id: OpId },
+    /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.
+    CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, Transacted)> },
+    /// A local write: journalled and answered here, and proposed later.
+    LocalWrite { address: Address, op: Op, id: OpId },
 }
 
 impl Task {
@@ -43,9 +43,9 @@ impl Task {
             Self::Message { message, .. } => &message.address,
             Self::Start(address)
             | Self::Chosen { address, .. }
-            | Self::Accept { address, .. }
+            | Self::LocalWrite { address, .. }
             | Self::Bundle { address, .. }
-            | Self::Settle { address, .. }
+            | Self::CommitBundle { address, .. }
             | Self::Install(address, _) => address,
         }
     }
@@ -54,14 +54,14 @@ impl Task {
     fn keys(&self) -> Vec<Key> {
         match self {
             Self::Bundle { message, .. } => message.keys(),
-            Self::Settle { bundle, .. } => bundle.keys().cloned().collect(),
+            Self::CommitBundle { bundle, .. } => bundle.keys().cloned().collect(),
             _ => vec![self.address().key.clone()],
         }
     }
 
     /// Whether the task starts a round on so many keys that reading them is slow even from a fast file. Later steps
     /// find the rows in memory.
-    fn begins_wide_round(&self) -> bool {
+    fn begins_large_round(&self) -> bool {
         let Self::Bundle { message, .. } = self else { return false };
         matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > NARROW_KEYS_MAX)
     }
@@ -70,8 +70,8 @@ impl Task {
     pub(crate) fn is_chosen(&self) -> bool {
         match self {
             Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),
-            Self::Chosen { .. } | Self::Install(..) | Self::Settle { .. } => true,
-            Self::Start(_) | Self::Accept { .. } | Self::Bundle { .. } => false,
+            Self::Chosen { .. } | Self::Install(..) | Self::CommitBundle { .. } => true,
+            Self::Start(_) | Self::LocalWrite { .. } | Self::Bundle { .. } => false,
         }
     }
 }
@@ -81,13 +81,13 @@ impl Task {
 pub(super) struct Parked {
     tasks: Vec<Task>,
     /// The read in progress covers this many of the first tasks.
-    asked: usize,
+    being_read: usize,
 }
 
 impl Files {
     /// Whether reading the task's rows here would hold the driver up.
-    pub(crate) fn has_to_wait(&self, task: &Task) -> bool {
-        task.begins_wide_round() || self.manager.has_to_wait(&task.address().shard, || task.keys())
+    pub(crate) fn would_block(&self, task: &Task) -> bool {
+        task.begins_large_round() || self.store.has_to_wait(&task.address().shard, || task.keys())
     }
 
     pub(crate) fn parked_tasks(&self) -> usize {
@@ -101,8 +101,8 @@ impl Files {
             let why = Rejection::Busy(format!("{PARKED_TASKS_MAX} operations wait for shard files; try again soon"));
             return Some((task, why));
         }
-        if task.begins_wide_round() {
-            self.manager.expect_many_rows();
+        if task.begins_large_round() {
+            self.store.expect_many_rows();
         }
         self.wait_for_file(task, Duration::ZERO);
         None
@@ -111,7 +111,7 @@ impl Files {
     /// Handles a task whose file is temporarily unusable. A chosen record waits for the file; a request is returned with the
     /// reason.
     #[must_use]
-    pub(crate) fn put_off(&mut self, task: Task, error: &store::Error) -> Option<(Task, Rejection)> {
+    pub(crate) fn retry_later(&mut self, task: Task, error: &store::Error) -> Option<(Task, Rejection)> {
         tracing::debug!(shard = %task.address().shard, %error, "a shard file cannot be used now");
         if !task.is_chosen() || self.parked_tasks >= PARKED_TASKS_MAX {
             let why = match error {
@@ -125,35 +125,35 @@ impl Files {
     }
 
     /// Parks the task until the file is open and its rows are read. The read starts after the given delay.
-    fn wait_for_file(&mut self, task: Task, after: Duration) {
+    fn wait_for_file(&mut self, task: Task, delay: Duration) {
         let shard = task.address().shard.clone();
         self.parked_tasks += 1;
         self.parked.entry(shard.clone()).or_default().tasks.push(task);
-        self.read_ahead(shard, after);
+        self.start_read(shard, delay);
     }
 
     /// Starts a read for all tasks that wait for the file, unless a read is already in progress.
-    fn read_ahead(&mut self, shard: ShardId, after: Duration) {
-        let Some(parked) = self.parked.get_mut(&shard).filter(|parked| parked.asked == 0) else { return };
-        parked.asked = parked.tasks.len();
+    fn start_read(&mut self, shard: ShardId, delay: Duration) {
+        let Some(parked) = self.parked.get_mut(&shard).filter(|parked| parked.being_read == 0) else { return };
+        parked.being_read = parked.tasks.len();
         let keys = parked.tasks.iter().flat_map(Task::keys).collect();
-        let (manager, inputs) = (self.manager.clone(), self.inputs.clone());
+        let (store, inputs) = (self.store.clone(), self.inputs.clone());
         tokio::spawn(async move {
-            tokio::time::sleep(after).await;
-            let result = manager.read_ahead(&shard, keys).await;
+            tokio::time::sleep(delay).await;
+            let result = store.read_ahead(&shard, keys).await;
             // The send fails only during shutdown.
             let _ = inputs.send(Input::ReadAhead { shard, result }).await;
         });
     }
 
     /// Ends a read of the shard's file. Returns the tasks that it covered, or all of the shard's tasks if it failed.
-    pub(crate) fn unpark(&mut self, shard: &ShardId, was_read: bool) -> Option<Vec<Task>> {
-        let Parked { mut tasks, asked } = self.parked.remove(shard)?;
-        let later = if was_read { tasks.split_off(asked) } else { Vec::new() };
+    pub(crate) fn unpark(&mut self, shard: &ShardId, has_succeeded: bool) -> Option<Vec<Task>> {
+        let Parked { mut tasks, being_read } = self.parked.remove(shard)?;
+        let later = if has_succeeded { tasks.split_off(being_read) } else { Vec::new() };
         self.parked_tasks -= tasks.len();
         if !later.is_empty() {
-            self.parked.insert(shard.clone(), Parked { tasks: later, asked: 0 });
-            self.read_ahead(shard.clone(), Duration::ZERO);
+            self.parked.insert(shard.clone(), Parked { tasks: later, being_read: 0 });
+            self.start_read(shard.clone(), Duration::ZERO);
         }
         Some(tasks)
     }

@@ -2,20 +2,25 @@
 //!
 //! ```text
 //!   a voter's write      proposer ──► replicas: the ballot
-//!                                 └─► copies: the record
+//!                                 └─► subscribers: the record
 //!   an observer's write  proposer ──► replicas: the ballot
-//!                                 └─► one replica, the relay ──► other observers: the record
+//!                                 └─► one replica, the relay ──► subscribing observers: the record
 //! ```
 //!
-//! Replicas were sent the record for their vote, so its ballot is enough for them. *Copies* here are the nodes that hold the shard without
-//! being its replicas. Peers are named by their slots (`from`, `to`).
+//! A *subscriber* holds a copy of the shard without being its replica. Replicas were sent the record for their vote, so its ballot is
+//! enough for them. Peers are named by their slots (`from`, `to`).
 //!
-//! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each observer comes
-//! a pause that grows with their number. Lost announcements are made up for by comparing rows.
+//! Observers are not connected to each other, so their writes need a relay. Normally the observer picks one (`send_to_relay`,
+//! `relay_for_observer`). If it cannot, the shard's *home*, one replica that all nodes agree on, relays unasked (`relay_commit_as_home`,
+//! `relay_bundle_as_home`).
+//!
+//! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each observer comes a pause
+//! that grows with their number. Lost announcements are made up for by comparing rows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::batch_queue::without_record;
 use super::peer::PeerState;
 use super::{Members, Rounds};
 use crate::clock::Now;
@@ -26,11 +31,11 @@ use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMess
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, ShardId};
 
-/// The largest record that is pushed to a copy. A copy pulls a larger one when it is ready for it.
+/// The largest record that is pushed to a subscriber. A subscriber pulls a larger one when it is ready for it.
 const PUSHED_BYTES_MAX: usize = 32 << 10;
 /// Limits a node to a thousand batches a second, for up to a hundred observers.
 const PAUSE_PER_OBSERVER: Duration = Duration::from_millis(1);
-/// Half of the time for which a copy waits for the bundles that would close a gap.
+/// Half of `ARRIVAL_WAIT` in `rounds/gaps.rs`: a subscriber that lacks part of a transaction waits that long before it fetches the shard.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A replica that has been silent for this long may be dead, and is avoided as a relay.
 const RELAY_SILENCE_MAX: Duration = Duration::from_millis(100);
@@ -39,42 +44,44 @@ const RELAY_AGE_MIN: Duration = Duration::from_secs(15);
 
 impl Members {
     /// The peers to which all commits of the shard are announced.
-    pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
-        let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
-        let holds = |(slot, peer): &(&usize, &PeerState)| {
-            peer.is_live()
-                && (shard.is_system() || electors.replicas.contains(slot) || copies.is_followed_by(&peer.node, shard))
+    pub(crate) fn announcement_targets(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
+        let replicas = &rounds.replica_set(shard).replicas;
+        let copies = &self.handles.copies;
+        let holds_shard = |(slot, peer): &(&usize, &PeerState)| {
+            peer.is_connected()
+                && (shard.is_system() || replicas.contains(slot) || copies.is_followed_by(&peer.node, shard))
         };
-        self.peers.iter().filter(holds).map(|(slot, _)| *slot).collect()
+        self.peers.iter().filter(holds_shard).map(|(slot, _)| *slot).collect()
     }
 
     /// Announces a record that this node's proposer got chosen to the peers that hold the shard.
     pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
         let commit = || Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } };
-        let for_copies = || match record.op.weight() {
+        let for_subscribers = || match record.op.weight() {
             ..=PUSHED_BYTES_MAX => Message { address: address.clone(), body: Body::Chosen { record: record.clone() } },
             _ => commit(),
         };
-        self.have_relayed(now, &address.shard, || AnyMessage::OfKey(for_copies()));
-        let electors = rounds.proposer().electors(&address.shard);
-        for to in self.told_of(&address.shard, rounds) {
-            if electors.replicas.contains(&to) {
+        self.send_to_relay(now, &address.shard, || AnyMessage::OfKey(for_subscribers()));
+        let replicas = &rounds.replica_set(&address.shard).replicas;
+        for to in self.announcement_targets(&address.shard, rounds) {
+            if replicas.contains(&to) {
                 self.send(now, to, commit());
             } else if !self.is_configuration(address) {
-                self.announce_to(now, to, for_copies());
+                // The configuration is left out because `configuration.rs` spreads it, at a lower rate.
+                self.announce_to(now, to, for_subscribers());
             }
         }
     }
 
-    /// Queues an announcement for a node that holds a copy. A peer of an older version gets only the ballot, and pulls the record.
+    /// Queues an announcement for a subscriber. A peer of an older version gets only the ballot, and pulls the record.
     fn announce_to(&mut self, now: Now, to: usize, message: Message) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
-        peer.announcements += 1;
-        let message = if peer.version < VERSION_WITH_RELAYS { super::peer::without_record(message) } else { message };
+        peer.queue.announcements += 1;
+        let message = if peer.version < VERSION_WITH_RELAYS { without_record(message) } else { message };
         self.send(now, to, message);
     }
 
-    /// Queues the announcement of a bundle for a node that holds a copy. `patched` is its delta-compressed form, if there is one.
+    /// Queues the announcement of a bundle for a subscriber. `patched` is its delta-compressed form, if there is one.
     pub(crate) fn announce_bundle_to(
         &mut self,
         now: Now,
@@ -83,96 +90,98 @@ impl Members {
         patched: Option<&Arc<PatchedMessage>>,
     ) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
-        peer.announcements += 1;
+        peer.queue.announcements += 1;
         self.send_patched_bundle(now, to, message, patched);
     }
 
     /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
-    pub(crate) fn have_bundle_relayed(&mut self, now: Now, bundle: &Bundle) {
+    pub(crate) fn send_bundle_to_relay(&mut self, now: Now, bundle: &Bundle) {
         if !is_chunked(bundle) {
-            self.have_relayed(now, &bundle.shard, || AnyMessage::OfBundle(chosen(bundle)));
+            self.send_to_relay(now, &bundle.shard, || AnyMessage::OfBundle(chosen_message(bundle)));
         }
     }
 
-    /// Observers are not connected to each other, so an observer that writes hands its announcement to a replica, which
-    /// relays it.
-    fn have_relayed(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
+    /// If this node is an observer, hands its announcement to a replica, which relays it to the other observers.
+    fn send_to_relay(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
         if shard.is_system() || !self.is_observer() {
             return;
         }
         // Prefer a replica that answered lately, then one that is not leaving, then the one that has been connected longest.
         let rank = |slot: usize| {
-            let peer = self.peers.get(&slot).filter(|peer| peer.votes() && peer.version >= VERSION_WITH_RELAYS)?;
-            let is_heard = peer.answered.is_some_and(|at| at + RELAY_SILENCE_MAX >= now.monotonic);
-            Some((is_heard, !peer.is_leaving, now.monotonic.saturating_sub(peer.connected_at).min(RELAY_AGE_MIN)))
+            let peer = self.peers.get(&slot).filter(|peer| peer.can_vote() && peer.version >= VERSION_WITH_RELAYS)?;
+            let has_answered_lately = peer.answered_at.is_some_and(|at| at + RELAY_SILENCE_MAX >= now.monotonic);
+            let connected_for = now.monotonic.saturating_sub(peer.connected_at);
+            Some((has_answered_lately, !peer.is_leaving, connected_for.min(RELAY_AGE_MIN)))
         };
-        let replicas = self.voting_peers().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
+        let replicas = self.other_voters().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
         let Some(best) = replicas.filter_map(|(slot, _)| rank(slot)).max() else { return };
         // Usually all observers choose the same relay, so their writes share its batches and keep their order.
-        let relay = self.home_of(shard, |member| rank(member.replica()) == Some(best));
+        let relay = self.shard_home(shard, |member| rank(member.replica()) == Some(best));
         if let Some(peer) = relay.and_then(|relay| self.peers.get_mut(&relay)) {
-            peer.queue_for_relay(message());
+            peer.queue.push_for_relay(message());
         }
     }
 
     /// Sends the other observers what `from` has handed to this node.
-    pub(crate) fn relay(&mut self, now: Now, from: usize, batch: Batch) {
+    pub(crate) fn relay_for_observer(&mut self, now: Now, from: usize, batch: Batch) {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.relayed_at = Some(now.monotonic);
         }
-        for message in batch.messages.iter().filter(|one| matches!(one.body, Body::Commit { .. } | Body::Chosen { .. }))
+        for message in
+            batch.messages.iter().filter(|message| matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }))
         {
-            for to in self.other_followers(from, &message.address.shard) {
+            for to in self.other_subscribers(from, &message.address.shard) {
                 self.announce_to(now, to, message.clone());
             }
         }
-        for message in batch.bundles.into_iter().filter(|one| matches!(one.body, BundleBody::Chosen(_))) {
-            for to in self.other_followers(from, &message.shard) {
+        for message in batch.bundles.into_iter().filter(|message| matches!(message.body, BundleBody::Chosen(_))) {
+            for to in self.other_subscribers(from, &message.shard) {
                 self.announce_bundle_to(now, to, message.clone(), None);
             }
         }
     }
 
     /// As the shard's home, relays the commit of an observer whose protocol version is too old to ask for a relay.
-    pub(crate) fn pass_on(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
-        for to in self.told_by_home(from, &address.shard, || false) {
+    pub(crate) fn relay_commit_as_home(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
+        for to in self.home_relay_targets(from, &address.shard, || false) {
             self.announce_to(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
         }
     }
 
     /// The same for a bundle. The home also relays a bundle that is too large for the observer to send a second time.
-    pub(crate) fn pass_on_bundle(&mut self, now: Now, from: usize, bundle: &Bundle) {
-        for to in self.told_by_home(from, &bundle.shard, || is_chunked(bundle)) {
-            self.announce_bundle_to(now, to, chosen(bundle), None);
+    pub(crate) fn relay_bundle_as_home(&mut self, now: Now, from: usize, bundle: &Bundle) {
+        for to in self.home_relay_targets(from, &bundle.shard, || is_chunked(bundle)) {
+            self.announce_bundle_to(now, to, chosen_message(bundle), None);
         }
     }
 
     /// The observers to which this node, as the shard's home, has to relay a commit of `from`. Empty if that is not its job.
-    fn told_by_home(&self, from: usize, shard: &ShardId, is_too_large: impl FnOnce() -> bool) -> Vec<usize> {
-        let has_no_relay =
+    fn home_relay_targets(&self, from: usize, shard: &ShardId, is_too_large: impl FnOnce() -> bool) -> Vec<usize> {
+        let cannot_ask_for_relay =
             |peer: &PeerState| peer.is_observer && (peer.version < VERSION_WITH_RELAYS || is_too_large());
-        let is_due = self.peers.get(&from).is_some_and(has_no_relay) && self.is_home(shard, PeerState::votes);
-        if is_due { self.other_followers(from, shard) } else { Vec::new() }
+        let is_due =
+            self.peers.get(&from).is_some_and(cannot_ask_for_relay) && self.is_shard_home(shard, PeerState::can_vote);
+        if is_due { self.other_subscribers(from, shard) } else { Vec::new() }
     }
 
     /// The connected observers, except `from`, that have subscribed to the shard's commits.
-    fn other_followers(&self, from: usize, shard: &ShardId) -> Vec<usize> {
-        let follows = |peer: &PeerState| {
-            peer.is_observer && peer.is_live() && self.handles.copies.is_followed_by(&peer.node, shard)
+    fn other_subscribers(&self, from: usize, shard: &ShardId) -> Vec<usize> {
+        let is_subscriber = |peer: &PeerState| {
+            peer.is_observer && peer.is_connected() && self.handles.copies.is_followed_by(&peer.node, shard)
         };
-        self.peers.iter().filter(|(slot, peer)| **slot != from && follows(peer)).map(|(slot, _)| *slot).collect()
+        self.peers.iter().filter(|(slot, peer)| **slot != from && is_subscriber(peer)).map(|(slot, _)| *slot).collect()
     }
 
     /// Whether any observer has only announcements queued, which wait for `flush_paced`.
-    pub(crate) fn has_paced(&self) -> bool {
-        self.peers.values().any(PeerState::is_paced)
+    pub(crate) fn has_paced_announcements(&self) -> bool {
+        self.peers.values().any(|peer| peer.queue.is_paced())
     }
 
     /// Sends the observers their announcements. Returns how long the next ones have to wait.
     pub(crate) fn flush_paced(&mut self, now: Now) -> Duration {
         let (batch_header, mut pause) = (self.batch_header(now), Duration::ZERO);
-        for peer in self.peers.values_mut().filter(|peer| peer.is_paced()) {
-            peer.flush(batch_header, &*self.handles.transport);
+        for peer in self.peers.values_mut().filter(|peer| peer.queue.is_paced()) {
+            peer.queue.flush(batch_header, &*self.handles.transport);
             pause += PAUSE_PER_OBSERVER;
         }
         pause.min(PAUSE_MAX)
@@ -184,6 +193,6 @@ fn is_chunked(bundle: &Bundle) -> bool {
     bundle.cost() >= CHUNKED_BYTES_MIN
 }
 
-fn chosen(bundle: &Bundle) -> BundleMessage {
+fn chosen_message(bundle: &Bundle) -> BundleMessage {
     BundleMessage { shard: bundle.shard.clone(), body: BundleBody::Chosen(bundle.clone()) }
 }

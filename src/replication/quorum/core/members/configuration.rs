@@ -1,17 +1,16 @@
-//! Installs the cluster configuration on this node and spreads it to peers (docs/protocol.md, *Epochs*).
+//! Switches this node to a newer configuration of the cluster, and spreads that to peers (docs/protocol.md, *Epochs*).
 //!
-//! Votes count only between nodes of the same epoch. A batch of an older epoch is answered with the newer configuration.
-//! The votes in a batch of a later epoch wait until this node has installed that epoch too.
+//! Votes and requests for votes count only between nodes of the same epoch; `is_of_epoch` is true for those messages. A batch of an older
+//! epoch is answered with the newer configuration. The votes in a batch of a later epoch, an *early* batch, wait until this node has that
+//! epoch too.
 //!
-//! The configuration is an ordinary row. When a newer one is committed here, the core calls `begin_install`, `meet_members`,
-//! `end_install` and `spread_configuration`, in that order. A *slot* is a member's number in the configuration, and `me` this node's.
-//! *Helpers* are the driver's background tasks. `Rounds` and `Files` are other parts of the core: this node's Paxos roles, and its access
-//! to the journal and the shard files.
+//! The configuration is an ordinary row. When a newer one is committed here, the core calls `begin_switch`, `update_peers`, `finish_switch`
+//! and `spread_configuration`, in that order. `member.replica()` is a member's slot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::peer::{CaughtUp, LinkState, PeerState};
+use super::peer::{CaughtUp, LinkCause, LinkState, PeerState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
@@ -19,7 +18,7 @@ use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Address, Body, Lineage, Message, Record};
 use crate::replication::wire::{self, Batch};
 use crate::store::StoredRow;
-use crate::types::{Ballot, NodeId, Slot};
+use crate::types::{Ballot, NodeId, Slot, StorageId};
 
 /// Maximum number of buffered batches of later epochs. If one is dropped, its sender retries.
 const EARLY_BATCHES_MAX: usize = 256;
@@ -29,7 +28,7 @@ const EARLY_BYTES_MAX: usize = 32 << 20;
 
 /// Bytes of configuration that one slow tick sends to observers that the change does not affect. Notifying each observer of every
 /// other that joins or leaves would make the cost of a rollout cubic in the fleet's size.
-const UNCONCERNED_BYTES_MAX: usize = 32 << 10;
+const UNAFFECTED_BYTES_MAX: usize = 32 << 10;
 
 /// Minimum interval before a node is sent the same configuration again.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
@@ -44,42 +43,45 @@ pub(super) struct Configuration {
     early: Vec<(NodeId, Batch)>,
     /// For each node, the ballot of the configuration row last sent to it (zero if it was asked for its own), and when.
     last_sent: BTreeMap<NodeId, (Ballot, Duration)>,
-    /// The queue of observers that have yet to be sent the configuration, and the row's ballot when the queue was
-    /// filled.
-    unsent: (VecDeque<NodeId>, Option<Ballot>),
+    /// The observers that have yet to be sent the configuration.
+    unsent: VecDeque<NodeId>,
+    /// The row's ballot when `unsent` was last filled.
+    unsent_filled_at: Option<Ballot>,
 }
 
 impl Configuration {
     /// Whether some observers have yet to be sent the configuration.
     pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.0.is_empty()
+        !self.unsent.is_empty()
     }
 
     pub(super) fn new(membership: Membership, row: Option<StoredRow>) -> Self {
-        let unsent = (VecDeque::new(), row.as_ref().map(|row| row.ballot));
         Self {
             address: configuration_address(),
             membership,
+            unsent: VecDeque::new(),
+            unsent_filled_at: row.as_ref().map(|row| row.ballot),
             row,
             early: Vec::new(),
             last_sent: BTreeMap::new(),
-            unsent,
         }
     }
 
-    /// Whether to send `node` the configuration of ballot `what` now; if so, records that. The rate is limited because a node that
+    /// Whether to send `node` the configuration of ballot `ballot` now; if so, records that. The rate is limited because a node that
     /// cannot install a configuration, as its disk is full, answers every message with its old epoch.
-    fn should_send(&mut self, now: Duration, node: &NodeId, what: Ballot) -> bool {
-        let is_due =
-            self.last_sent.get(node).is_none_or(|(last_sent, when)| *last_sent != what || *when + RESEND_AFTER <= now);
+    fn should_send(&mut self, now: Duration, node: &NodeId, ballot: Ballot) -> bool {
+        let is_due = self
+            .last_sent
+            .get(node)
+            .is_none_or(|(last_sent, when)| *last_sent != ballot || *when + RESEND_AFTER <= now);
         if is_due {
-            self.last_sent.insert(node.clone(), (what, now));
+            self.last_sent.insert(node.clone(), (ballot, now));
         }
         is_due
     }
 
     /// Buffers a batch of a later epoch, unless the buffer is full.
-    fn keep_early(&mut self, node: NodeId, batch: Batch) {
+    fn buffer_early_batch(&mut self, node: NodeId, batch: Batch) {
         let weight = |batch: &Batch| batch.messages.iter().map(Message::weight).sum::<usize>();
         let bytes: usize = self.early.iter().map(|(_, early)| weight(early)).sum();
         if self.early.len() < EARLY_BATCHES_MAX && bytes + weight(&batch) <= EARLY_BYTES_MAX {
@@ -88,18 +90,18 @@ impl Configuration {
     }
 
     /// Forgets what the node was sent: it may not have arrived over the old connection.
-    pub(super) fn reconnected(&mut self, node: &NodeId) {
+    pub(super) fn forget_sent(&mut self, node: &NodeId) {
         self.last_sent.remove(node);
     }
 }
 
-/// What a node has gained with a new configuration.
+/// How a node has gained shards with a new configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GainedShards {
     /// It has become a voter, so all the shards that it replicates are new to it.
-    Vote,
+    AsNewVoter,
     /// It was a voter already, and may now replicate more shards.
-    Shards,
+    AsExistingVoter,
 }
 
 /// The state before the configuration that is being installed.
@@ -115,8 +117,8 @@ impl Members {
         *address == self.configuration.address
     }
 
-    /// The configuration to install, if a committed record holds a newer one.
-    pub(crate) fn see_configuration(&mut self, address: &Address, record: &Record) -> Option<Membership> {
+    /// If the committed record holds a newer configuration, keeps its row, and returns the configuration to switch to.
+    pub(crate) fn adopt_configuration_row(&mut self, address: &Address, record: &Record) -> Option<Membership> {
         let known = self.configuration.row.as_ref().map(|row| row.ballot);
         if !self.is_configuration(address) || known.is_some_and(|known| known >= record.ballot) {
             return None;
@@ -130,8 +132,8 @@ impl Members {
         Some(membership)
     }
 
-    /// The first step of installing a configuration: no vote of the old epoch leaves after it.
-    pub(crate) fn begin_install(
+    /// The first step of switching to a configuration: no vote of the old epoch leaves after it.
+    pub(crate) fn begin_switch(
         &mut self,
         now: Now,
         membership: Membership,
@@ -146,12 +148,12 @@ impl Members {
         let was_new = self.handles.handshake.founding().is_some();
         self.handles.handshake.set_membership(self.membership().clone());
         if epoch != former.epoch() {
-            // Drop the queued votes and vote requests of the old epoch, both those for peers and those for this node itself (`local`).
-            self.peers.values_mut().for_each(PeerState::forget_votes);
-            self.local.retain(|message| !message.body.is_of_epoch());
-            self.local_bundles.retain(|message| !message.is_of_epoch());
+            // Drop the queued votes and vote requests of the old epoch, both those for peers and those for this node itself.
+            self.peers.values_mut().for_each(|peer| peer.queue.drop_votes());
+            self.messages_to_self.retain(|message| !message.body.is_of_epoch());
+            self.bundles_to_self.retain(|message| !message.is_of_epoch());
             // A joint epoch has to wait for the votes that are undecided now.
-            rounds.inherit_votes(self.membership());
+            rounds.remember_pre_joint_votes(self.membership());
             tracing::info!(epoch, voters = ?self.membership().voter_names(), joint = self.membership().is_joint(), "configuration installed");
         }
 
@@ -160,35 +162,37 @@ impl Members {
 
     /// The second step: creates the peer state of every other member, and links it if the member is connected with the right
     /// disk. Returns the slots of the peers that are no longer members.
-    pub(crate) fn meet_members(&mut self, now: Now, rounds: &mut Rounds, files: &mut Files) -> Vec<usize> {
+    pub(crate) fn update_peers(&mut self, now: Now, rounds: &mut Rounds, files: &mut Files) -> Vec<usize> {
         let (membership, me) = (self.configuration.membership.clone(), self.config.node.clone());
         let is_gone =
-            |slot: &usize, peer: &mut PeerState| membership.member(*slot).is_none_or(|now| now.node != peer.node);
+            |slot: &usize, peer: &mut PeerState| membership.member(*slot).is_none_or(|member| member.node != peer.node);
         let mut gone: Vec<_> = self.peers.extract_if(.., is_gone).collect();
-        gone.iter_mut().for_each(|(_, peer)| peer.down());
-        let (observers, mut unmet) = (membership.observer_count(), Vec::new());
+        gone.iter_mut().for_each(|(_, peer)| peer.on_disconnected());
+        let observers = membership.observer_count();
+        let mut to_link = Vec::new();
         for member in membership.members().iter().filter(|member| member.node != me) {
-            let connected = self.connected.get(&member.node).copied();
-            // The node may have connected with another disk than before, or than expected.
-            let disk = connected.filter(|disk| membership.slot_of(&member.node, *disk) == Some(member.slot));
+            let is_members_disk = |disk: &StorageId| membership.slot_of(&member.node, *disk) == Some(member.slot);
+            let connected_disk = self.connected.get(&member.node).copied().filter(is_members_disk);
             let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
             peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.handshake);
-            match disk {
-                None if peer.is_live() => peer.down(),
-                // `Forgot` means that the peer's disk had lost promises. If it is still a member, it counts as a different disk by now.
-                Some(disk) if matches!(peer.link, LinkState::Down | LinkState::Forgot) => {
-                    unmet.push((&member.node, disk));
+            match connected_disk {
+                None if peer.is_connected() => peer.on_disconnected(),
+                // A disk that had lost promises is checked again too, against the new configuration.
+                Some(disk) if matches!(peer.link, LinkState::Down | LinkState::LostPromises) => {
+                    to_link.push((&member.node, disk));
                 }
                 _ => {}
             }
         }
-        unmet.into_iter().for_each(|(node, disk)| self.connect(now, node, disk, None, rounds, files));
+        for (node, disk) in to_link {
+            self.link_peer(now, node, disk, LinkCause::NewConfiguration, rounds, files);
+        }
         gone.into_iter().map(|(slot, _)| slot).collect()
     }
 
-    /// The last step: rounds, helpers and comparisons switch to the new configuration. Returns the batches that waited for
+    /// The last step: rounds, background tasks and comparisons switch to the new configuration. Returns the batches that waited for
     /// it.
-    pub(crate) fn end_install(
+    pub(crate) fn finish_switch(
         &mut self,
         now: Now,
         former: &FormerConfiguration,
@@ -202,12 +206,12 @@ impl Members {
         if is_new_epoch {
             rounds.set_electorate(now, self.membership());
             // Drop this node's votes on shards that it no longer replicates.
-            rounds.let_votes_go(self.me, self.membership(), files);
+            rounds.drop_unreplicated_votes(self.me, self.membership(), files);
         }
         self.update_reachable(rounds);
-        // Do this before any helper learns of the new vote and relies on it for reads.
+        // Do this before the configuration is published. Otherwise local reads would rely on shards that this node has not fetched yet.
         let gained = if is_new_epoch || former.was_new {
-            self.note_gained_shards(&former.membership, former.was_new)
+            self.mark_gained_shards(&former.membership, former.was_new)
         } else {
             None
         };
@@ -216,21 +220,22 @@ impl Members {
             self.compare_after_gain(gained, files);
         } else if self.me.is_some() && self.me != former_slot {
             // Commits are announced only to members, so a node that has just become one may have missed some.
-            self.compare_anew(files);
+            self.restart_comparisons(files);
         }
         // A lone node has no peer to compare with.
         self.check_caught_up(files);
         self.configuration.early.extract_if(.., |(_, batch)| batch.epoch <= epoch).collect()
     }
 
-    /// What this node gains with the installed configuration. Its local reads wait until it has those rows. A node that
-    /// `was_new` did not vote before, whatever its configuration file says.
-    fn note_gained_shards(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
+    /// Finds out whether the new configuration may give this node more shards to replicate. If so, its local reads wait until it has their
+    /// rows. A node that `was_new` did not vote before, whatever its configuration file says.
+    fn mark_gained_shards(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
         let me = self.me.filter(|me| self.membership().is_voter(*me))?;
-        let is_new = was_new || !former.is_voter(me);
-        // A node that missed the start of a change cannot know what it gained.
-        let gains = is_new || former.may_gain(me) || self.membership().may_gain(me);
-        if !gains && self.membership().follows_on(former) {
+        let is_new_voter = was_new || !former.is_voter(me);
+        let gains = is_new_voter || former.may_gain(me) || self.membership().may_gain(me);
+        // A node that has missed a step of a change cannot know what it gained in that step.
+        let has_skipped_epoch = !self.membership().follows_on(former);
+        if !gains && !has_skipped_epoch {
             return None;
         }
         self.handles.copies.set_caught_up(false);
@@ -238,20 +243,21 @@ impl Members {
             self.handles.copies.has_gained();
         }
         for peer in self.peers.values_mut().filter(|peer| peer.caught_up == CaughtUp::Yes) {
-            peer.caught_up = CaughtUp::BeforeGain;
+            peer.caught_up = CaughtUp::OnFormerShards;
         }
-        Some(if is_new { GainedShards::Vote } else { GainedShards::Shards })
+        Some(if is_new_voter { GainedShards::AsNewVoter } else { GainedShards::AsExistingVoter })
     }
 
-    /// Compares rows with the peers after this node has gained shards. Peers announce only future commits, and this node may
-    /// not have been among those whose comparison the change waited for.
+    /// Fetches the rows of the gained shards by comparing with the peers, who announce only future commits.
     fn compare_after_gain(&mut self, gained: GainedShards, files: &Files) {
-        // `compare_anew` first resets every peer to "not caught up". `catch_up` only starts a comparison with one peer.
-        if gained == GainedShards::Vote {
-            self.compare_anew(files);
-        } else {
-            for (index, node) in self.peers.iter().map(|(slot, peer)| (*slot, peer.node.clone())).collect::<Vec<_>>() {
-                self.catch_up(index, node, files);
+        match gained {
+            GainedShards::AsNewVoter => self.restart_comparisons(files),
+            // The earlier results are kept, because they still hold for the shards that this node had.
+            GainedShards::AsExistingVoter => {
+                let peers: Vec<_> = self.peers.iter().map(|(slot, peer)| (*slot, peer.node.clone())).collect();
+                for (slot, node) in peers {
+                    self.start_comparison(slot, node, files);
+                }
             }
         }
     }
@@ -270,12 +276,12 @@ impl Members {
     /// Handles a replica's batch of another epoch. Returns the part of it that does not concern votes.
     pub(crate) fn on_other_epoch(&mut self, now: Now, from: usize, mut batch: Batch) -> Option<Batch> {
         let node = self.peers.get(&from)?.node.clone();
-        self.see_epoch(now, &node, batch.epoch);
+        self.reconcile_epoch(now, &node, batch.epoch);
         let votes: Vec<Message> = batch.messages.extract_if(.., |message| message.body.is_of_epoch()).collect();
         let is_early = batch.epoch > self.membership().epoch();
         if is_early && !votes.is_empty() {
             let early = Batch { messages: votes, bundles: Vec::new(), ..batch };
-            self.configuration.keep_early(node, early);
+            self.configuration.buffer_early_batch(node, early);
         }
         // Multi-key votes are not buffered. Their proposer retries.
         batch.bundles.retain(|message| !message.is_of_epoch());
@@ -284,29 +290,26 @@ impl Members {
 
     /// Sends our configuration to a node with an older one. A node with a newer one is sent an empty batch with our epoch, and answers
     /// with its configuration.
-    pub(crate) fn see_epoch(&mut self, now: Now, node: &NodeId, theirs: u64) {
-        let ours = self.membership().epoch();
-        if theirs < ours {
+    pub(crate) fn reconcile_epoch(&mut self, now: Now, node: &NodeId, their_epoch: u64) {
+        let own_epoch = self.membership().epoch();
+        if their_epoch < own_epoch {
             self.send_configuration(now, node);
-        } else if theirs > ours && self.configuration.should_send(now.monotonic, node, Ballot::ZERO) {
-            self.say(node, &self.batch_header(now).batch(Vec::new()));
+        } else if their_epoch > own_epoch && self.configuration.should_send(now.monotonic, node, Ballot::ZERO) {
+            self.send_directly(node, &self.batch_header(now).batch(Vec::new()));
         }
     }
 
     /// Sends the configuration to every connected node that the change affects, because its writer may fail before it has
     /// done so.
-    pub(crate) fn spread_configuration(
-        &mut self,
-        now: Now,
-        FormerConfiguration { membership: former, .. }: &FormerConfiguration,
-    ) {
+    pub(crate) fn spread_configuration(&mut self, now: Now, former: &FormerConfiguration) {
+        let former = &former.membership;
         let (next, me) = (self.membership(), &self.config.node);
         let is_changed = |node: &NodeId| next.members_named(node) != former.members_named(node);
-        let concerns_all =
+        let affects_all =
             next.epoch() != former.epoch() || next.protocol_level() != former.protocol_level() || is_changed(me);
-        let is_concerned =
-            |node: &&NodeId| concerns_all || is_changed(node) || (next.has_vote(node) && next.has_vote(me));
-        for node in self.connected.keys().filter(is_concerned).cloned().collect::<Vec<_>>() {
+        let is_affected =
+            |node: &&NodeId| affects_all || is_changed(node) || (next.has_vote(node) && next.has_vote(me));
+        for node in self.connected.keys().filter(is_affected).cloned().collect::<Vec<_>>() {
             self.send_configuration(now, &node);
         }
     }
@@ -317,16 +320,17 @@ impl Members {
         else {
             return;
         };
-        let (ballot, most) = (row.ballot, UNCONCERNED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
-        let Configuration { last_sent, unsent: (unsent, begun_with), .. } = &mut self.configuration;
+        let (ballot, nodes_max) = (row.ballot, UNAFFECTED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
+        let Configuration { last_sent, unsent, unsent_filled_at, .. } = &mut self.configuration;
         // Refill the queue once it is empty, if the configuration has changed since it was last filled.
-        if unsent.is_empty() && begun_with.replace(ballot) != Some(ballot) {
+        if unsent.is_empty() && unsent_filled_at.replace(ballot) != Some(ballot) {
             unsent.extend(self.connected.keys().cloned());
         }
         let is_due = |node: &NodeId| {
             self.connected.contains_key(node) && last_sent.get(node).is_none_or(|(last_sent, _)| *last_sent != ballot)
         };
-        for node in std::iter::from_fn(|| unsent.pop_front()).filter(is_due).take(most).collect::<Vec<_>>() {
+        let due: Vec<_> = std::iter::from_fn(|| unsent.pop_front()).filter(is_due).take(nodes_max).collect();
+        for node in due {
             self.send_configuration(now, &node);
         }
     }
@@ -339,11 +343,11 @@ impl Members {
         }
         let record = Record { ballot, upd, op, lineage: Lineage::default() };
         let message = Message { address: self.configuration.address.clone(), body: Body::Chosen { record } };
-        self.say(node, &self.batch_header(now).batch(vec![message]));
+        self.send_directly(node, &self.batch_header(now).batch(vec![message]));
     }
 
     /// Sends a batch directly, bypassing the per-member queues.
-    fn say(&self, node: &NodeId, batch: &Batch) {
+    fn send_directly(&self, node: &NodeId, batch: &Batch) {
         if let Ok(bytes) = wire::encode(batch) {
             // If the queue is full, the next batch with a different epoch triggers this again.
             let _ = self.handles.transport.send(node, bytes);
@@ -370,7 +374,7 @@ mod tests {
         assert!(
             configuration.should_send(at(399), &b, Ballot(6)) && !configuration.should_send(at(400), &b, Ballot(6))
         );
-        configuration.reconnected(&b);
+        configuration.forget_sent(&b);
         assert!(configuration.should_send(at(400), &b, Ballot(6)));
     }
 
@@ -383,7 +387,7 @@ mod tests {
         let big = || Message { address: address.clone(), body: Body::Accept { record: record.clone(), next: None } };
         let small = || Message { address: address.clone(), body: Body::Commit { ballot: Ballot(1) } };
         for _ in 0..5 {
-            configuration.keep_early(
+            configuration.buffer_early_batch(
                 b.clone(),
                 Batch { epoch: 9, wall: 0, correction: 0, messages: vec![big()], bundles: Vec::new() },
             );
@@ -391,7 +395,7 @@ mod tests {
         // Each value is a third of the byte limit, so with the messages' overhead only two fit. Small batches then reach the count limit.
         assert_eq!(configuration.early.len(), 2);
         for _ in 0..2 * EARLY_BATCHES_MAX {
-            configuration.keep_early(
+            configuration.buffer_early_batch(
                 b.clone(),
                 Batch { epoch: 9, wall: 0, correction: 0, messages: vec![small()], bundles: Vec::new() },
             );

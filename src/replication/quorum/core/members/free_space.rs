@@ -1,9 +1,11 @@
 //! Tracks which members have free disk space for values.
 //!
-//! A Prepare does not say whether a value or a deletion follows, so a full node still promises. If it only refused the value
-//! afterwards, the write would end as "unknown". So a full node keeps announcing that it is full, and no node starts a write of
-//! values without a quorum that has space. A value that is still voted on was already in flight, or is being completed for a read or
-//! a deletion. Full nodes vote for such a value if no quorum with space exists.
+//! A Prepare does not say whether a value or a deletion follows, so a node with a full disk still promises. If it only refused the value
+//! afterwards, the write would end as "unknown". So a full node keeps announcing that it is full, and no node starts a write of values
+//! without a quorum that has space.
+//!
+//! An Accept with a value can still reach a full node: it was already in flight, or a read or a deletion is settling an earlier vote. The
+//! node accepts it if no quorum could form otherwise, so that the key is not blocked.
 
 use std::time::Duration;
 
@@ -18,18 +20,21 @@ use crate::types::{Ballot, Key, ShardId};
 /// For how long a peer counts as full after it last said so.
 const FULL_FOR: Duration = Duration::from_millis(500);
 /// The "disk full" announcement: a refusal of a round that does not exist. Nodes of 0.1.0 ignore it.
-pub(crate) const IS_FULL: Body = Body::Refused { ballot: Ballot::ZERO, above: Ballot::ZERO, why: Refusal::Full };
+pub(crate) const DISK_FULL_NOTICE: Body =
+    Body::Refused { ballot: Ballot::ZERO, above: Ballot::ZERO, why: Refusal::Full };
 
 impl Members {
     /// At each slow tick: expires the peers' old "disk full" announcements, and sends one if this disk is full.
-    pub(crate) fn announce_free_space(&mut self, now: Now, files: &Files) {
+    pub(crate) fn announce_if_disk_full(&mut self, now: Now, files: &Files) {
         for peer in self.peers.values_mut() {
             peer.full_until.take_if(|until| *until <= now.monotonic);
         }
-        if files.is_full() {
+        if files.refuses_client_values() {
             let address = Address { shard: ShardId::system(), key: Key::configuration() };
-            let live: Vec<_> = self.live().collect();
-            live.into_iter().for_each(|to| self.send(now, to, Message { address: address.clone(), body: IS_FULL }));
+            let connected: Vec<_> = self.connected_slots().collect();
+            connected
+                .into_iter()
+                .for_each(|to| self.send(now, to, Message { address: address.clone(), body: DISK_FULL_NOTICE }));
         }
     }
 
@@ -41,38 +46,34 @@ impl Members {
     }
 
     /// A rejection if a quorum of the shard is reachable, but no quorum with free space is.
-    pub(crate) fn full_elsewhere(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> Option<Rejection> {
-        // Return early in the usual case that no peer is full.
-        let mut full = self.peers.values().filter(|peer| peer.full_until.is_some()).peekable();
-        full.peek()?;
-        if shard.is_system()
-            || self.has_quorum_with_space(shard, rounds, files)
-            || rounds.proposer().find_quorum(shard).is_err()
-        {
+    pub(crate) fn reject_if_peers_full(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> Option<Rejection> {
+        let is_full = |peer: &&PeerState| peer.full_until.is_some();
+        let lacks_only_space = self.peers.values().any(|peer| is_full(&peer))
+            && !shard.is_system()
+            && !self.has_quorum_with_space(shard, rounds, files)
+            && rounds.proposer().find_quorum(shard).is_ok();
+        if !lacks_only_space {
             return None;
         }
-        let names: Vec<_> = full.map(|peer| peer.node.as_str()).collect();
+        let names: Vec<_> = self.peers.values().filter(is_full).map(|peer| peer.node.as_str()).collect();
         Some(Rejection::DiskFull(format!("on {}: {DISK_FULL_MESSAGE}", names.join(", "))))
     }
 
     fn has_quorum_with_space(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> bool {
-        let has_space = |peer: &PeerState| peer.votes() && peer.full_until.is_none();
-        let here = self.me.filter(|_| !files.is_full());
-        rounds
-            .proposer()
-            .electors(shard)
-            .quorums
-            .is_met(|slot| here == Some(slot) || self.peers.get(&slot).is_some_and(has_space))
+        let me_if_has_space = self.me.filter(|_| !files.refuses_client_values());
+        let peer_has_space = |peer: &PeerState| peer.can_vote() && peer.full_until.is_none();
+        let has_space = |slot| me_if_has_space == Some(slot) || self.peers.get(&slot).is_some_and(peer_has_space);
+        rounds.replica_set(shard).quorums.is_met(has_space)
     }
 
     /// Whether this node may vote for these operations, as far as disk space goes: they fit, or no quorum with space exists.
-    pub(crate) fn may_vote_for<'a>(
+    pub(crate) fn has_space_to_vote<'a>(
         &self,
         shard: &ShardId,
         ops: impl IntoIterator<Item = &'a Op>,
         rounds: &Rounds,
         files: &Files,
     ) -> bool {
-        files.fits(shard, ops) || !self.has_quorum_with_space(shard, rounds, files)
+        files.has_space_for(shard, ops) || !self.has_quorum_with_space(shard, rounds, files)
     }
 }

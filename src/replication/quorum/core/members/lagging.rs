@@ -11,7 +11,7 @@ use crate::replication::register::{Body, Message};
 impl Members {
     /// Judges the peer in slot `from` by the oldest vote in its batch. It is lagging if that vote's round has already ended, and the other
     /// prompt replicas form a quorum without it.
-    pub(crate) fn judge_promptness(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
+    pub(crate) fn update_lagging(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
         let oldest = messages.iter().find_map(|message| match message.body {
             Body::Accepted { ballot, .. } => Some((&message.address, ballot)),
             _ => None,
@@ -19,27 +19,27 @@ impl Members {
         let Some((address, ballot)) = oldest else { return };
         let is_other = |slot| slot != from && self.is_prompt(slot);
         let is_lagging = !rounds.proposer().is_asking(address, ballot)
-            && rounds.proposer().electors(&address.shard).quorums.is_met(is_other);
+            && rounds.replica_set(&address.shard).quorums.is_met(is_other);
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.is_lagging = is_lagging;
+            peer.queue.is_lagging = is_lagging;
         }
     }
 
     /// Makes sure that a round among these replicas does not have to wait for a lagging peer.
-    pub(crate) fn keep_majority_prompt(&mut self, electors: &Electors) {
-        if !electors.quorums.is_met(|slot| self.is_prompt(slot)) {
-            let replicas = self.peers.iter_mut().filter(|(slot, _)| electors.replicas.contains(slot));
-            replicas.for_each(|(_, peer)| peer.is_lagging = false);
+    pub(crate) fn ensure_prompt_majority(&mut self, replica_set: &Electors) {
+        if !replica_set.quorums.is_met(|slot| self.is_prompt(slot)) {
+            let replicas = self.peers.iter_mut().filter(|(slot, _)| replica_set.replicas.contains(slot));
+            replicas.for_each(|(_, peer)| peer.queue.is_lagging = false);
         }
     }
 
     /// Makes all peers prompt: after a refusal, when every vote may count, and periodically, to find the fastest peers
     /// again.
-    pub(crate) fn ask_all_promptly(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.is_lagging = false);
+    pub(crate) fn clear_lagging(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.queue.is_lagging = false);
     }
 
     fn is_prompt(&self, slot: usize) -> bool {
-        self.me == Some(slot) || self.peers.get(&slot).is_some_and(|peer| peer.votes() && !peer.is_lagging)
+        self.me == Some(slot) || self.peers.get(&slot).is_some_and(|peer| peer.can_vote() && !peer.queue.is_lagging)
     }
 }

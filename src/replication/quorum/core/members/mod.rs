@@ -3,6 +3,7 @@
 //! restart.
 
 mod announcements;
+mod batch_queue;
 mod comparisons;
 mod configuration;
 mod date;
@@ -11,6 +12,7 @@ mod lagging;
 mod links;
 mod outgoing;
 mod peer;
+mod peer_clock;
 mod reach;
 mod time;
 
@@ -21,7 +23,7 @@ use metrics::Gauge;
 use tokio::sync::oneshot;
 
 use self::configuration::Configuration;
-pub(super) use self::free_space::IS_FULL;
+pub(super) use self::free_space::DISK_FULL_NOTICE;
 use self::peer::PeerState;
 pub(in crate::replication::quorum) use self::time::Time;
 use super::files::Files;
@@ -52,21 +54,21 @@ pub(super) struct Members {
     versions: BTreeMap<NodeId, u16>,
     /// Nodes whose calls to compare rows arrived before the driver heard of their connection, each with a channel to wake the waiting call.
     /// The limit on concurrent calls bounds this list.
-    unmet: Vec<(NodeId, oneshot::Sender<()>)>,
+    calls_awaiting_connection: Vec<(NodeId, oneshot::Sender<()>)>,
     /// Messages of this node to itself.
-    local: VecDeque<Message>,
-    local_bundles: VecDeque<BundleMessage>,
+    messages_to_self: VecDeque<Message>,
+    bundles_to_self: VecDeque<BundleMessage>,
     /// The epoch since which this node is caught up, according to the node header.
     caught_up_epoch: Option<u64>,
-    /// What [`Members::save_figures`] wrote last (the ceilings and journal positions of the peers' disks), and when it checks again.
-    saved_figures: Option<PeerMemory>,
-    figures_due: Duration,
+    /// The record of the peers' disks that the periodic save wrote last (`links.rs`), and when the next save is due.
+    saved_peer_memory: Option<PeerMemory>,
+    peer_memory_due: Duration,
     time: Time,
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
-    has_news: bool,
+    readiness_changed: bool,
     /// This node is an observer that may have missed commits, so it has to compare rows with the voters.
-    has_missed: bool,
+    needs_catch_up: bool,
 }
 
 impl Members {
@@ -85,16 +87,16 @@ impl Members {
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
             versions: BTreeMap::new(),
-            unmet: Vec::new(),
-            local: VecDeque::new(),
-            local_bundles: VecDeque::new(),
+            calls_awaiting_connection: Vec::new(),
+            messages_to_self: VecDeque::new(),
+            bundles_to_self: VecDeque::new(),
             caught_up_epoch: handles.handshake.caught_up_epoch(),
-            saved_figures: None,
-            figures_due: Duration::ZERO,
+            saved_peer_memory: None,
+            peer_memory_due: Duration::ZERO,
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
-            has_news: false,
-            has_missed: false,
+            readiness_changed: false,
+            needs_catch_up: false,
             config,
             handles,
         }
@@ -102,7 +104,7 @@ impl Members {
 
     /// Initializes the time, and checks whether this node is caught up and a quorum by itself.
     pub(crate) fn start(&mut self, rounds: &mut Rounds, files: &mut Files) {
-        self.keep_time(rounds);
+        self.update_time(rounds);
         self.check_caught_up(files);
         self.update_reachable(rounds);
     }
@@ -123,12 +125,13 @@ impl Members {
         self.me.is_some_and(|me| !self.membership().is_voter(me))
     }
 
-    /// This node's slot, unless it is fenced.
+    /// This node's slot, unless it has stopped voting.
     pub(crate) fn active_slot(&self) -> Option<usize> {
         self.me.filter(|_| self.fenced.is_none())
     }
 
-    pub(crate) fn fenced(&self) -> Option<&str> {
+    /// Why this node has stopped voting, if it has.
+    pub(crate) fn fence_reason(&self) -> Option<&str> {
         self.fenced.as_deref()
     }
 
@@ -137,10 +140,11 @@ impl Members {
         self.membership().slot_of(node, *self.connected.get(node)?).map(Slot::replica)
     }
 
-    /// Fences this node (rule 12 of docs/protocol.md): it stops voting permanently, and records why.
+    /// Fences this node (rule 12 of docs/protocol.md): it stops voting permanently, and records why. If it has stopped voting already, the
+    /// first reason stands and nothing more is recorded.
     pub(crate) fn fence(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
         if self.fenced.is_none() {
-            files.note_fenced(&why);
+            files.record_fenced(&why);
         }
         self.stop_voting(why, rounds);
     }
@@ -158,28 +162,28 @@ impl Members {
     pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
             // Try a full send queue again.
-            peer.unblock();
-            peer.patches.on_slow_tick();
+            peer.queue.unblock();
+            peer.queue.patches.on_slow_tick();
         }
         // Stop delaying requests to lagging replicas, to find the fastest peers anew.
-        self.ask_all_promptly();
+        self.clear_lagging();
         // Remember each peer's highest vote, to detect a disk that later forgets it.
-        self.note_votes();
+        self.remember_peer_votes();
         // Send the configuration to a few of the nodes that were not sent it at once.
         self.update_some_observers(now);
         // Follow the majority's date if this machine's clock is wrong, and then recompute the cluster's time.
         self.correct_date(now, rounds);
-        self.keep_time(rounds);
-        self.peers_live.set(self.live().count() as f64);
+        self.update_time(rounds);
+        self.peers_live.set(self.connected_slots().count() as f64);
     }
 
     /// Whether the slow tick has more to send: the configuration to some observers, or messages to a peer whose send queue was full.
-    pub(crate) fn has_unsent(&self) -> bool {
-        self.configuration.has_unsent() || self.peers.values().any(PeerState::has_queued)
+    pub(crate) fn has_more_to_send(&self) -> bool {
+        self.configuration.has_unsent() || self.peers.values().any(|peer| !peer.queue.is_empty())
     }
 
     /// True if the node's readiness may have changed since the last call.
-    pub(crate) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(crate) fn take_readiness_changed(&mut self) -> bool {
+        std::mem::take(&mut self.readiness_changed)
     }
 }

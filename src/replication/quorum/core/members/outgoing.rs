@@ -1,13 +1,13 @@
 //! Queues and flushes outgoing messages to the members, including this node itself.
 //!
 //! A member is addressed by its slot (`to`, `member`). Messages to a peer collect in a batch until it is flushed. A *patch* is a
-//! delta-compressed form of a message (`replication/patch/`). A receiver that *lacks* the value on which a patch is based reports the
+//! delta-compressed form of a message (`replication/patch/`). A receiver that lacks the value on which a patch is based reports the
 //! patch's number, and is sent the full message.
 
 use std::sync::Arc;
 
 use super::Members;
-use super::peer::{BatchHeader, PeerState};
+use super::batch_queue::BatchHeader;
 use crate::clock::Now;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
 use crate::replication::register::{BundleMessage, Message, Record};
@@ -31,8 +31,9 @@ impl Members {
     ) {
         let batch_header = self.batch_header(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue(message, patched, batch_header, &*self.handles.transport),
-            None if self.me == Some(to) => self.local.push_back(message),
+            Some(peer) if !peer.is_connected() => peer.queue.discard(&message),
+            Some(peer) => peer.queue.push(message, patched, batch_header, &*self.handles.transport),
+            None if self.me == Some(to) => self.messages_to_self.push_back(message),
             // The member was removed in the meantime.
             None => {}
         }
@@ -51,29 +52,30 @@ impl Members {
     ) {
         let batch_header = self.batch_header(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue_bundle(message, patched, batch_header, &self.handles.transport),
-            None if self.me == Some(to) => self.local_bundles.push_back(message),
+            Some(peer) if !peer.is_connected() => {}
+            Some(peer) => peer.queue.push_bundle(message, patched, batch_header, &self.handles.transport),
+            None if self.me == Some(to) => self.bundles_to_self.push_back(message),
             // The member was removed in the meantime.
             None => {}
         }
     }
 
     pub(crate) fn takes_patches(&self, member: usize) -> bool {
-        self.peers.get(&member).is_some_and(|peer| peer.patches.takes_patches())
+        self.peers.get(&member).is_some_and(|peer| peer.queue.patches.takes_patches())
     }
 
     /// Reports to the member which of its patches could not be expanded here.
-    pub(crate) fn report_lacked(&mut self, member: usize, numbers: Vec<u64>) {
+    pub(crate) fn report_unexpanded_patches(&mut self, member: usize, numbers: Vec<u64>) {
         if let Some(peer) = self.peers.get_mut(&member) {
-            peer.patches.lack(numbers);
+            peer.queue.patches.lack(numbers);
         }
     }
 
     /// Resends in full the messages whose patches the member could not expand.
-    pub(crate) fn send_whole(&mut self, now: Now, member: usize, lacked: &[u64]) {
-        let Some(peer) = self.peers.get_mut(&member).filter(|_| !lacked.is_empty()) else { return };
-        peer.patches_lacked.increment(lacked.len() as u64);
-        for message in peer.patches.on_lacked(lacked) {
+    pub(crate) fn resend_in_full(&mut self, now: Now, member: usize, numbers: &[u64]) {
+        let Some(peer) = self.peers.get_mut(&member).filter(|_| !numbers.is_empty()) else { return };
+        peer.queue.patches_resent.increment(numbers.len() as u64);
+        for message in peer.queue.patches.on_lacked(numbers) {
             match message {
                 AnyMessage::OfKey(message) => self.send(now, member, message),
                 AnyMessage::OfBundle(message) => self.send_bundle(now, member, message),
@@ -92,52 +94,54 @@ impl Members {
     }
 
     /// Whether this node has a slot, and messages to itself are waiting.
-    pub(crate) fn has_local(&self) -> bool {
-        self.me.is_some() && !(self.local.is_empty() && self.local_bundles.is_empty())
+    pub(crate) fn has_messages_to_self(&self) -> bool {
+        self.me.is_some() && !(self.messages_to_self.is_empty() && self.bundles_to_self.is_empty())
     }
 
     /// This node's slot, and its next message to itself.
-    pub(crate) fn take_local(&mut self) -> Option<(usize, Message)> {
-        Some((self.me?, self.local.pop_front()?))
+    pub(crate) fn take_message_to_self(&mut self) -> Option<(usize, Message)> {
+        Some((self.me?, self.messages_to_self.pop_front()?))
     }
 
-    pub(crate) fn take_local_bundle(&mut self) -> Option<(usize, BundleMessage)> {
-        Some((self.me?, self.local_bundles.pop_front()?))
+    pub(crate) fn take_bundle_to_self(&mut self) -> Option<(usize, BundleMessage)> {
+        Some((self.me?, self.bundles_to_self.pop_front()?))
     }
 
     /// Sends each peer all that waits for it.
     pub(crate) fn flush(&mut self, now: Now) {
         let batch_header = self.batch_header(now);
-        self.peers.values_mut().for_each(|peer| peer.flush(batch_header, &*self.handles.transport));
+        self.peers.values_mut().for_each(|peer| peer.queue.flush(batch_header, &*self.handles.transport));
     }
 
     /// Sends each peer its batch, but briefly delays commits, and the requests to a lagging replica.
     pub(crate) fn flush_due(&mut self, now: Now) {
         let batch_header = self.batch_header(now);
-        self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, batch_header, &*self.handles.transport));
+        self.peers
+            .values_mut()
+            .for_each(|peer| peer.queue.flush_due(now.monotonic, batch_header, &*self.handles.transport));
     }
 
     pub(crate) fn flush_to(&mut self, now: Now, node: &NodeId) {
         let batch_header = self.batch_header(now);
         if let Some(peer) = self.slot_of(node).and_then(|slot| self.peers.get_mut(&slot)) {
-            peer.flush(batch_header, &*self.handles.transport);
+            peer.queue.flush(batch_header, &*self.handles.transport);
         }
     }
 
     /// True while `flush_due` is delaying messages, so that another flush has to follow soon.
-    pub(crate) fn holds_back(&self) -> bool {
-        self.peers.values().any(PeerState::holds_back)
+    pub(crate) fn has_delayed_messages(&self) -> bool {
+        self.peers.values().any(|peer| peer.queue.has_delayed_messages())
     }
 
     /// Takes the IDs of forwarded updates that were never sent.
-    pub(crate) fn take_unsent(&mut self) -> Vec<u64> {
-        self.peers.values_mut().flat_map(PeerState::take_unsent).collect()
+    pub(crate) fn take_dropped_forwards(&mut self) -> Vec<u64> {
+        self.peers.values_mut().flat_map(|peer| peer.queue.take_dropped_forwards()).collect()
     }
 
     /// Sends the next batches without delay if blocked clients on other nodes may be waiting for this node's `record`.
-    pub(crate) fn hurry_for(&mut self, record: &Record, stored: &Stored) {
+    pub(crate) fn mark_urgent_if_waking(&mut self, record: &Record, stored: &Stored) {
         if may_wake(&record.op, record.ballot, stored.row.as_ref()) {
-            self.peers.values_mut().for_each(|peer| peer.is_urgent = true);
+            self.peers.values_mut().for_each(|peer| peer.queue.is_urgent = true);
         }
     }
 }
@@ -166,7 +170,7 @@ mod tests {
         let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });
         // Each case is this node's write, the key's row before it, and whether the write is urgent. `own` is a ballot of this node, and
         // `foreign` one of another node.
-        for (op, before, is_hurried) in [
+        for (op, before, is_urgent) in [
             (&list, None, true),
             (&list, row(&Op::Del, own), true),
             (&list, row(&expired, own), true),
@@ -175,7 +179,7 @@ mod tests {
             (&hash, None, false),
             (&Op::Del, row(&list, foreign), false),
         ] {
-            assert_eq!(may_wake(op, own, before.as_ref()), is_hurried, "{op:?} after {before:?}");
+            assert_eq!(may_wake(op, own, before.as_ref()), is_urgent, "{op:?} after {before:?}");
         }
     }
 }

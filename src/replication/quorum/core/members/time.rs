@@ -1,9 +1,13 @@
-//! Maintains the cluster's time (rule 11 of docs/protocol.md): the *date*, which a majority's clocks show, plus a *clock offset* that keeps
-//! the time steady when clocks are set. Each node sends its peers *readings* of its time. They go to the `Timekeeper`
-//! (`protocol/cluster/timekeeping/`), and its result goes to the ballot clock, the store and the peers.
+//! Maintains the *cluster's time* (rule 11 of docs/protocol.md), which ballots follow and by which values expire.
 //!
-//! Ballots are timestamps too. The *horizon* is how far the voters' ballots have come, judged by the ceilings on their disks. It is
-//! ahead of the date if clocks once were. `keep_time` is the central function; the others gather its input or send its result.
+//! - The *date* is the wall-clock time that a majority's clocks show (`date.rs`).
+//! - The cluster's time is the date plus a *clock offset*, which keeps it steady when clocks are set.
+//! - A *reading* is a node's report of its time. Each node sends its peers readings.
+//! - The *horizon* is the highest ballot that a majority's disks have reached. Ballots are timestamps, so it is ahead of the date if clocks
+//!   once were.
+//!
+//! `update_time` gives the date, the readings and the horizon to the `Timekeeper` (`protocol/cluster/timekeeping/`), which computes the
+//! cluster's time. It passes the result to the ballot clock, the store and the peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +17,8 @@ use metrics::Gauge;
 use tokio::sync::watch;
 
 use super::date::Date;
-use super::peer::{PeerState, TIME_IS_GOOD_FOR};
+use super::peer::PeerState;
+use super::peer_clock::READING_VALID_FOR;
 use super::{Members, Rounds};
 use crate::clock::{Clock, ClockOffset, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
@@ -27,32 +32,30 @@ use crate::types::{Ballot, NodeId};
 
 /// How often each peer is sent this node's time, however idle the cluster is.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
-/// The same between a voter and an observer. Less than [`TIME_IS_GOOD_FOR`] even if it is done a tick late.
+/// The same between a voter and an observer. Less than [`READING_VALID_FOR`] even if it is done a tick late.
 const ANNOUNCE_TO_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 
 /// What the driver knows of time.
 pub(in crate::replication::quorum) struct Time {
     pub(super) date: Date,
-    keeper: Timekeeper,
-    /// Tracks how far the voters' ballots have come.
+    timekeeper: Timekeeper,
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
-    heard: BTreeMap<NodeId, (Reading, Duration)>,
+    readings: BTreeMap<NodeId, (Reading, Duration)>,
     /// The connected nodes of older versions, which use the plain date.
-    older: BTreeSet<NodeId>,
+    older_nodes: BTreeSet<NodeId>,
     /// The reading that was last sent to peers, and when.
     last_sent: Option<(Reading, Duration)>,
     /// When a reading was last sent to all peers, observers included.
     last_broadcast: Duration,
     /// The clock offset, for the task that saves it.
     clock_offset: watch::Sender<ClockOffset>,
-    /// See `Members::ahead_of_date`.
+    /// How far the ballots of new writes are ahead of the date, if that exceeds the allowed skew. For the status report.
     ahead_of_date: Option<Duration>,
-    /// See [`Timekeeper::is_too_far_ahead`].
+    /// This node's time is so far ahead of the voters' that it begins no rounds.
     pub(super) is_too_far_ahead: bool,
-    /// The metrics of `ahead_of_date` and of the clock offset.
-    ahead_seconds: Gauge,
-    lead_seconds: Gauge,
+    ahead_of_date_gauge: Gauge,
+    clock_offset_gauge: Gauge,
 }
 
 impl Time {
@@ -62,95 +65,102 @@ impl Time {
         max_skew: Duration,
     ) -> Self {
         let date = Date::new(system);
-        let keeper = Timekeeper::new(date.now(), *clock_offset.borrow(), max_skew);
-        let (horizon, heard, older) = Default::default();
+        let timekeeper = Timekeeper::new(date.now(), *clock_offset.borrow(), max_skew);
+        let (horizon, readings, older_nodes) = Default::default();
         Self {
             date,
-            keeper,
+            timekeeper,
             horizon,
-            heard,
-            older,
+            readings,
+            older_nodes,
             last_sent: None,
             last_broadcast: Duration::ZERO,
             clock_offset,
             ahead_of_date: None,
             is_too_far_ahead: false,
-            ahead_seconds: metrics::gauge!(telemetry::AHEAD_OF_TIME),
-            lead_seconds: metrics::gauge!(telemetry::TIME_LEAD),
+            ahead_of_date_gauge: metrics::gauge!(telemetry::AHEAD_OF_TIME),
+            clock_offset_gauge: metrics::gauge!(telemetry::TIME_LEAD),
         }
     }
 
     /// Notes that a node has connected, and whether its version still uses the plain date.
-    pub(super) fn meet(&mut self, node: &NodeId, versions: Versions) {
-        self.lose(node);
+    pub(super) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
+        self.on_peer_down(node);
         if versions.max < VERSION_WITH_STEADY_TIME {
-            self.older.insert(node.clone());
+            self.older_nodes.insert(node.clone());
         }
     }
 
     /// Forgets a node that has disconnected.
-    pub(super) fn lose(&mut self, node: &NodeId) {
-        self.heard.remove(node);
-        self.older.remove(node);
+    pub(super) fn on_peer_down(&mut self, node: &NodeId) {
+        self.readings.remove(node);
+        self.older_nodes.remove(node);
     }
 }
 
 impl Members {
-    /// How far the ballots of new writes are ahead of the date, if that exceeds the allowed skew.
     pub(crate) fn ahead_of_date(&self) -> Option<Duration> {
         self.time.ahead_of_date
     }
 
-    /// Whether this node begins no round, as its clock is far ahead of those that would vote.
     pub(crate) fn is_too_far_ahead(&self) -> bool {
         self.time.is_too_far_ahead
     }
 
-    /// Takes the reading, if any, that is appended to the message `said`: a peer's hello (its first message), or an empty batch.
-    pub(crate) fn on_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
-        let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
+    /// Takes the reading, if any, that is appended to the message `message`: a peer's hello (its first message), or an empty batch.
+    pub(crate) fn on_clock_reading(&mut self, node: &NodeId, message: &[u8], rounds: &mut Rounds) {
+        let Some(reading) = messagepack::decode_second::<Reading>(message) else { return };
         // Read the clock after the message has arrived. With an earlier timestamp, the sender would seem ahead.
-        let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
+        let before = self.time.readings.insert(node.clone(), (reading, self.time.date.now().monotonic));
         if before.is_none_or(|(before, _)| has_changed(before, reading)) {
-            self.keep_time(rounds);
+            self.update_time(rounds);
         }
     }
 
     /// Tells the timekeeper that the date has jumped by this much, and recomputes the time.
     pub(super) fn on_date_set(&mut self, by: i64, rounds: &mut Rounds) {
-        self.time.keeper.on_date_set(by);
-        self.keep_time(rounds);
+        self.time.timekeeper.on_date_set(by);
+        self.update_time(rounds);
     }
 
     /// Recomputes the cluster's time and passes it to everything that uses it.
-    pub(super) fn keep_time(&mut self, rounds: &mut Rounds) {
+    pub(super) fn update_time(&mut self, rounds: &mut Rounds) {
         let date = self.time.date.now();
-        // The timekeeper derives the cluster's time, `now`, from the local date, the peers' readings and the horizon.
-        let horizon = self.check_horizon(date, rounds);
-        let seen = self.seen(date, horizon);
-        let now = self.time.keeper.look(date, &seen);
-        let reading = self.time.keeper.reading(date);
-        // The time is in doubt while it is not agreed with the peers. With an older node connected, which uses the plain date, it never
-        // is.
-        let (is_in_doubt, is_too_far_ahead) =
-            (!reading.is_agreed && !seen.has_older, self.time.keeper.is_too_far_ahead(date, &seen));
+        let horizon = self.update_horizon(date, rounds);
+        let evidence = self.time_evidence(date, horizon);
+        let now = self.time.timekeeper.look(date, &evidence);
+        let reading = self.time.timekeeper.reading(date);
+        let is_too_far_ahead = self.time.timekeeper.is_too_far_ahead(date, &evidence);
+
+        // The time is in doubt until the peers agree on it. Nodes of older versions use the plain date, and there is nothing to agree on.
+        let is_in_doubt = !reading.is_agreed && !evidence.has_older;
         self.handles.clock.set(now, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
-        // A node that is too far ahead begins no rounds: `update_reachable` then leaves its proposer no replica to ask.
-        if std::mem::replace(&mut self.time.is_too_far_ahead, is_too_far_ahead) != is_too_far_ahead {
+        if self.time.is_too_far_ahead != is_too_far_ahead {
+            self.time.is_too_far_ahead = is_too_far_ahead;
             self.update_reachable(rounds);
         }
         self.handles.handshake.set_reading(reading, now.monotonic, self.config.max_skew);
-        // Set the time by which the store expires values: at least the highest ballot reached here. But if this node's ballots are so far
-        // ahead that peers refuse them, other nodes propose for it, so the horizon counts instead. The 0 means no clock correction.
-        let is_ahead = rounds.proposer().overshoot(now).is_some();
-        self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
-        self.publish_clock_offset(reading.clock_offset, seen.horizon.saturating_sub(date.wall));
-        // A changed reading goes to all peers at once. An unchanged one is repeated, more often between voters.
-        let is_due = self.time.last_sent.is_some_and(|(_, at)| now.monotonic >= at + ANNOUNCE_EVERY);
-        if self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading))
-            || (is_due && now.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY)
-        {
+        self.set_expiry_time(now, Ballot(evidence.horizon), rounds);
+        self.publish_clock_offset(reading.clock_offset, evidence.horizon.saturating_sub(date.wall));
+        self.announce_time_if_due(now, reading);
+    }
+
+    /// Makes the store expire values by a time that is at least that of the highest ballot reached here. But if peers refuse this node's
+    /// ballots as too far ahead, other nodes propose for it, so the highest ballot that the `voters_reached` counts instead.
+    fn set_expiry_time(&self, now: Now, voters_reached: Ballot, rounds: &Rounds) {
+        let own_ballots_are_refused = rounds.proposer().overshoot(now).is_some();
+        let reached = if own_ballots_are_refused { voters_reached } else { rounds.proposer().reached() };
+        let no_correction = 0;
+        self.handles.manager.set_time(no_correction, reached);
+    }
+
+    /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
+    fn announce_time_if_due(&mut self, now: Now, reading: Reading) {
+        let is_new = self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading));
+        let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| now.monotonic >= sent_at + ANNOUNCE_EVERY);
+        let is_due_for_observers = is_due && now.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
+        if is_new || is_due_for_observers {
             self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
             self.time.last_sent = Some((reading, now.monotonic));
@@ -158,33 +168,35 @@ impl Members {
         }
     }
 
-    /// Collects the timekeeper's input: the peers' recent readings, advanced to `now`, and the horizon.
-    fn seen(&self, now: Now, horizon: Ballot) -> TimeEvidence {
+    /// Collects the timekeeper's input: the peers' recent readings, advanced to `date`, and the horizon.
+    fn time_evidence(&self, date: Now, horizon: Ballot) -> TimeEvidence {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
-        let mut seen = TimeEvidence {
+        let mut evidence = TimeEvidence {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voters().count()),
-            // A ceiling is set `ceiling_lead` ahead of the ballots in use, so subtract that.
+            // The horizon comes from ceilings, which are `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
-            has_older: !self.time.older.is_empty(),
+            has_older: !self.time.older_nodes.is_empty(),
             ..TimeEvidence::default()
         };
-        for (node, (reading, at)) in &self.time.heard {
-            let passed = now.monotonic.saturating_sub(*at);
+        for (node, (reading, at)) in &self.time.readings {
+            let age = date.monotonic.saturating_sub(*at);
             let list = if self.membership().has_vote(node) && is_voter(self.slot_of(node)) {
-                &mut seen.voters
+                &mut evidence.voters
             } else {
-                &mut seen.observers
+                &mut evidence.observers
             };
-            list.extend((passed <= TIME_IS_GOOD_FOR).then(|| reading.after(passed)));
+            if age <= READING_VALID_FOR {
+                list.push(reading.after(age));
+            }
         }
-        seen
+        evidence
     }
 
     /// Sends this node's reading to all connected nodes, observers included.
     pub(super) fn announce_time(&mut self) {
         let date = self.time.date.now();
-        self.time.last_sent = Some((self.time.keeper.reading(date), date.monotonic));
+        self.time.last_sent = Some((self.time.timekeeper.reading(date), date.monotonic));
         self.time.last_broadcast = date.monotonic;
         self.announce_time_to(self.connected.keys());
     }
@@ -192,7 +204,7 @@ impl Members {
     /// Sends this node's reading to these nodes, attached to an empty batch.
     pub(super) fn announce_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         let date = self.time.date.now();
-        let reading = self.time.keeper.reading(date);
+        let reading = self.time.timekeeper.reading(date);
         let Ok(batch) = wire::encode(&self.batch_header(date).batch(Vec::new())) else { return };
         let message = wire::with_reading(&batch, reading);
         for node in nodes {
@@ -201,30 +213,30 @@ impl Members {
         }
     }
 
-    /// Updates the *horizon*: how far the voters' ballots have come. If it is ahead of the clock, ballots are judged by
-    /// it instead.
-    fn check_horizon(&mut self, now: Now, rounds: &mut Rounds) -> Ballot {
-        let limit = nanos(self.config.max_skew);
-        let known = |member: &Member| {
+    /// Recomputes the horizon from the voters' ceilings, and passes it to the proposer and the acceptor.
+    fn update_horizon(&mut self, date: Now, rounds: &mut Rounds) -> Ballot {
+        let max_skew = nanos(self.config.max_skew);
+        let describe = |member: &Member| {
             let slot = member.replica();
             let peer = self.peers.get(&slot);
-            let of_peer = || self.handles.handshake.ceiling(&member.node, member.storage_id);
+            let peer_ceiling = || self.handles.handshake.ceiling(&member.node, member.storage_id);
             let is_me = self.me == Some(slot);
+            // What is known of this voter. `is_off` says that its clock is too far from this node's.
             Known {
                 slot,
-                ceiling: if is_me { rounds.acceptor().ceiling() } else { of_peer() },
-                in_reach: is_me || peer.is_some_and(PeerState::votes),
-                is_off: peer.and_then(|peer| peer.skew).is_some_and(|nanos| nanos.saturating_abs() > limit),
+                ceiling: if is_me { rounds.acceptor().ceiling() } else { peer_ceiling() },
+                in_reach: is_me || peer.is_some_and(PeerState::can_vote),
+                is_off: peer.and_then(|peer| peer.clock.skew()).is_some_and(|nanos| nanos.saturating_abs() > max_skew),
             }
         };
-        let voters: Vec<Known> = self.membership().voters().map(known).collect();
+        let voters: Vec<Known> = self.membership().voters().map(describe).collect();
         let membership = &self.configuration.membership;
-        let horizon = self.time.horizon.look(now.monotonic, &voters, |has| membership.is_enough(has));
+        let horizon = self.time.horizon.look(date.monotonic, &voters, |includes| membership.is_enough(includes));
         rounds.set_horizon(horizon);
         horizon
     }
 
-    /// Publishes the offset of the cluster's time from the date. The voters' disks are `disks_ahead` of the date, in
+    /// Publishes the clock offset, and how far new ballots are ahead of the date. `disks_ahead` is how far the voters' ballots are, in
     /// nanoseconds.
     fn publish_clock_offset(&mut self, clock_offset: ClockOffset, disks_ahead: i64) {
         if self.time.clock_offset.send_if_modified(|known| std::mem::replace(known, clock_offset) != clock_offset) {
@@ -235,10 +247,10 @@ impl Members {
         }
         let ahead = Duration::from_nanos(u64::try_from(disks_ahead.max(clock_offset.nanos())).unwrap_or(0));
         let ahead = (ahead > self.config.max_skew).then_some(ahead);
-        self.has_news |= ahead.is_some() != self.time.ahead_of_date.is_some();
+        self.readiness_changed |= ahead.is_some() != self.time.ahead_of_date.is_some();
         self.time.ahead_of_date = ahead;
-        self.time.ahead_seconds.set(ahead.unwrap_or_default().as_secs_f64());
-        self.time.lead_seconds.set(clock_offset.seconds() as f64);
+        self.time.ahead_of_date_gauge.set(ahead.unwrap_or_default().as_secs_f64());
+        self.time.clock_offset_gauge.set(clock_offset.seconds() as f64);
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::clients::{CLIENTS_MAX, ReplyTo};
+use super::homes::ForwardIf;
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::register::OnLoss;
@@ -29,23 +30,24 @@ impl Requests {
         files: &Files,
     ) {
         let Proposal { shard, key, update, timeout } = proposal;
-        if let Some(rejection) = self.unfit_to_propose(&shard, update.change.may_write(), members, rounds, files) {
-            return self.tell(reply, Decision::Reject(rejection));
+        if let Some(rejection) = self.rejection_of_proposal(&shard, update.change.may_write(), members, rounds, files) {
+            return self.send_reply(reply, Decision::Reject(rejection));
         }
-        let within = timeout.unwrap_or(self.propose_timeout);
-        let (id, deadline) = self.admit(now, ReplyTo::Here(reply), within, update.is_read());
+        let timeout = timeout.unwrap_or(self.propose_timeout);
+        let (id, deadline) = self.admit(now, ReplyTo::Local(reply), timeout, update.is_read());
         let address = Address { shard, key };
         // Do not forward while the key has a local write here. The home does not know it, and might give this update a lower version.
-        let is_free = self.outbox.get(&address).is_none();
+        let has_no_local_write = self.outbox.get(&address).is_none();
         // Reads, and updates that are returned on a loss, are not forwarded merely because the key is contended.
-        let stays = update.is_read() || on_loss == OnLoss::Return;
-        match self.better_home(now, &address, stays, members, rounds).filter(|_| is_free) {
-            Some(home) => members.send(now, home, self.forward(home, address, id, update, within)),
+        let forward_if =
+            if update.is_read() || on_loss == OnLoss::Return { ForwardIf::Ahead } else { ForwardIf::AheadOrContended };
+        match self.forward_target(now, &address, forward_if, members, rounds).filter(|_| has_no_local_write) {
+            Some(home) => members.send(now, home, self.mark_forwarded(home, address, id, update, timeout)),
             None => rounds.propose_with(address, id, update, deadline, on_loss),
         }
     }
 
-    /// Takes in a transaction that [`Requests::unfit_to_transact`] has passed.
+    /// Takes in a transaction that [`Requests::rejection_of_transaction`] has passed.
     pub(crate) fn transact(
         &mut self,
         now: Now,
@@ -55,21 +57,21 @@ impl Requests {
         reply: oneshot::Sender<Decision<Transacted>>,
         rounds: &mut Rounds,
     ) {
-        let within = timeout.unwrap_or(self.propose_timeout);
-        let (id, deadline) = self.admit(now, ReplyTo::Several(reply), within, transaction.is_read());
+        let timeout = timeout.unwrap_or(self.propose_timeout);
+        let (id, deadline) = self.admit(now, ReplyTo::LocalTransaction(reply), timeout, transaction.is_read());
         rounds.transact(now, shard, id, transaction, deadline, on_loss);
     }
 
     /// Assigns an update its ID, and records its client and deadline.
-    pub(super) fn admit(&mut self, now: Now, reply: ReplyTo, within: Duration, is_read: bool) -> (OpId, Duration) {
-        let id = self.next_op();
-        let deadline = now.monotonic + within;
+    pub(super) fn admit(&mut self, now: Now, reply: ReplyTo, timeout: Duration, is_read: bool) -> (OpId, Duration) {
+        let id = self.next_op_id();
+        let deadline = now.monotonic + timeout;
         self.clients.insert(id, reply, now.monotonic, deadline, is_read);
         (id, deadline)
     }
 
-    /// Why this node can take no update just now, if there is a reason. The `unfit_to_*` functions add further checks to these.
-    pub(super) fn unfit(
+    /// Why this node can take no update just now, if there is a reason. The two functions below add further checks to these.
+    pub(super) fn rejection_of_any_update(
         &self,
         shard: &ShardId,
         writes: Writes,
@@ -80,28 +82,28 @@ impl Requests {
         if self.is_leaving {
             return Some(Rejection::Busy("this node is shutting down".to_owned()));
         }
-        if let Some(why) = members.fenced() {
+        if let Some(why) = members.fence_reason() {
             return Some(Rejection::NoQuorum(format!("this node must not vote: {why}")));
         }
-        if let Some(why) = members.not_joined() {
+        if let Some(why) = members.why_not_joined() {
             return Some(Rejection::NoQuorum(why));
         }
         if self.clients.is_full() {
             return Some(Rejection::Busy(format!("{CLIENTS_MAX} updates are under way already; try again soon")));
         }
-        // A nearly full disk (`full`) refuses clients' values. Deletions and the cluster's own shard are refused only once it is `blocked`.
-        let full = match writes {
+        // A nearly full disk refuses clients' values, but still takes deletions and writes to the cluster's own shard.
+        let disk_full = match writes {
             Writes::Nothing => return None,
-            Writes::Values if !shard.is_system() => files.full(),
-            Writes::Values | Writes::Deletions => files.blocked().map(str::to_owned),
+            Writes::Values if !shard.is_system() => files.disk_full_error(),
+            Writes::Values | Writes::Deletions => files.deletions_refused_error().map(str::to_owned),
         };
         let busy = || Rejection::Busy("committed frames wait for the disk; try again soon".to_owned());
-        full.map(Rejection::DiskFull).or_else(|| rounds.is_overloaded(files).then(busy))
+        disk_full.map(Rejection::DiskFull).or_else(|| rounds.is_overloaded(files).then(busy))
     }
 
-    /// Why this node can take no update that needs a quorum. Beyond `unfit`: its clock is too far ahead, its file of the shard is lost and
-    /// too few other replicas are reachable, or too few replicas have free space for values.
-    fn unfit_to_propose(
+    /// Why this node can take no update that needs a quorum. Beyond `rejection_of_any_update`: its clock is too far ahead, its file of the
+    /// shard is lost and too few other replicas are reachable, or too few replicas have free space for values.
+    fn rejection_of_proposal(
         &self,
         shard: &ShardId,
         writes: Writes,
@@ -109,15 +111,16 @@ impl Requests {
         rounds: &Rounds,
         files: &Files,
     ) -> Option<Rejection> {
-        let elsewhere = || if writes == Writes::Values { members.full_elsewhere(shard, rounds, files) } else { None };
-        self.unfit(shard, writes, members, rounds, files)
+        let peers_full =
+            || if writes == Writes::Values { members.reject_if_peers_full(shard, rounds, files) } else { None };
+        self.rejection_of_any_update(shard, writes, members, rounds, files)
             .or_else(|| members.is_too_far_ahead().then(|| Rejection::Refused(REFUSED_AS_AHEAD.to_owned())))
-            .or_else(|| members.no_quorum_without_file(shard, rounds))
-            .or_else(elsewhere)
+            .or_else(|| members.reject_if_no_quorum_without_file(shard, rounds))
+            .or_else(peers_full)
     }
 
-    /// Why this node cannot take this transaction. Beyond `unfit_to_propose`: it is too large (`weigh`), or is for the cluster's own shard.
-    pub(crate) fn unfit_to_transact(
+    /// Why this node cannot take this transaction. Beyond `rejection_of_proposal`: it is too large, or is for the cluster's own shard.
+    pub(crate) fn rejection_of_transaction(
         &self,
         shard: &ShardId,
         transaction: &Transaction,
@@ -126,8 +129,8 @@ impl Requests {
         files: &Files,
     ) -> Option<Rejection> {
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
-        self.unfit_to_propose(shard, transaction.may_write(), members, rounds, files)
-            .or_else(|| weigh(transaction, self.value_bytes_max, |key: &Key| files.weight_of(shard, key)).err())
+        self.rejection_of_proposal(shard, transaction.may_write(), members, rounds, files)
+            .or_else(|| weigh(transaction, self.value_bytes_max, |key: &Key| files.row_bytes(shard, key)).err())
             .or_else(|| shard.is_system().then(refused))
     }
 }

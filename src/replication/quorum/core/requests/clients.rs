@@ -13,16 +13,16 @@ use crate::types::KeyMap;
 /// How long after its deadline a client is answered "unknown", whatever is delaying the decision.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// Updates under way at once, peers' included.
+/// Updates in flight at once, peers' included.
 pub(super) const CLIENTS_MAX: usize = 65_536;
 
 /// Where the decision on an update is sent.
 #[derive(Debug)]
 pub(super) enum ReplyTo {
     /// A client of this node.
-    Here(oneshot::Sender<Decision>),
+    Local(oneshot::Sender<Decision>),
     /// A client of this node with a multi-key transaction.
-    Several(oneshot::Sender<Decision<Transacted>>),
+    LocalTransaction(oneshot::Sender<Decision<Transacted>>),
     /// Another replica, which forwarded the update to this node. `number` is that replica's own id for the update.
     Peer {
         peer: usize,
@@ -40,12 +40,12 @@ pub(super) struct Requester {
     pub(super) is_read: bool,
     pub(super) deadline: Duration,
     /// The home that the update was forwarded to, and the update itself, until the home answers.
-    pub(super) at_home: Option<AtHome>,
+    pub(super) at_home: Option<ForwardedUpdate>,
 }
 
 /// An update that another replica proposes for this one's client.
 #[derive(Debug)]
-pub(super) struct AtHome {
+pub(super) struct ForwardedUpdate {
     pub(super) home: usize,
     pub(super) address: Address,
     pub(super) update: Update,
@@ -69,9 +69,9 @@ impl Requesters {
     }
 
     /// The updates that were forwarded to `home`, and that it has not answered yet.
-    pub(super) fn at_home(&self, home: usize) -> Vec<OpId> {
-        let is_there = |client: &Requester| client.at_home.as_ref().is_some_and(|at| at.home == home);
-        self.0.iter().filter(|(_, client)| is_there(client)).map(|(id, _)| *id).collect()
+    pub(super) fn forwarded_to(&self, home: usize) -> Vec<OpId> {
+        let is_at_home = |client: &Requester| client.at_home.as_ref().is_some_and(|at| at.home == home);
+        self.0.iter().filter(|(_, client)| is_at_home(client)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn remove(&mut self, id: OpId) -> Option<Requester> {

@@ -1,13 +1,16 @@
-//! Forwarding for contended keys (the end of rule 4 of docs/protocol.md). If many nodes write a key at once, its updates go to one *home*
-//! proposer, where they queue and share rounds instead of colliding. This is only a hint: safety never depends on which node proposes.
+//! Forwards single-key updates to the key's *home*, another replica that then proposes them (the end of rule 4 of docs/protocol.md). This
+//! is only a hint: safety never depends on which node proposes. There are two reasons to forward:
 //!
-//! A node also forwards updates while its ballots are *too far ahead* of the other nodes' clocks, because those nodes refuse its rounds.
-//! This file has both sides: the origin's (`better_home`, `forward`, `decided_at_home`) and the home's (`propose_for`, `answer_peer`).
+//! - The key is *contended*: many nodes write it at once. At one home their updates share rounds instead of colliding.
+//! - This node is *ahead*: its ballots are so far ahead of the other nodes' clocks that they refuse its rounds.
+//!
+//! The origin's side is `forward_target`, `mark_forwarded` and `on_home_decision`. The home's side is `on_forwarded_update` and
+//! `answer_peer`. Redis commands on hot keys are forwarded by a separate mechanism, in `api/resp/executor/`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::clients::{AtHome, ReplyTo};
+use super::clients::{ForwardedUpdate, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -26,21 +29,28 @@ const FORWARDED_MAX: usize = 4096;
 /// Keys remembered as contended.
 const CONTENDED_KEYS_MAX: usize = 4096;
 
+/// Which reasons to forward apply to an update.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ForwardIf {
+    Ahead,
+    AheadOrContended,
+}
+
 /// The keys whose rounds lost lately.
 #[derive(Debug, Default)]
-pub(super) struct Contended(HashMap<Address, Mark>);
+pub(super) struct Contended(HashMap<Address, ContentionMark>);
 
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct ContentionMark {
     /// How long the key counts as contended.
     period: Duration,
     /// When that period ends.
     until: Duration,
 }
 
-impl Mark {
+impl ContentionMark {
     /// When the mark no longer affects the next period, and can be dropped.
-    fn forgotten(self) -> Duration {
+    fn forget_at(self) -> Duration {
         self.until + self.period
     }
 }
@@ -49,15 +59,15 @@ impl Contended {
     /// Marks the key as contended from `now` on. If the table is full of marks that still matter, a new key is not recorded.
     fn mark(&mut self, now: Duration, address: Address) {
         if self.0.len() >= CONTENDED_KEYS_MAX {
-            self.0.retain(|_, mark| mark.forgotten() > now);
+            self.0.retain(|_, mark| mark.forget_at() > now);
         }
         let period = match self.0.get(&address) {
             Some(mark) if now < mark.until => mark.period,
-            Some(mark) if now < mark.forgotten() => (mark.period * 2).min(CONTENDED_FOR_MAX),
+            Some(mark) if now < mark.forget_at() => (mark.period * 2).min(CONTENDED_FOR_MAX),
             _ => CONTENDED_FOR_MIN,
         };
         if self.0.len() < CONTENDED_KEYS_MAX || self.0.contains_key(&address) {
-            self.0.insert(address, Mark { period, until: now + period });
+            self.0.insert(address, ContentionMark { period, until: now + period });
         }
     }
 
@@ -68,12 +78,12 @@ impl Contended {
 
 /// The latest updates that each peer has forwarded here, so that a duplicate is not applied twice.
 #[derive(Debug, Default)]
-pub(super) struct Forwarded(HashMap<usize, BTreeSet<u64>>);
+pub(super) struct SeenForwards(HashMap<usize, BTreeSet<u64>>);
 
-impl Forwarded {
+impl SeenForwards {
     /// Records the update with this `number` from the peer in slot `from`, and returns whether it was not seen before. A peer's numbers
     /// only rise, even across its restarts.
-    fn is_new(&mut self, from: usize, number: u64) -> bool {
+    fn insert(&mut self, from: usize, number: u64) -> bool {
         let seen = self.0.entry(from).or_default();
         if seen.len() >= FORWARDED_MAX && seen.first().is_some_and(|oldest| number < *oldest) {
             // Older than all that is remembered: no client waits for it any more.
@@ -93,62 +103,62 @@ impl Requests {
         self.contended.mark(now.monotonic, address);
     }
 
-    /// The slot (member number) of another reachable replica to forward this key's update to, if the key is contended or if this node's
-    /// ballots are refused as too far ahead. With `stays_if_contended`, only the second reason counts.
-    pub(super) fn better_home(
+    /// The slot of the replica to forward this key's update to. `None` if this node should propose it.
+    pub(super) fn forward_target(
         &self,
         now: Now,
         address: &Address,
-        stays_if_contended: bool,
+        forward_if: ForwardIf,
         members: &Members,
         rounds: &Rounds,
     ) -> Option<usize> {
-        // `overshoot` is the amount by which this node's ballots exceed what the other nodes accept, if they do.
+        // `overshoot` is how far ahead this node is, if it is.
         let is_ahead = rounds.proposer().overshoot(now).is_some();
-        let is_contended = !stays_if_contended && self.contended.is_marked(now.monotonic, address);
+        let is_contended =
+            forward_if == ForwardIf::AheadOrContended && self.contended.is_marked(now.monotonic, address);
         if !is_ahead && !is_contended {
             return None;
         }
-        members.other_home(address, is_ahead)
+        let may_be_home = !is_ahead;
+        members.other_home(address, may_be_home)
     }
 
     /// Notes that the update is at `home` from now on, and returns the message that takes it there.
-    pub(super) fn forward(
+    pub(super) fn mark_forwarded(
         &mut self,
-
         home: usize,
         address: Address,
         id: OpId,
         update: Update,
-        within: Duration,
+        timeout: Duration,
     ) -> Message {
         self.metrics.forwarded += 1;
         if let Some(client) = self.clients.get_mut(id) {
-            client.at_home = Some(AtHome { home, address: address.clone(), update: update.clone() });
+            client.at_home = Some(ForwardedUpdate { home, address: address.clone(), update: update.clone() });
         }
-        let within_ms = u32::try_from(within.as_millis()).unwrap_or(u32::MAX);
+        let within_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         Message { address, body: Body::Propose { id: id.0, update, within_ms } }
     }
 
     /// Proposes a forwarded update locally after all, because its home has not started it and never will.
-    fn take_back(&mut self, id: OpId, rounds: &mut Rounds) {
+    fn propose_locally(&mut self, id: OpId, rounds: &mut Rounds) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let deadline = client.deadline;
-        if let Some(AtHome { address, update, .. }) = client.at_home.take() {
+        if let Some(ForwardedUpdate { address, update, .. }) = client.at_home.take() {
             rounds.propose(address, id, update, deadline);
         }
     }
 
     /// Proposes locally the forwarded updates that were never sent. Returns whether there were any.
-    pub(crate) fn take_back_unsent(&mut self, members: &mut Members, rounds: &mut Rounds) -> bool {
-        let unsent = members.take_unsent();
-        unsent.iter().for_each(|id| self.take_back(OpId(*id), rounds));
-        !unsent.is_empty()
+    pub(crate) fn propose_dropped_forwards(&mut self, members: &mut Members, rounds: &mut Rounds) -> bool {
+        let dropped = members.take_dropped_forwards();
+        dropped.iter().for_each(|id| self.propose_locally(OpId(*id), rounds));
+        !dropped.is_empty()
     }
 
     /// Ends the updates that were forwarded to a home that has disconnected. No answer will come, so their outcome is
     /// unknown.
-    pub(crate) fn home_lost(
+    pub(crate) fn on_home_lost(
         &mut self,
         now: Now,
         home: usize,
@@ -156,14 +166,14 @@ impl Requests {
         rounds: &mut Rounds,
         files: &mut Files,
     ) {
-        self.take_back_unsent(members, rounds);
-        for id in self.clients.at_home(home) {
-            self.decide(now, id, Decision::Timeout, Ballot::ZERO, members, files);
+        self.propose_dropped_forwards(members, rounds);
+        for id in self.clients.forwarded_to(home) {
+            self.reply_to_update(now, id, Decision::Timeout, Ballot::ZERO, members, files);
         }
     }
 
     /// Takes in a `Propose`: an update of another replica's client.
-    pub(crate) fn propose_for(
+    pub(crate) fn on_forwarded_update(
         &mut self,
         now: Now,
         from: usize,
@@ -173,33 +183,32 @@ impl Requests {
         files: &Files,
     ) {
         let Message { address, body: Body::Propose { id: number, update, within_ms } } = message else { return };
-        if !self.forwarded.is_new(from, number) {
+        if !self.seen_forwards.insert(from, number) {
             return;
         }
-        // `unfit` says why this node can take no update at the moment, if there is a reason.
-        if let Some(rejection) = self.unfit(&address.shard, update.change.may_write(), members, rounds, files) {
+        if let Some(rejection) =
+            self.rejection_of_any_update(&address.shard, update.change.may_write(), members, rounds, files)
+        {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
-        let within = Duration::from_millis(u64::from(within_ms));
-        // `least` is nonzero only for `Update::read_above`. With that, the sender asks this node to complete its undecided vote at that
-        // ballot, because its own ballots are too far ahead. The round has to hear that vote, so the sender must run a version that
-        // answers a Prepare below its promise floor (`promises_below_floor`). For an older sender, it is proposed like any other update.
-        if update.least() > Ballot::ZERO && members.promises_below_floor(from) {
-            // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is
-            // undecided.
-            return rounds.complete_for(now, from, (address, update.least()), self.next_op(), now.monotonic + within);
+        let timeout = Duration::from_millis(u64::from(within_ms));
+        if let Some(vote) = vote_to_settle(&update)
+            && members.peer_promises_below_floor(from)
+        {
+            // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is undecided.
+            return rounds.settle_vote_of_peer(now, from, (address, vote), self.next_op_id(), now.monotonic + timeout);
         }
         let reply = ReplyTo::Peer { peer: from, number, address: address.clone() };
-        let (id, deadline) = self.admit(now, reply, within, update.is_read());
+        let (id, deadline) = self.admit(now, reply, timeout, update.is_read());
         rounds.propose(address, id, update, deadline);
     }
 
     /// Handles a home's answer to a forwarded update. Returns the decision if it is final for the client. Otherwise the
     /// update is proposed locally.
-    pub(crate) fn decided_at_home(&mut self, id: OpId, decision: Decision, rounds: &mut Rounds) -> Option<Decision> {
+    pub(crate) fn on_home_decision(&mut self, id: OpId, decision: Decision, rounds: &mut Rounds) -> Option<Decision> {
         if matches!(decision, Decision::Reject(Rejection::Busy(_) | Rejection::NoQuorum(_) | Rejection::DiskFull(_))) {
             // This rejection describes the home, not this node: the home may be leaving, or cut off from the others.
-            self.take_back(id, rounds);
+            self.propose_locally(id, rounds);
             return None;
         }
         if let Some(client) = self.clients.get_mut(id) {
@@ -207,6 +216,13 @@ impl Requests {
         }
         Some(decision)
     }
+}
+
+/// A node that is ahead cannot settle its own stale votes, and asks a peer to (`stale.rs`). That request travels as a forwarded
+/// `Update::read_above`. If `update` is such a request, returns the ballot of the vote.
+fn vote_to_settle(update: &Update) -> Option<Ballot> {
+    // `least` is the lowest ballot that the answer may come from, and zero for every other update.
+    Some(update.least()).filter(|ballot| *ballot > Ballot::ZERO)
 }
 
 /// Tells another replica what became of an update that it had forwarded here. `ballot` is that of the record on which the decision
@@ -234,7 +250,7 @@ mod tests {
 
     /// Regression: a key that all nodes wrote all the time caused new collisions every second.
     #[test]
-    fn a_key_contended_again_and_again_counts_as_such_for_longer_and_longer() {
+    fn the_period_doubles_while_a_key_stays_contended() {
         let address = Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse("k").unwrap() };
         let mut contended = Contended::default();
         let seconds = Duration::from_secs;
@@ -250,18 +266,18 @@ mod tests {
         // After a further period without contention, the next mark lasts only one second again.
         now += seconds(60);
         contended.mark(now, address.clone());
-        assert!(!contended.is_marked(now + seconds(1), &address), "long ago is forgotten");
+        assert!(!contended.is_marked(now + seconds(1), &address), "the period is back at its minimum");
     }
 
     /// Regression: a forwarded increment that arrived twice was counted twice.
     #[test]
     fn a_duplicate_of_a_forwarded_update_is_detected() {
-        let mut forwarded = Forwarded::default();
-        assert!(forwarded.is_new(1, 7) && forwarded.is_new(2, 7) && forwarded.is_new(1, 6));
-        assert!(!forwarded.is_new(1, 7) && !forwarded.is_new(1, 6));
-        assert!((10..10 + FORWARDED_MAX as u64).all(|number| forwarded.is_new(1, number)));
+        let mut seen = SeenForwards::default();
+        assert!(seen.insert(1, 7) && seen.insert(2, 7) && seen.insert(1, 6));
+        assert!(!seen.insert(1, 7) && !seen.insert(1, 6));
+        assert!((10..10 + FORWARDED_MAX as u64).all(|number| seen.insert(1, number)));
         // Number 7 has dropped out of the set by now. It is still refused, because it is below all that the set holds.
-        assert!(!forwarded.is_new(1, 7), "nor when it comes so late that it was forgotten");
-        assert!(forwarded.is_new(1, 100_000));
+        assert!(!seen.insert(1, 7), "a very late duplicate is refused too");
+        assert!(seen.insert(1, 100_000));
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct RequestMetrics {
     timed_out: Counter,
     write_seconds: Histogram,
     read_seconds: Histogram,
-    /// How many updates were forwarded to their key's home. `show` copies it to `forwarded_total`.
+    /// How many updates were forwarded to their key's home. `publish` copies it to `forwarded_total`.
     pub(super) forwarded: u64,
     forwarded_total: Counter,
     outbox_writes: Gauge,
@@ -64,12 +64,12 @@ impl RequestMetrics {
     }
 
     /// Records how long a request took.
-    pub(super) fn took(&self, is_read: bool, time: Duration) {
+    pub(super) fn record_latency(&self, is_read: bool, time: Duration) {
         if is_read { &self.read_seconds } else { &self.write_seconds }.record(time.as_secs_f64());
     }
 
     /// Publishes the count of forwarded updates, and the state of the outbox.
-    pub(super) fn show(&self, outbox: &OutboxStatus) {
+    pub(super) fn publish(&self, outbox: &OutboxStatus) {
         self.forwarded_total.absolute(self.forwarded);
         self.outbox_writes.set(outbox.entries as f64);
         self.outbox_bytes.set(outbox.bytes as f64);

@@ -1,8 +1,10 @@
-//! The requests in flight on this node: its clients' updates, updates that peers forwarded, and local writes that wait for a
-//! quorum. This part admits them, passes them to [`Rounds`] or to another member, and answers them.
+//! `Requests` holds the requests in flight on this node: its clients' updates, updates that peers forwarded, and local writes that wait for
+//! a quorum in the *outbox*. It admits them, passes them to [`Rounds`] or to another member, and replies to them. Each has an `OpId`.
 //!
-//! An *op* is one such request, and the *outbox* holds the local writes. `Rounds` runs Paxos, `Members` sends messages to peers, and
-//! `Files` is the core's access to the store.
+//! A node shuts down in two steps, and takes no new updates from the first on:
+//!
+//! 1. `begin_leaving`: the node goes on voting. `notify_if_drained` reports when its own requests have ended.
+//! 2. `begin_closing`: the driver ends as soon as `is_finished`, and calls `finish`.
 
 mod admission;
 mod clients;
@@ -16,8 +18,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use self::clients::{ReplyTo, Requester, Requesters};
-use self::homes::{Contended, Forwarded};
+use self::homes::{Contended, SeenForwards};
 use self::metrics::RequestMetrics;
+use super::BOOT_SHIFT;
 use super::files::Files;
 use super::members::Members;
 use super::rounds::Rounds;
@@ -48,11 +51,11 @@ pub(super) struct Requests {
     withheld: KeyMap<Address, Vec<Withheld>>,
     /// The keys that are marked as contended, whose updates are forwarded to their home.
     contended: Contended,
-    forwarded: Forwarded,
+    seen_forwards: SeenForwards,
     /// Takes no more updates.
     is_leaving: bool,
-    /// Signalled once no update is under way.
-    retired: Vec<oneshot::Sender<()>>,
+    /// Signalled once no update is in flight.
+    drain_waiters: Vec<oneshot::Sender<()>>,
     /// Signalled once the driver has ended.
     closing: Option<oneshot::Sender<()>>,
     metrics: RequestMetrics,
@@ -65,25 +68,25 @@ impl Requests {
             value_bytes_max: config.value_bytes_max,
             // The boot count is in the high bits, so an answer to a previous process is never taken for an answer to
             // this one.
-            last_op: boot << 40,
+            last_op: boot << BOOT_SHIFT,
             clients: Requesters::default(),
             outbox: Outbox::new(config.outbox),
             withheld: KeyMap::default(),
             contended: Contended::default(),
-            forwarded: Forwarded::default(),
+            seen_forwards: SeenForwards::default(),
             is_leaving: false,
-            retired: Vec::new(),
+            drain_waiters: Vec::new(),
             closing: None,
             metrics: RequestMetrics::default(),
         }
     }
 
-    /// How many updates are under way here.
-    pub(crate) fn under_way(&self) -> usize {
+    /// How many updates are in flight here.
+    pub(crate) fn in_flight(&self) -> usize {
         self.clients.len()
     }
 
-    pub(crate) fn latest_op(&self) -> OpId {
+    pub(crate) fn latest_op_id(&self) -> OpId {
         OpId(self.last_op)
     }
 
@@ -96,63 +99,71 @@ impl Requests {
         Some(self.clients.get(id)?.at_home.as_ref()?.home)
     }
 
-    fn next_op(&mut self) -> OpId {
+    fn next_op_id(&mut self) -> OpId {
         self.last_op += 1;
         OpId(self.last_op)
     }
 
-    /// Sends an update's client the decision. `on` is the ballot of the record that the answer depends on, or zero if there is
+    /// Sends an update's client the decision. `depends_on` is the ballot of the record that the answer depends on, or zero if there is
     /// none.
-    pub(crate) fn decide(
+    pub(crate) fn reply_to_update(
         &mut self,
         now: Now,
         id: OpId,
         decision: Decision,
-        on: Ballot,
+        depends_on: Ballot,
         members: &mut Members,
         files: &mut Files,
     ) {
-        // An op without a client is the completion of a stale vote, or a local write from the outbox. `drained` handles the latter.
-        let Some(client) = self.clients.remove(id) else { return self.drained(now, id, &decision, files) };
+        // An op without a client is a local write from the outbox, or a round that settles a stale vote.
+        let Some(client) = self.clients.remove(id) else {
+            return self.on_outbox_write_decided(now, id, &decision, files);
+        };
         match client.reply {
-            ReplyTo::Here(reply) => {
-                self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
-                self.tell(reply, decision);
+            ReplyTo::Local(reply) => {
+                self.metrics.record_latency(client.is_read, now.monotonic.saturating_sub(client.started));
+                self.send_reply(reply, decision);
             }
             // The only decision that reaches a transaction by this path is a timeout.
-            ReplyTo::Several(reply) => {
-                self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
-                self.tell(reply, Decision::Timeout);
+            ReplyTo::LocalTransaction(reply) => {
+                self.metrics.record_latency(client.is_read, now.monotonic.saturating_sub(client.started));
+                self.send_reply(reply, Decision::Timeout);
             }
             ReplyTo::Peer { peer, number, address } => {
-                homes::answer_peer(now, peer, number, address, decision, on, members);
+                homes::answer_peer(now, peer, number, address, decision, depends_on, members);
             }
         }
     }
 
-    /// Like `decide`, for a transaction: its decision carries the outcome for each key.
-    pub(crate) fn answer(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
-        let Some(Requester { reply: ReplyTo::Several(reply), started, is_read, .. }) = self.clients.remove(id) else {
+    /// Sends a transaction's client the decision, which carries the outcome for each key.
+    pub(crate) fn reply_to_transaction(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
+        let Some(Requester { reply: ReplyTo::LocalTransaction(reply), started, is_read, .. }) = self.clients.remove(id)
+        else {
             return;
         };
-        self.metrics.took(is_read, now.monotonic.saturating_sub(started));
-        self.tell(reply, decision);
+        self.metrics.record_latency(is_read, now.monotonic.saturating_sub(started));
+        self.send_reply(reply, decision);
     }
 
     /// When a client's request came, by the monotonic clock.
-    pub(crate) fn started(&self, id: OpId) -> Option<std::time::Duration> {
+    pub(crate) fn started(&self, id: OpId) -> Option<Duration> {
         self.clients.get(id).map(|client| client.started)
     }
 
     /// Sends a local client its decision, which may be a rejection before anything was started.
-    pub(crate) fn tell<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
+    pub(crate) fn send_reply<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
         self.metrics.count(&decision);
         // A client that has gone needs no answer.
         let _ = reply.send(decision);
     }
 
     /// Keeps decisions from their clients until the key's record of this ballot is visible here.
-    pub(crate) fn withhold(&mut self, address: Address, ballot: Ballot, decisions: Vec<(OpId, Decision)>) {
+    pub(crate) fn withhold_until_visible(
+        &mut self,
+        address: Address,
+        ballot: Ballot,
+        decisions: Vec<(OpId, Decision)>,
+    ) {
         self.withheld.entry(address).or_default().push(Withheld { ballot, decisions });
     }
 
@@ -171,25 +182,25 @@ impl Requests {
             self.withheld.remove(address);
         }
         for (id, decision) in ready.into_iter().flat_map(|ready| ready.decisions) {
-            self.decide(now, id, decision, ballot, members, files);
+            self.reply_to_update(now, id, decision, ballot, members, files);
         }
     }
 
     /// Answers the requests whose deadline has passed with a timeout.
-    pub(crate) fn end_overdue(&mut self, now: Now, members: &mut Members, files: &mut Files) {
+    pub(crate) fn time_out_overdue(&mut self, now: Now, members: &mut Members, files: &mut Files) {
         for id in self.clients.overdue(now.monotonic) {
-            self.decide(now, id, Decision::Timeout, Ballot::ZERO, members, files);
+            self.reply_to_update(now, id, Decision::Timeout, Ballot::ZERO, members, files);
         }
     }
 
     /// Stops taking updates. `done` is signalled once those in flight have ended; the node goes on voting.
-    pub(crate) fn retire(&mut self, done: oneshot::Sender<()>) {
+    pub(crate) fn begin_leaving(&mut self, done: oneshot::Sender<()>) {
         self.is_leaving = true;
-        self.retired.push(done);
+        self.drain_waiters.push(done);
     }
 
     /// Stops taking updates, and lets the driver end once those in flight have.
-    pub(crate) fn close(&mut self, done: oneshot::Sender<()>) {
+    pub(crate) fn begin_closing(&mut self, done: oneshot::Sender<()>) {
         self.is_leaving = true;
         self.closing = Some(done);
     }
@@ -198,10 +209,14 @@ impl Requests {
         self.is_leaving
     }
 
-    /// Ends the waits of [`Requests::retire`] once no update is under way, and no local write could be proposed now.
-    pub(crate) fn see_whether_retired(&mut self, members: &Members, rounds: &Rounds, files: &Files) {
-        if self.clients.is_empty() && (!self.can_drain(members, rounds, files) || files.is_full()) {
-            for done in self.retired.drain(..) {
+    /// Ends the waits of [`Requests::begin_leaving`] once no update is in flight, and no local write could be proposed now.
+    pub(crate) fn notify_if_drained(&mut self, members: &Members, rounds: &Rounds, files: &Files) {
+        if !self.clients.is_empty() {
+            return;
+        }
+        let can_send_local_writes = self.can_propose_outbox(members, rounds, files) && !files.refuses_client_values();
+        if !can_send_local_writes {
+            for done in self.drain_waiters.drain(..) {
                 // A caller that has gone needs no answer.
                 let _ = done.send(());
             }
@@ -213,7 +228,7 @@ impl Requests {
         self.closing.is_some() && self.clients.is_empty()
     }
 
-    /// Logs what stays on the disk, and returns the sender that [`Requests::close`] was given.
+    /// Logs what stays on the disk, and returns the sender that [`Requests::begin_closing`] was given.
     pub(crate) fn finish(&mut self) -> Option<oneshot::Sender<()>> {
         if !self.outbox.is_empty() {
             let (writes, bytes) = (self.outbox.len(), self.outbox.bytes());
@@ -231,7 +246,7 @@ impl Requests {
         self.metrics.forwarded
     }
 
-    pub(crate) fn show_metrics(&self, now: Now) {
-        self.metrics.show(&self.outbox_status(now));
+    pub(crate) fn update_metrics(&self, now: Now) {
+        self.metrics.publish(&self.outbox_status(now));
     }
 }

@@ -1,14 +1,15 @@
-//! Tracks and repairs inconsistent copies (rule 17 of docs/protocol.md): copies of a shard that hold only part of a transaction.
+//! Tracks and repairs *inconsistent* copies (rule 17 of docs/protocol.md): copies of a shard that hold only part of a transaction.
 //!
-//! Commits can arrive out of order. If a record builds on a bundle (a transaction's records) that has not arrived, one key shows the
-//! transaction's effect while its other keys do not. That is a *gap*. While a copy has one, a flag in the store makes lists, watches and
-//! backups wait. A gap closes when the missing bundle arrives, or else by a fetch from a majority. If it is *unknown* which bundles are
-//! missing, as after a restart, only a fetch closes it.
+//! Commits can arrive out of order. If a record builds on a bundle that has not arrived, one key shows the transaction's effect while its
+//! other keys do not. That is a *gap*. While a copy has one, a flag in the store makes lists, watches and backups wait. A gap closes when
+//! the missing bundle arrives, or else by a fetch from a majority. If it is *unknown* which bundles are missing, as after a restart, only a
+//! fetch closes it.
 //!
-//! A record is checked twice. When it goes to the journal (`seal_commit`, `seal_bundle`), a possible gap is marked there too, for a
-//! restart. When it becomes visible (`open_gaps`), it is checked again: by then, what it builds on is usually visible too.
-//! To *seal* an effect is to hold it back until the journal is durable up to a given position (an `Lsn`). A *group* is a set of
-//! commits of one shard that become visible at the same moment.
+//! Commits become visible in *groups*: a bundle, or a single record. Each group is checked twice:
+//!
+//! 1. When it is *sealed*, that is, set to wait for a position (`Lsn`) of the journal: `seal_commit`, `seal_bundle`. If it may leave a gap,
+//!    the journal gets a *mark*, so that a restart knows.
+//! 2. When it becomes visible: `open_gaps`, `close_gaps`. By then, what it builds on is usually visible too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,34 +36,36 @@ const RETRY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of shards that are fetched at once. As many again may be fetched if a reader waits for them.
 const FETCHES_MAX: usize = 2;
 
-/// Maximum number of tasks: those fetches, plus repaired shards whose ballots are still being compared.
+/// Maximum number of repair tasks. There are more tasks than fetches, because a task goes on after its fetch: it then updates the ballots
+/// of rows whose values have not changed.
 const TASKS_MAX: usize = 8;
 
 /// The copies that the journal marks as possibly inconsistent, at most one per shard.
 #[derive(Debug, Default)]
 pub(super) struct InconsistentCopies {
     by_shard: BTreeMap<ShardId, InconsistentCopy>,
-    fetches: JoinSet<()>,
+    /// The repair tasks. Each begins with one fetch.
+    tasks: JoinSet<()>,
     /// The number of fetches that have not reported their end.
-    fetching: usize,
+    fetches_running: usize,
     /// Connected nodes of an older version. Newer ones reserve every fourth ballot for bundles, and these do not. So every fourth write of
     /// theirs would look like part of a transaction.
-    older: BTreeSet<NodeId>,
+    older_peers: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
 struct InconsistentCopy {
     /// The position of the journal entry that marks this copy as possibly inconsistent.
-    noted: Lsn,
+    mark_lsn: Lsn,
     /// The number of groups of commits that may leave a gap and still wait for the journal.
-    sealed: usize,
+    pending_groups: usize,
     gaps: Gaps,
     inconsistency_flag: InconsistencyFlag,
     is_fetching: bool,
     /// The earliest time for the next fetch, on the monotonic clock.
     fetch_after: Duration,
     /// The current back-off after a failed fetch.
-    retry: Duration,
+    back_off: Duration,
 }
 
 impl InconsistentCopies {
@@ -96,38 +99,48 @@ impl InconsistentCopy {
 
 impl Rounds {
     /// Notes whether the peer is too old to mark its transactions in its ballots.
-    pub(crate) fn on_peer_up(&mut self, node: &NodeId, speaks: Versions) {
+    pub(crate) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
         self.on_peer_down(node);
-        self.inconsistent.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
+        if versions.max < VERSION_WITH_GAPS {
+            self.inconsistent.older_peers.insert(node.clone());
+        }
     }
 
     pub(crate) fn on_peer_down(&mut self, node: &NodeId) {
-        self.inconsistent.older.remove(node);
+        self.inconsistent.older_peers.remove(node);
     }
 
-    pub(crate) fn has_inconsistent(&self) -> bool {
+    pub(crate) fn has_inconsistent_copy(&self) -> bool {
         !self.inconsistent.by_shard.is_empty()
     }
 
     /// Whether gaps are tracked for the shard. The cluster's own shard has no transactions, and with an older node
     /// connected, copies would look inconsistent all the time.
     fn tracks_gaps(&self, shard: &ShardId) -> bool {
-        !shard.is_system() && self.inconsistent.older.is_empty()
+        !shard.is_system() && self.inconsistent.older_peers.is_empty()
     }
 
     /// Turns the sealed commit of one record into its effect. `stored` is the row that it replaces. If that may leave a gap, the effect
     /// also waits until the journal's mark of the copy is durable.
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
-        let mut inconsistent = None;
+        let mut shard_with_gap = None;
         let effect = commit.map(|commit| {
             if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
                 return Effect::Commit(commit);
             }
-            let shard = inconsistent.insert(commit.address.shard.clone()).clone();
-            Effect::Together(Group { shard, commits: vec![commit], whole: Vec::new(), may_leave_gap: true })
+            let shard = commit.address.shard.clone();
+            shard_with_gap = Some(shard.clone());
+            Effect::CommitGroup(Group {
+                shard,
+                commits: vec![commit],
+                complete_rounds: Vec::new(),
+                may_leave_gap: true,
+            })
         });
-        let noted = inconsistent.map(|shard| self.expect_gap(&shard, files));
-        effect.not_before(noted.unwrap_or_default())
+        match shard_with_gap {
+            Some(shard) => effect.not_before(self.expect_gap(&shard, files)),
+            None => effect,
+        }
     }
 
     /// Like `seal_commit`, for a settled bundle. `stored` has the rows that its records replace. `None` if there is nothing to commit, and
@@ -140,42 +153,45 @@ impl Rounds {
         files: &Files,
     ) -> Option<Sealed<Effect>> {
         let shard = bundle.shard.clone();
-        // This node may hold an unsettled vote for the same bundle from a later round. `whole` gets the ballots of both rounds: all their
-        // records arrive with this group, so building on them leaves no gap.
-        let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
-        let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
-        let mut parts = bundle.records.iter().zip(stored);
+        // This node may also have voted for the same bundle in a later round. The group has all records of both rounds, so building on
+        // either leaves no gap.
+        let later_vote = self.unsettled_bundle(&shard, bundle.id).filter(|vote| vote.ballot > bundle.ballot);
+        let complete_rounds: Vec<Ballot> = later_vote.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
+        let mut records_and_rows = bundle.records.iter().zip(stored);
         let may_leave_gap = self.tracks_gaps(&shard)
-            && parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
+            && records_and_rows.any(|((_, record), stored)| !Gap::left_by(record, stored, &complete_rounds).is_empty());
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
-            // The bundle's records have arrived one by one, each with a gap that waits for this bundle.
+            // The bundle's records have arrived one by one, and left gaps that wait for it. An empty group closes them.
             None if self.inconsistent.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
             None => return None,
         };
-        let noted = may_leave_gap.then(|| self.expect_gap(&shard, files));
-        let group = commits.map(|commits| Effect::Together(Group { shard, commits, whole, may_leave_gap }));
-        Some(group.not_before(noted.unwrap_or_default()))
+        let mark_lsn = may_leave_gap.then(|| self.expect_gap(&shard, files));
+        let group =
+            commits.map(|commits| Effect::CommitGroup(Group { shard, commits, complete_rounds, may_leave_gap }));
+        Some(match mark_lsn {
+            Some(mark_lsn) => group.not_before(mark_lsn),
+            None => group,
+        })
     }
 
-    /// Registers a group that may leave a gap before it is sealed. Returns the journal position that the group has to
-    /// wait for.
+    /// Counts a group that may leave a gap. Returns the position of the journal's mark, which the group has to wait for.
     fn expect_gap(&mut self, shard: &ShardId, files: &Files) -> Lsn {
         let copy = self.inconsistent_copy(shard, files);
-        copy.sealed += 1;
-        copy.noted
+        copy.pending_groups += 1;
+        copy.mark_lsn
     }
 
     /// The shard's entry. Creating it also writes the mark to the journal.
     fn inconsistent_copy(&mut self, shard: &ShardId, files: &Files) -> &mut InconsistentCopy {
         self.inconsistent.by_shard.entry(shard.clone()).or_insert_with(|| InconsistentCopy {
-            noted: self.acceptor.note_inconsistent(shard),
-            sealed: 0,
+            mark_lsn: self.acceptor.note_inconsistent(shard),
+            pending_groups: 0,
             gaps: Gaps::default(),
             inconsistency_flag: files.inconsistency_flag(shard),
             is_fetching: false,
             fetch_after: Duration::ZERO,
-            retry: Duration::ZERO,
+            back_off: Duration::ZERO,
         })
     }
 
@@ -184,26 +200,30 @@ impl Rounds {
         self.inconsistent_copy(shard, files).open(now, Gap::unknown());
     }
 
-    /// The group is about to become visible: notes the gaps that it leaves. `me` is this node's slot.
+    /// The group is about to become visible: records the gaps that it leaves. `me` is this node's slot.
     pub(crate) fn open_gaps(&mut self, now: Now, group: &Group, me: Option<usize>, files: &Files) {
-        if group.may_leave_gap {
-            for Commit { address, record } in &group.commits {
-                // If the record builds on a GC floor that this replica is about to set, use that floor already: the replica has all rows
-                // up to it, so nothing below it can be missing.
-                let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
-                let named =
-                    self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.is_replica(me, &group.shard));
-                stored.floor = named.unwrap_or(stored.floor);
-                self.inconsistent_copy(&group.shard, files).open(now, Gap::left_by(record, &stored, &group.whole));
+        if !group.may_leave_gap {
+            return;
+        }
+        for Commit { address, record } in &group.commits {
+            let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
+            // A record for an absent key builds on the shard's GC floor. Another replica may have raised that floor before this one.
+            // That requires all replicas to have every row up to it, so the higher floor is no sign of a gap.
+            if let Some(coming_floor) = self.acceptor.floor_named_by(&group.shard, record)
+                && self.is_replica(me, &group.shard)
+            {
+                stored.floor = coming_floor;
             }
+            let gap = Gap::left_by(record, &stored, &group.complete_rounds);
+            self.inconsistent_copy(&group.shard, files).open(now, gap);
         }
     }
 
     /// The group has become visible: closes the gaps that waited for it.
     pub(crate) fn close_gaps(&mut self, group: &Group) {
         if let Some(copy) = self.inconsistent.by_shard.get_mut(&group.shard) {
-            copy.sealed -= usize::from(group.may_leave_gap);
-            copy.gaps.close(&group.whole);
+            copy.pending_groups -= usize::from(group.may_leave_gap);
+            copy.gaps.close(&group.complete_rounds);
             copy.notify_store();
         }
     }
@@ -214,31 +234,31 @@ impl Rounds {
         &mut self,
         now: Now,
         shard: &ShardId,
-        step: RepairProgress,
+        progress: RepairProgress,
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
         let Some(copy) = self.inconsistent.by_shard.get_mut(shard) else { return };
-        match step {
+        match progress {
             RepairProgress::Begins => return copy.gaps.begin_fetch(),
             RepairProgress::Done => copy.gaps.end_fetch(),
-            RepairProgress::Failed => copy.retry = (copy.retry * 2).clamp(RETRY_MIN, RETRY_MAX),
+            RepairProgress::Failed => copy.back_off = (copy.back_off * 2).clamp(RETRY_MIN, RETRY_MAX),
         }
         copy.notify_store();
         copy.is_fetching = false;
-        copy.fetch_after = match step {
-            RepairProgress::Failed => now.monotonic + copy.retry,
+        copy.fetch_after = match progress {
+            RepairProgress::Failed => now.monotonic + copy.back_off,
             _ if copy.gaps.has_unknown() => now.monotonic,
             _ => now.monotonic + ARRIVAL_WAIT,
         };
-        self.inconsistent.fetching -= 1;
+        self.inconsistent.fetches_running -= 1;
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
     /// Records in the journal which copies are consistent again.
-    pub(crate) fn note_repaired(&mut self) {
+    pub(crate) fn record_repaired_copies(&mut self) {
         let is_repaired = |_: &ShardId, copy: &mut InconsistentCopy| {
-            !copy.gaps.is_inconsistent() && copy.sealed == 0 && !copy.is_fetching
+            !copy.gaps.is_inconsistent() && copy.pending_groups == 0 && !copy.is_fetching
         };
         for (shard, _) in self.inconsistent.by_shard.extract_if(.., is_repaired) {
             self.acceptor.note_repaired(&shard);
@@ -264,17 +284,19 @@ impl Rounds {
         reachable: &BTreeSet<usize>,
         handles: &Handles,
     ) {
-        let InconsistentCopies { by_shard, fetches, fetching, .. } = &mut self.inconsistent;
-        while fetches.try_join_next().is_some() {}
+        let InconsistentCopies { by_shard, tasks, fetches_running, .. } = &mut self.inconsistent;
+        // Remove the tasks that have ended.
+        while tasks.try_join_next().is_some() {}
         let has_quorum = |shard| self.proposer.electors(shard).quorums.is_met(|slot| reachable.contains(&slot));
         let due = by_shard
             .iter_mut()
             .filter(|(shard, copy)| copy.is_due(now) && is_selected(&copy.inconsistency_flag) && has_quorum(*shard));
-        for (shard, copy) in
-            due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
-        {
-            (copy.is_fetching, *fetching) = (true, *fetching + 1);
-            fetches.spawn(repair(shard.clone(), handles.clone()));
+        let free_fetches = fetches_max.saturating_sub(*fetches_running);
+        let free_tasks = TASKS_MAX.saturating_sub(tasks.len());
+        for (shard, copy) in due.take(free_fetches.min(free_tasks)) {
+            copy.is_fetching = true;
+            *fetches_running += 1;
+            tasks.spawn(repair(shard.clone(), handles.clone()));
         }
     }
 }

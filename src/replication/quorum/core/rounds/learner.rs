@@ -1,7 +1,8 @@
-//! The learner: commits chosen records through the journal, and serves them to peers that pull them.
+//! The learner: finds out which records are chosen, and serves them to peers that pull them. A chosen record becomes an effect that waits
+//! for the journal in [`Rounds::seal_commit`] (`gaps.rs`).
 //!
-//! A peer *pulls* a record if it has learned that the record is chosen, but does not have it. Peers are given by their slots. `stored` is
-//! always what this node's store has of the key: its committed row, and the shard's GC floor.
+//! - A peer *pulls* a record if it has learned that the record is chosen, but does not have it. Peers are given by their slots.
+//! - `stored` is what this node's store has of the key: its committed row, and the shard's GC floor.
 
 use super::Rounds;
 use crate::clock::Now;
@@ -22,7 +23,7 @@ impl Rounds {
     }
 
     /// Commits a chosen record that this node did not vote for. Returns `None` if it is already here.
-    pub(crate) fn install(
+    pub(crate) fn install_record(
         &mut self,
         now: Now,
         address: &Address,
@@ -38,31 +39,31 @@ impl Rounds {
     pub(crate) fn on_visible(&mut self, commit: &Commit) {
         self.acceptor.on_applied(commit);
         self.proposer.on_chosen(&commit.address, &commit.record);
-        self.inherited_settled(&commit.address, commit.record.ballot);
+        self.mark_pre_joint_vote_settled(&commit.address, commit.record.ballot);
     }
 
     /// Called if the store already has the record chosen at this ballot, or a later one. Closes the votes up to that ballot.
-    pub(crate) fn on_stored(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+    pub(crate) fn on_already_stored(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
         self.acceptor.on_stored(address, ballot);
-        self.settled(address, ballot, files);
+        self.mark_settled(address, ballot, files);
     }
 
-    /// Reads the stored row of each key. A stored row is settled, even if the journal left its vote undecided at a restart.
-    /// Returns `None` if the shard's file has to be opened first.
-    pub(crate) fn stored_all(
+    /// Reads the committed row of each key, and marks the votes that these rows cover as settled. Returns `None` if the shard's file has to
+    /// be opened first.
+    pub(crate) fn read_rows(
         &mut self,
         shard: &ShardId,
         keys: &[Key],
         files: &mut Files,
     ) -> Result<Option<Vec<Stored>>, store::Error> {
-        let mut all = Vec::with_capacity(keys.len());
+        let mut rows = Vec::with_capacity(keys.len());
         for key in keys {
             let address = Address { shard: shard.clone(), key: key.clone() };
             let Some(stored) = files.stored(&address)? else { return Ok(None) };
-            self.settled(&address, stored.ballot(), files);
-            all.push(stored);
+            self.mark_settled(&address, stored.ballot(), files);
+            rows.push(stored);
         }
-        Ok(Some(all))
+        Ok(Some(rows))
     }
 
     /// Handles a peer's request for the record chosen at this ballot. Returns the answer if the record is already here.
@@ -82,8 +83,8 @@ impl Rounds {
             None if stored.ballot() >= ballot => {}
             // Chosen, but not on this disk yet: answered when it is.
             None if self.pulls.len() < PULLS_MAX => {
-                let pulled = self.pulls.entry(address).or_default().entry(from).or_default();
-                *pulled = ballot.max(*pulled);
+                let needed = self.pulls.entry(address).or_default().entry(from).or_default();
+                *needed = ballot.max(*needed);
             }
             None => {}
         }
@@ -92,29 +93,39 @@ impl Rounds {
 
     /// Removes the waiting pulls that a record of this ballot answers, and returns their peers.
     pub(crate) fn take_pulls(&mut self, address: &Address, ballot: Ballot) -> Vec<usize> {
-        let Some(pulling) = self.pulls.get_mut(address) else { return Vec::new() };
-        let answered = pulling.extract_if(.., |_, pulled| *pulled <= ballot).map(|(to, _)| to).collect();
-        if pulling.is_empty() {
+        let Some(peers) = self.pulls.get_mut(address) else { return Vec::new() };
+        let answered = peers.extract_if(.., |_, needed| *needed <= ballot).map(|(to, _)| to).collect();
+        if peers.is_empty() {
             self.pulls.remove(address);
         }
         answered
     }
 
-    /// Adds lineages to rows for a peer, so that it can detect writes that it has missed. If a row was overwritten after it was read, only
-    /// the newer row's lineage is known. That row is then sent instead, unless the answer would grow by more than `ROWS_BYTES_PER_ANSWER`.
-    pub(crate) fn records(&self, shard: &ShardId, rows: Vec<(Key, StoredRow)>, files: &Files) -> Vec<(Key, Record)> {
-        let mut room = ROWS_BYTES_PER_ANSWER;
-        let record = |(key, mut row): (Key, StoredRow)| {
+    /// Turns rows into records for a peer, by adding their lineages. Those let the peer detect writes that it has missed.
+    ///
+    /// The acceptor knows only the lineage of a key's newest row. So a row that was overwritten since the caller read it is replaced by
+    /// the newer one, as long as the answer does not grow by more than `ROWS_BYTES_PER_ANSWER`.
+    pub(crate) fn with_lineages(
+        &self,
+        shard: &ShardId,
+        rows: Vec<(Key, StoredRow)>,
+        files: &Files,
+    ) -> Vec<(Key, Record)> {
+        let mut spare_bytes = ROWS_BYTES_PER_ANSWER;
+        let to_record = |(key, mut row): (Key, StoredRow)| {
             let address = Address { shard: shard.clone(), key };
             if self.acceptor.is_superseded(&address, row.ballot)
                 && let Ok(Some(Stored { row: Some(newer), .. })) = files.stored(&address)
-                && let Some(left) = (room + row.op.weight()).checked_sub(newer.op.weight())
             {
-                (row, room) = (newer, left);
+                let (old_bytes, new_bytes) = (row.op.weight(), newer.op.weight());
+                if new_bytes <= old_bytes + spare_bytes {
+                    spare_bytes = old_bytes + spare_bytes - new_bytes;
+                    row = newer;
+                }
             }
             let record = self.acceptor.record_of(&address, row);
             (address.key, record)
         };
-        rows.into_iter().map(record).collect()
+        rows.into_iter().map(to_record).collect()
     }
 }

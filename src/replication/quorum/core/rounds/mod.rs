@@ -1,8 +1,9 @@
-//! This node's roles in Paxos (proposer, acceptor and learner), and their effects that wait for the journal. This part uses
-//! [`Files`] but knows nothing of peers or clients: it returns the messages that it wants sent.
+//! `Rounds` holds this node's roles in Paxos (proposer, acceptor and learner), and their effects that wait for the journal. It uses
+//! [`Files`], but knows nothing of peers or clients: it returns the messages that it wants sent.
 //!
-//! A *sealed* effect, such as an answer, is held back until the journal entries that it depends on are on disk. A record is *visible*
-//! once the store has it, so that local reads return it. A copy of a shard is *inconsistent* while it may hold only part of a transaction.
+//! - A *sealed* effect, such as an answer, is held back until the journal entries that it depends on are durable.
+//! - A record is *visible* once the store has it, so that local reads return it.
+//! - A copy of a shard is *inconsistent* while it may hold only part of a transaction.
 
 mod gaps;
 mod learner;
@@ -11,6 +12,7 @@ mod proposals;
 mod votes;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use metrics::{Counter, Gauge};
 use tokio::sync::oneshot;
@@ -20,12 +22,13 @@ use self::open::Waiters;
 use super::effect::Effect;
 use super::files::Files;
 use crate::clock::Now;
+use crate::cluster::placement::Electors;
 use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, Proposer, Sealed, SealedQueue};
 use crate::telemetry;
 use crate::types::{Ballot, KeyMap, ShardId};
 
 /// The limit on undecided votes: records that this node has accepted and does not know to be chosen. At the limit it is overloaded.
-const PENDING_FRAMES_MAX: usize = 65_536;
+const UNDECIDED_VOTES_MAX: usize = 65_536;
 
 pub(super) struct Rounds {
     acceptor: Acceptor,
@@ -38,12 +41,11 @@ pub(super) struct Rounds {
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     inconsistent: InconsistentCopies,
     /// The votes that were undecided when the joint epoch (a change of voters) was installed, and still are.
-    inherited: BTreeMap<Address, Ballot>,
+    pre_joint_votes: BTreeMap<Address, Ballot>,
     /// Callers that wait until certain undecided votes are decided (`open.rs`).
     waiters: Waiters,
-    /// A round has found a chosen record that is not visible here yet, and no single-key client waits for it. The next answer that
-    /// passes `hold_for_reads` may rest on that record, and so has to wait for the journal.
-    has_read_ahead: bool,
+    /// See [`Rounds::delay_next_read_answer`].
+    must_delay_read_answer: bool,
     metrics: RoundMetrics,
 }
 
@@ -66,9 +68,9 @@ impl Rounds {
             claims: Claims::default(),
             pulls: KeyMap::default(),
             inconsistent: InconsistentCopies::default(),
-            inherited: BTreeMap::new(),
+            pre_joint_votes: BTreeMap::new(),
             waiters: Waiters::default(),
-            has_read_ahead: false,
+            must_delay_read_answer: false,
             metrics: RoundMetrics {
                 prepared: metrics::counter!(telemetry::ROUNDS, "kind" => "prepared"),
                 direct: metrics::counter!(telemetry::ROUNDS, "kind" => "direct"),
@@ -88,68 +90,74 @@ impl Rounds {
         &self.proposer
     }
 
-    pub(crate) fn is_replica(&self, slot: Option<usize>, shard: &ShardId) -> bool {
-        slot.is_some_and(|slot| self.proposer.electors(shard).replicas.contains(&slot))
+    /// The slots of the shard's replicas, and which of them form a quorum.
+    pub(crate) fn replica_set(&self, shard: &ShardId) -> Arc<Electors> {
+        self.proposer.electors(shard)
     }
 
-    /// Whether a record chosen by others can be accepted now and will soon be on this disk, provided that it
-    /// [fits](Files::fits).
-    pub(crate) fn has_capacity(&self, files: &Files) -> bool {
-        !files.is_journal_dead() && files.blocked().is_none() && !self.is_overloaded(files)
+    pub(crate) fn is_replica(&self, slot: Option<usize>, shard: &ShardId) -> bool {
+        slot.is_some_and(|slot| self.replica_set(shard).replicas.contains(&slot))
+    }
+
+    /// Whether the journal and the store can take more chosen records now. Disk space for a given record is a separate check,
+    /// [`Files::has_space_for`].
+    pub(crate) fn can_store_records(&self, files: &Files) -> bool {
+        !files.is_journal_dead() && files.deletions_refused_error().is_none() && !self.is_overloaded(files)
     }
 
     pub(crate) fn is_overloaded(&self, files: &Files) -> bool {
-        self.has_too_many_votes(files) || self.waits_for_disk(files)
+        self.has_too_many_votes(files) || self.has_disk_backlog(files)
     }
 
     /// Whether too many votes are undecided. Only rounds reduce their number, so such a node still takes part in rounds
     /// that complete one.
     fn has_too_many_votes(&self, files: &Files) -> bool {
-        self.acceptor.pending() >= PENDING_FRAMES_MAX || self.acceptor.pending_bytes() >= files.memory().undecided
+        self.acceptor.pending() >= UNDECIDED_VOTES_MAX
+            || self.acceptor.pending_bytes() >= files.memory_bounds().undecided
     }
 
-    fn waits_for_disk(&self, files: &Files) -> bool {
+    fn has_disk_backlog(&self, files: &Files) -> bool {
         // Repeated writes of the same few keys grow only the pending journal entries, not the store's backlog.
-        self.acceptor.entries_bytes() >= files.memory().journal || files.is_overloaded()
+        self.acceptor.entries_bytes() >= files.memory_bounds().journal || files.has_apply_backlog()
     }
 
-    /// Holds an effect until the journal entries that it depends on are durable. Returns it at once if they already
-    /// are.
+    /// Returns the effect if the journal entries that it depends on are durable. Otherwise holds it until they are.
     #[must_use]
-    pub(crate) fn hold(&mut self, sealed: Sealed<Effect>) -> Option<Effect> {
+    pub(crate) fn release_or_hold(&mut self, sealed: Sealed<Effect>) -> Option<Effect> {
         self.sealed.push(sealed)
     }
 
     /// Seals an effect until the durable ceiling covers a ballot that was issued here. No replica may hear of the ballot
     /// before that.
-    pub(crate) fn after_ceiling(&mut self, now: Now, ballot: Ballot, effect: Effect) -> Sealed<Effect> {
+    pub(crate) fn seal_until_ceiling_covers(&mut self, now: Now, ballot: Ballot, effect: Effect) -> Sealed<Effect> {
         self.acceptor.seal(ballot, now, effect)
     }
 
     /// Seals an effect until all that is on its way to the journal now is durable, and so visible.
-    pub(crate) fn after_all(&mut self, effect: Effect) -> Sealed<Effect> {
+    pub(crate) fn seal_after_pending(&mut self, effect: Effect) -> Sealed<Effect> {
         self.acceptor.after_all(effect)
     }
 
-    pub(crate) fn note_read_ahead(&mut self) {
-        self.has_read_ahead = true;
+    /// Called when a round has found a chosen record that is not visible here yet. If a read-only transaction ran that round, its answer
+    /// comes next. That answer has to wait for the record, or its client's next local read could return something older.
+    pub(crate) fn delay_next_read_answer(&mut self) {
+        self.must_delay_read_answer = true;
     }
 
-    /// Holds the answer to a read-only transaction until the rows that it read are visible here. Returns it at once if they
-    /// already are.
+    /// Returns the answer to a read-only transaction if the rows that it read are visible here. Otherwise holds it until they are.
     #[must_use]
-    pub(crate) fn hold_for_reads(&mut self, answer: Effect) -> Option<Effect> {
-        if !std::mem::take(&mut self.has_read_ahead) {
+    pub(crate) fn release_or_hold_read_answer(&mut self, answer: Effect) -> Option<Effect> {
+        if !std::mem::take(&mut self.must_delay_read_answer) {
             return Some(answer);
         }
-        let sealed = self.after_all(answer);
-        self.hold(sealed)
+        let sealed = self.seal_after_pending(answer);
+        self.release_or_hold(sealed)
     }
 
     /// Signals `done` once all that is on its way to the journal now is durable.
-    pub(crate) fn confirm(&mut self, done: oneshot::Sender<()>) {
-        let sealed = self.after_all(Effect::Done(done));
-        if let Some(Effect::Done(done)) = self.hold(sealed) {
+    pub(crate) fn notify_when_durable(&mut self, done: oneshot::Sender<()>) {
+        let sealed = self.seal_after_pending(Effect::Notify(done));
+        if let Some(Effect::Notify(done)) = self.release_or_hold(sealed) {
             // A caller that has gone needs no answer.
             let _ = done.send(());
         }
@@ -157,7 +165,12 @@ impl Rounds {
 
     /// Submits the pending entries to the journal. `outbox` is called if a new segment has to repeat the local writes. `now` is
     /// `None` while the clock is not trusted.
-    pub(crate) fn append(&mut self, now: Option<Now>, outbox: impl FnOnce() -> Vec<Entry>, files: &mut Files) {
+    pub(crate) fn submit_to_journal(
+        &mut self,
+        now: Option<Now>,
+        outbox: impl FnOnce() -> Vec<Entry>,
+        files: &mut Files,
+    ) {
         files.append(now, &mut self.acceptor, || self.inconsistent.entries().chain(outbox()).collect());
     }
 
@@ -167,8 +180,8 @@ impl Rounds {
         self.sealed.release(durable)
     }
 
-    /// Sets the *horizon*: how far the voters' ballots have come. Ballots follow the time, and one too far ahead of the clock is refused.
-    /// If the horizon is ahead of the clock, ballots are compared with the horizon instead.
+    /// Sets the *horizon*: the highest ballot that a majority's disks have reached (`protocol/cluster/horizon.rs`). Ballots are timestamps,
+    /// and one that is too far ahead of both the clock and the horizon is refused.
     pub(crate) fn set_horizon(&mut self, horizon: Ballot) {
         self.acceptor.set_horizon(horizon);
         self.proposer.set_horizon(horizon);
@@ -180,12 +193,12 @@ impl Rounds {
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
-        // Have the journal write the entries that nothing waits for, too.
+        // Entries that no effect waits for are written lazily. `hasten` has them written now.
         self.acceptor.hasten();
         self.acceptor.on_slow_tick(now);
     }
 
-    pub(crate) fn show_metrics(&self) {
+    pub(crate) fn update_metrics(&self) {
         let counts = self.proposer.counts();
         self.metrics.prepared.absolute(counts.prepared);
         self.metrics.direct.absolute(counts.direct);
@@ -195,7 +208,8 @@ impl Rounds {
 
     /// Ends the fetches for inconsistent copies, and hands the journal its last entries.
     pub(crate) fn finish(&mut self, files: &mut Files) {
-        self.note_repaired();
+        // Otherwise the next start would fetch copies that are consistent already.
+        self.record_repaired_copies();
         self.inconsistent = InconsistentCopies::default();
         files.append_last(&mut self.acceptor);
     }

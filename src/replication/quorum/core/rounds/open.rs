@@ -1,7 +1,10 @@
-//! Tracks this node's undecided (*open*) votes, and the helper tasks that wait until they are committed here. Waiting speeds
-//! nothing up: a record's proposer commits it, and if the proposer is gone, it is completed like any stale vote.
+//! Lets background tasks wait until some of this node's undecided votes are *settled*: until the record, or a later one of its key, is
+//! visible here. Garbage collection, comparisons of rows and changes of voters do that, because they need every record that may have been
+//! chosen.
 //!
-//! The votes that are open when this node installs a joint epoch are *inherited*: the change of voters waits until they are decided.
+//! This file only waits. A vote is settled by its proposer or, if that is gone, by `requests/stale.rs`.
+//!
+//! *Pre-joint* votes are those that were undecided when this node installed a joint epoch. The change of voters waits for them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -14,101 +17,104 @@ use crate::replication::quorum::core::files::Files;
 use crate::replication::register::Address;
 use crate::types::{Ballot, ShardId};
 
-/// Maximum number of waiting helpers. Further ones are refused.
+/// Maximum number of waiting tasks. Further ones are refused.
 const WAITERS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Waiters(Vec<OpenVotes>);
+pub(super) struct Waiters(Vec<VoteWaiter>);
 
-/// The records that one helper waits for. A commit of the key at that ballot or a higher one settles the record,
+/// The records that one task waits for. A commit of the key at that ballot or a higher one settles the record,
 /// because a later record builds on what was chosen before.
 #[derive(Debug)]
-struct OpenVotes {
+struct VoteWaiter {
     records: HashMap<Address, Ballot>,
     done: oneshot::Sender<()>,
 }
 
 impl Waiters {
-    /// Drops each waiter that waits for a key that `is_stuck`. Its helper sees a closed channel instead of a confirmation.
-    fn turn_away(&mut self, is_stuck: impl Fn(&Address) -> bool) {
-        self.0.retain(|open| !open.records.keys().any(&is_stuck));
+    /// Drops each waiter that waits for a key that `is_stuck`. Its task sees a closed channel instead of a confirmation.
+    fn drop_stuck(&mut self, is_stuck: impl Fn(&Address) -> bool) {
+        self.0.retain(|waiter| !waiter.records.keys().any(&is_stuck));
     }
 
-    /// Takes note of a commit; returns the waiters that have nothing left to wait for.
-    fn settled(&mut self, address: &Address, ballot: Ballot) -> Vec<oneshot::Sender<()>> {
-        for open in &mut self.0 {
-            if open.records.get(address).is_some_and(|record| *record <= ballot) {
-                open.records.remove(address);
+    /// Handles a commit. Returns the waiters that have nothing left to wait for.
+    fn on_settled(&mut self, address: &Address, ballot: Ballot) -> Vec<oneshot::Sender<()>> {
+        for waiter in &mut self.0 {
+            if waiter.records.get(address).is_some_and(|record| *record <= ballot) {
+                waiter.records.remove(address);
             }
         }
-        let is_over = |open: &mut OpenVotes| open.records.is_empty() || open.done.is_closed();
-        self.0.extract_if(.., is_over).map(|open| open.done).collect()
+        let is_finished = |waiter: &mut VoteWaiter| waiter.records.is_empty() || waiter.done.is_closed();
+        self.0.extract_if(.., is_finished).map(|waiter| waiter.done).collect()
     }
 }
 
 impl Rounds {
     /// Replies once all records of `shard` that were accepted here so far, up to that ballot, are visible.
-    pub(crate) fn settle_upto(&mut self, shard: &ShardId, upto: Ballot, done: oneshot::Sender<()>) {
+    pub(crate) fn notify_when_settled_upto(&mut self, shard: &ShardId, upto: Ballot, done: oneshot::Sender<()>) {
         let records = self.acceptor.pending_of(shard).filter(|(_, ballot)| *ballot <= upto).collect();
-        self.settle_records(records, done);
+        self.notify_when_settled(records, done);
     }
 
     /// Replies once each of these records, or a later one of its key, is visible.
-    fn settle_records(&mut self, records: HashMap<Address, Ballot>, done: oneshot::Sender<()>) {
-        self.waiters.0.retain(|open| !open.done.is_closed());
-        // `confirm` signals `done` once all that is on its way to the journal is durable. Beyond the limit, `done` is dropped.
+    fn notify_when_settled(&mut self, records: HashMap<Address, Ballot>, done: oneshot::Sender<()>) {
+        self.waiters.0.retain(|waiter| !waiter.done.is_closed());
+        // Beyond the limit, `done` is dropped.
         if records.is_empty() {
-            self.confirm(done);
+            self.notify_when_durable(done);
         } else if self.waiters.0.len() < WAITERS_MAX {
-            self.waiters.0.push(OpenVotes { records, done });
+            self.waiters.0.push(VoteWaiter { records, done });
         }
     }
 
-    /// Up to `limit` votes that have been open since before the time `before`.
-    pub(crate) fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
+    /// Up to `limit` votes that have been undecided since before the time `before`.
+    pub(crate) fn stale_votes(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
         self.acceptor.stale(before, limit)
     }
 
-    /// Records that the key is decided up to this ballot. Answers the helpers that waited only for that, and notifies the store.
-    pub(crate) fn settled(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
-        for done in self.waiters.settled(address, ballot) {
-            self.confirm(done);
+    /// Records that the key is settled up to this ballot. Notifies the tasks that waited only for that, and releases local reads.
+    pub(crate) fn mark_settled(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+        for done in self.waiters.on_settled(address, ballot) {
+            self.notify_when_durable(done);
         }
-        files.settle(address, ballot);
+        files.release_reads(address, ballot);
     }
 
     /// Called when this node installs an epoch. A joint epoch has to wait for the votes that are undecided now.
-    pub(crate) fn inherit_votes(&mut self, membership: &Membership) {
-        self.inherited = if membership.is_joint() { self.acceptor.all_pending().collect() } else { BTreeMap::new() };
+    pub(crate) fn remember_pre_joint_votes(&mut self, membership: &Membership) {
+        self.pre_joint_votes =
+            if membership.is_joint() { self.acceptor.all_pending().collect() } else { BTreeMap::new() };
     }
 
     /// Replies once all votes that this node cast before it installed the joint epoch are decided.
-    pub(crate) fn settle_inherited(&mut self, done: oneshot::Sender<()>) {
-        let open = self.inherited.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
-        self.settle_records(open, done);
+    pub(crate) fn notify_when_pre_joint_votes_settled(&mut self, done: oneshot::Sender<()>) {
+        let votes = self.pre_joint_votes.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
+        self.notify_when_settled(votes, done);
     }
 
-    /// Removes what is settled from what the joint epoch waits for.
-    pub(super) fn inherited_settled(&mut self, address: &Address, ballot: Ballot) {
-        if self.inherited.get(address).is_some_and(|open| *open <= ballot) {
-            self.inherited.remove(address);
+    /// Stops waiting for the key's pre-joint vote, if this ballot covers it.
+    pub(super) fn mark_pre_joint_vote_settled(&mut self, address: &Address, ballot: Ballot) {
+        if self.pre_joint_votes.get(address).is_some_and(|vote| *vote <= ballot) {
+            self.pre_joint_votes.remove(address);
         }
     }
 
-    /// The joint epoch no longer waits for votes that are stuck. They stay open, and the new replicas settle them
-    /// (rule 7 of docs/protocol.md).
-    pub(crate) fn give_up_inherited(&mut self, is_stuck: impl Fn(&Address) -> bool) {
-        self.inherited.retain(|address, _| !is_stuck(address));
-        self.waiters.turn_away(is_stuck);
+    /// Stops waiting for the votes that are *stuck* because their shard has lost its majority. They stay undecided, and the new replicas
+    /// settle them (rule 7 of docs/protocol.md).
+    pub(crate) fn give_up_pre_joint_votes(&mut self, is_stuck: impl Fn(&Address) -> bool) {
+        self.pre_joint_votes.retain(|address, _| !is_stuck(address));
+        self.waiters.drop_stuck(is_stuck);
     }
 
     /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome. `me` is this node's slot.
-    pub(crate) fn let_votes_go(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
+    pub(crate) fn drop_unreplicated_votes(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
         let Some(me) = me else { return };
-        let gone = self.acceptor.let_go(|shard| membership.is_replica(shard, me));
-        for (address, ballot) in gone {
-            self.inherited_settled(&address, ballot);
-            self.settled(&address, ballot, files);
+        // `let_go` drops the votes of all shards that are not kept.
+        let is_kept = |shard: &ShardId| membership.is_replica(shard, me);
+        let dropped = self.acceptor.let_go(is_kept);
+        for (address, ballot) in dropped {
+            self.mark_pre_joint_vote_settled(&address, ballot);
+            self.mark_settled(&address, ballot, files);
         }
     }
 }
@@ -121,14 +127,14 @@ mod tests {
     #[test]
     fn a_commit_at_or_above_the_record_settles_it_and_one_below_does_not() {
         let address = |key: &str| Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse(key).unwrap() };
-        let (done, mut waits) = oneshot::channel();
+        let (done, mut reply) = oneshot::channel();
         let records = HashMap::from([(address("k"), Ballot(5)), (address("l"), Ballot(7))]);
-        let mut waiters = Waiters(vec![OpenVotes { records, done }]);
-        assert!(waiters.settled(&address("k"), Ballot(4)).is_empty());
-        assert!(waiters.settled(&address("l"), Ballot(9)).is_empty());
-        assert!(waiters.settled(&address("l"), Ballot(9)).is_empty(), "a key counts once");
-        assert!(waits.try_recv().is_err());
-        let over = waiters.settled(&address("k"), Ballot(5));
-        assert_eq!((over.len(), waiters.0.len()), (1, 0));
+        let mut waiters = Waiters(vec![VoteWaiter { records, done }]);
+        assert!(waiters.on_settled(&address("k"), Ballot(4)).is_empty());
+        assert!(waiters.on_settled(&address("l"), Ballot(9)).is_empty());
+        assert!(waiters.on_settled(&address("l"), Ballot(9)).is_empty(), "a key counts once");
+        assert!(reply.try_recv().is_err());
+        let finished = waiters.on_settled(&address("k"), Ballot(5));
+        assert_eq!((finished.len(), waiters.0.len()), (1, 0));
     }
 }

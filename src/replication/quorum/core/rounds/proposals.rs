@@ -1,8 +1,7 @@
-//! The proposer's operations that the other parts of the core may call. The resulting actions come out of
-//! [`Rounds::take_actions`].
+//! The proposer's operations that the other parts of the core may call. Most only forward to the `Proposer`, which documents them. The
+//! resulting actions come out of [`Rounds::take_actions`].
 //!
-//! Most only forward to the `Proposer`, which documents them. To *complete* an open vote is to settle it: to find out whether it was
-//! chosen, and finish it if need be. Deadlines are times on the monotonic clock.
+//! Deadlines are times on the monotonic clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
-/// The most bundles that `stale_bundles` returns, to be completed in the background.
+/// The most bundles that `stale_bundles` returns, to be settled in the background.
 const BUNDLES_AT_ONCE: usize = 64;
 
 impl Rounds {
@@ -55,13 +54,13 @@ impl Rounds {
         self.proposer.transact_with(now, shard, id, transaction, deadline, on_loss);
     }
 
-    /// Completes this node's open vote on a key (rule 7 of docs/protocol.md).
-    pub(crate) fn complete(&mut self, address: Address, id: OpId, deadline: Duration) {
+    /// Settles this node's open vote on a key (rule 7 of docs/protocol.md).
+    pub(crate) fn settle_vote(&mut self, address: Address, id: OpId, deadline: Duration) {
         self.proposer.settle(address, id, deadline);
     }
 
-    /// Completes the open vote of the replica `voter`, which can begin no round itself because its ceiling is ahead of the clock.
-    pub(crate) fn complete_for(
+    /// Settles the open vote of the replica `voter`, which can begin no round itself because its ceiling is ahead of the clock.
+    pub(crate) fn settle_vote_of_peer(
         &mut self,
         now: Now,
         voter: usize,
@@ -72,26 +71,26 @@ impl Rounds {
         self.proposer.settle_for(now, voter, vote, id, deadline);
     }
 
-    /// Completes a bundle that this node has voted for, by its keys.
-    pub(crate) fn complete_bundle(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, deadline: Duration) {
+    /// Settles a bundle that this node has voted for, by its keys.
+    pub(crate) fn settle_bundle(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, deadline: Duration) {
         // `true`: the write intents are on this node, so the quorum has to include its answer.
         self.proposer.settle_bundles(now, shard, keys, true, deadline);
     }
 
-    /// The shards and keys of some bundles that this node voted for earlier than `before`, and that no round is completing. Shards whose
+    /// The shards and keys of some bundles that this node voted for earlier than `before`, and that no round is settling. Shards whose
     /// file is lost are left out.
     pub(crate) fn stale_bundles(&self, now: Now, before: Duration) -> Vec<(ShardId, Vec<Key>)> {
-        let is_attended = |shard: &ShardId, key: &Key| {
+        let has_active_round = |shard: &ShardId, key: &Key| {
             self.proposer.is_bundling(shard, key)
                 || self.claims.active_on(now.monotonic, shard, std::slice::from_ref(key)).next().is_some()
         };
-        let mut stale = self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, is_attended);
+        let mut stale = self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, has_active_round);
         stale.retain(|(shard, _)| !self.acceptor.has_lost(shard));
         stale
     }
 
     /// Begins the key's next round, above its row and above `local`, the version of its local write. Returns its first request.
-    pub(crate) fn start(
+    pub(crate) fn start_round(
         &mut self,
         now: Now,
         address: &Address,
@@ -103,17 +102,17 @@ impl Rounds {
     }
 
     /// Rejects the updates that wait for the key's next round.
-    pub(crate) fn not_begun(&mut self, address: &Address, why: &Rejection) {
+    pub(crate) fn reject_waiting_updates(&mut self, address: &Address, why: &Rejection) {
         self.proposer.not_begun(address, why);
     }
 
     /// Issues a new ballot higher than `above`. Fails if that is too far ahead of the clock.
-    pub(crate) fn issue(&mut self, now: Now, above: Ballot) -> Result<Ballot, TooFarAhead> {
+    pub(crate) fn issue_ballot_above(&mut self, now: Now, above: Ballot) -> Result<Ballot, TooFarAhead> {
         self.proposer.issue(now, above)
     }
 
     /// Takes note of another proposer's ballot, so that this node issues no ballot with an earlier time.
-    pub(crate) fn observe(&mut self, now: Now, ballot: Ballot) {
+    pub(crate) fn observe_ballot(&mut self, now: Now, ballot: Ballot) {
         self.proposer.observe(now, ballot);
     }
 

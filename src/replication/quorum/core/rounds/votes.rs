@@ -1,6 +1,11 @@
-//! The acceptor's votes, and the reasons to refuse one: another round's *claim*, which reserves keys for a transaction (rule 14 of
-//! docs/protocol.md); the GC floor, the ballot up to which a shard's tombstones are dropped (rule 10 there); and lost files (rule 13
-//! there). This file also has the acceptor journal local writes and raise its promise floor.
+//! Passes requests to the acceptor, and decides when this node refuses to vote. The reasons are:
+//!
+//! - Another round's *claim*, which reserves keys for a transaction (rule 14 of docs/protocol.md).
+//! - A coming GC floor: before a shard's tombstones are dropped, all ballots up to that floor are refused (rule 10 there).
+//! - A lost shard file (rule 13 there).
+//! - Overload, or a full disk.
+//!
+//! The acceptor also journals local writes and raises the promise floor, so those calls are here too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,25 +14,35 @@ use tokio::sync::oneshot;
 
 use super::Rounds;
 use crate::clock::Now;
-use crate::replication::quorum::core::effect::{AcceptedWrite, Effect};
+use crate::replication::quorum::core::effect::{Effect, JournalledWrite};
 use crate::replication::quorum::core::files::Files;
-use crate::replication::register::{Address, Body, BrokenRule, BundleBody, BundleMessage, Message, Refusal, Sealed};
+use crate::replication::register::{
+    Address, Body, BrokenRule, Bundle, BundleBody, BundleMessage, Message, Refusal, Sealed,
+};
 use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
 use crate::types::{Ballot, Key, ShardId};
 
 /// If more shard files than this fail, the whole disk counts as failed.
-const LOST_MAX: usize = 256;
+const LOST_SHARDS_MAX: usize = 256;
 
 impl Rounds {
-    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is fenced. `is_new` says that it is asked to accept
-    /// a new value.
-    pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, is_new: bool, files: &Files) -> Option<Refusal> {
+    /// Why this node does not vote on the shard just now. `me` is its slot, or `None` if it has none or has stopped voting.
+    /// `is_new_value` says that it is asked to accept a value for the first time, and not to settle an earlier vote.
+    pub(crate) fn reason_to_refuse(
+        &self,
+        me: Option<usize>,
+        shard: &ShardId,
+        is_new_value: bool,
+        files: &Files,
+    ) -> Option<Refusal> {
         if !self.is_replica(me, shard) || self.acceptor.has_lost(shard) {
+            // `Barred` tells the proposer that this node has no vote on the shard.
             return Some(Refusal::Barred);
         }
-        let is_overloaded = self.waits_for_disk(files) || (is_new && self.has_too_many_votes(files));
-        (files.blocked().is_some() || is_overloaded || files.is_clogged(shard)).then_some(Refusal::Full)
+        let is_overloaded = self.has_disk_backlog(files) || (is_new_value && self.has_too_many_votes(files));
+        let is_disk_full = files.deletions_refused_error().is_some();
+        (is_disk_full || is_overloaded || files.shard_has_apply_backlog(shard)).then_some(Refusal::Full)
     }
 
     /// Answers a `Prepare`, an `Accept` or a `Read`; no other message has an answer. `stored` is the key's committed row and its shard's GC
@@ -38,11 +53,14 @@ impl Rounds {
         message: Message,
         stored: &Stored,
     ) -> Result<Option<Sealed<Message>>, BrokenRule> {
+        // `held_version` is the version that the sender has already. The answer leaves that version's value out.
         let Message { address, body } = message;
         let answer = match body {
-            Body::Prepare { ballot, holds } => self.acceptor.on_prepare(now, &address, ballot, holds, stored)?,
+            Body::Prepare { ballot, holds: held_version } => {
+                self.acceptor.on_prepare(now, &address, ballot, held_version, stored)?
+            }
             Body::Accept { record, .. } => self.acceptor.on_accept(now, &address, record, stored)?,
-            Body::Read { round, holds } => self.acceptor.on_read(&address, round, holds, stored),
+            Body::Read { round, holds: held_version } => self.acceptor.on_read(&address, round, held_version, stored),
             _ => return Ok(None),
         };
         Ok(Some(answer.map(|body| {
@@ -61,7 +79,7 @@ impl Rounds {
         keys: Vec<Key>,
         stored: &[Stored],
     ) -> Result<Sealed<BundleMessage>, BrokenRule> {
-        let (ballot, asked_bytes) = (message.ballot(), message.weight());
+        let (ballot, request_bytes) = (message.ballot(), message.weight());
         let BundleMessage { shard, body } = message;
         let is_prepare = matches!(body, BundleBody::Prepare { .. });
         let answer = match body {
@@ -72,16 +90,36 @@ impl Rounds {
         };
         Ok(answer.map(|body| {
             let message = BundleMessage { shard, body };
-            // A `Prepare` that was promised or merely outbid may take a claim, and any step of the round that holds a claim renews it.
-            // `on_step` ignores ballots of rounds that do not ask for a claim.
-            let may_claim =
+            // A `Prepare` takes a claim, if its round asks for one, unless it was refused for another reason than a higher ballot.
+            // Every later request of the round renews the claim.
+            let is_promised_or_outbid =
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
-            if (is_prepare && may_claim) || self.claims.is_held_by(ballot) {
-                let bytes = (asked_bytes + message.weight()).max(keys.len() * KEY_COST_BYTES);
-                self.claims.on_step(now.monotonic, &message.shard, keys, ballot, bytes);
+            if (is_prepare && is_promised_or_outbid) || self.claims.is_held_by(ballot) {
+                // The more bytes a round has to move, the longer its claim lasts.
+                let round_bytes = (request_bytes + message.weight()).max(keys.len() * KEY_COST_BYTES);
+                self.claims.on_step(now.monotonic, &message.shard, keys, ballot, round_bytes);
             }
             message
         }))
+    }
+
+    /// The bundle with this id, if this node has voted for it and has not committed it yet.
+    pub(crate) fn unsettled_bundle(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
+        self.acceptor.lying(shard, id)
+    }
+
+    /// The unsettled bundle on this key, if it is known to be chosen and its ballot is at most `ballot`.
+    pub(crate) fn chosen_bundle_below(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
+        self.acceptor.known_beneath(address, ballot)
+    }
+
+    /// Checks that a message may be sent: that all it promises or reports is on disk.
+    pub(crate) fn check_outgoing(&self, message: &Message) -> Result<(), BrokenRule> {
+        self.acceptor.check_leaving(message)
+    }
+
+    pub(crate) fn check_outgoing_bundle(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
+        self.acceptor.check_bundle_leaving(message)
     }
 
     /// Whether another round's claim on one of these keys keeps this ballot out.
@@ -109,23 +147,29 @@ impl Rounds {
     }
 
     /// Has a local write journalled (rule 9 of docs/protocol.md). The returned effect makes it visible and answers its client.
-    pub(crate) fn note_local(&mut self, now: Now, address: &Address, accepted: AcceptedWrite) -> Sealed<Effect> {
-        self.acceptor.note(now, address, accepted.write.clone(), Effect::Accepted(accepted))
-    }
-
-    /// Raises the promise floor to `ballot`, and signals `done` once that is durable. `ceiling_lead` is how far a ceiling may be ahead of
-    /// the clock. A ballot that is still too far ahead after allowing for that comes from a wrong clock. Then nothing is raised and `done`
-    /// is dropped, because this node could otherwise promise nothing for a long time.
-    pub(crate) fn promise_above(
+    pub(crate) fn journal_local_write(
         &mut self,
         now: Now,
-        ballot: Ballot,
+        address: &Address,
+        journalled: JournalledWrite,
+    ) -> Sealed<Effect> {
+        self.acceptor.note(now, address, journalled.write.clone(), Effect::LocalWrite(journalled))
+    }
+
+    /// Raises the promise floor to another node's `ceiling`, and signals `done` once that is durable.
+    ///
+    /// Ballots are timestamps in nanoseconds, and a ceiling is normally `ceiling_lead` ahead of the clock. One that is much further ahead
+    /// comes from a wrong clock. It is ignored and `done` is dropped, because this node could otherwise promise nothing for a long time.
+    pub(crate) fn raise_promise_floor(
+        &mut self,
+        now: Now,
+        ceiling: Ballot,
         ceiling_lead: Duration,
         done: oneshot::Sender<()>,
     ) -> Option<Sealed<Effect>> {
-        let lead = i64::try_from(ceiling_lead.as_nanos()).unwrap_or(i64::MAX);
-        let is_ahead = self.acceptor.is_ahead(Ballot(ballot.0.saturating_sub(lead)), now);
-        (!is_ahead).then(|| self.acceptor.raise_floor(ballot, now, Effect::Done(done)))
+        let lead_nanos = i64::try_from(ceiling_lead.as_nanos()).unwrap_or(i64::MAX);
+        let is_from_wrong_clock = self.acceptor.is_ahead(Ballot(ceiling.0.saturating_sub(lead_nanos)), now);
+        (!is_from_wrong_clock).then(|| self.acceptor.raise_floor(ceiling, now, Effect::Notify(done)))
     }
 
     /// Refuses all ballots of the shard up to `floor`. Signals `done` once that is durable and no vote up to there is
@@ -133,38 +177,37 @@ impl Rounds {
     pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot, done: oneshot::Sender<()>) {
         // A floor in the future would lock out every proposer until then.
         if self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor) {
-            self.settle_upto(shard, floor, done);
+            self.notify_when_settled_upto(shard, floor, done);
         }
     }
 
     /// The shard's file has this GC floor now.
-    pub(crate) fn on_floor(&mut self, shard: &ShardId, floor: Ballot) {
+    pub(crate) fn on_gc_floor_raised(&mut self, shard: &ShardId, floor: Ballot) {
         self.acceptor.on_floor(shard, floor);
     }
 
     /// Stops voting on a shard whose file failed. An error says why the node has to stop voting altogether.
-    pub(crate) fn lose_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
-        let lost = self.acceptor.lost().len();
-        // `upto` is the highest ballot at which this node may have voted in the shard.
-        let Some(upto) = self.acceptor.lose(shard).filter(|_| lost < LOST_MAX) else {
-            return Err(format!("the files of more than {lost} shards cannot be used"));
+    pub(crate) fn stop_voting_on_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
+        let lost_before = self.acceptor.lost().len();
+        let Some(highest_vote) = self.acceptor.lose(shard).filter(|_| lost_before < LOST_SHARDS_MAX) else {
+            return Err(format!("the files of more than {lost_before} shards cannot be used"));
         };
-        files.note_lost(shard, upto);
+        files.mark_lost(shard, highest_vote);
         Ok(())
     }
 
     /// Reports to `files` the shards that the journal lists as lost after a restart.
-    pub(crate) fn recover_lost(&self, files: &mut Files) {
+    pub(crate) fn recover_lost_shards(&self, files: &mut Files) {
         let ceiling = self.acceptor.ceiling();
-        self.acceptor.lost().iter().for_each(|shard| files.note_lost(shard, ceiling));
-        files.show_lost();
+        self.acceptor.lost().iter().for_each(|shard| files.mark_lost(shard, ceiling));
+        files.publish_lost_shards();
     }
 
     /// Resumes voting on a shard whose lost file has been restored.
-    pub(crate) fn vote_again(&mut self, shard: &ShardId, files: &mut Files) {
-        if let Some(upto) = files.lost_upto(shard) {
-            self.acceptor.regain(shard, upto);
-            files.note_regained(shard);
+    pub(crate) fn resume_voting_on_shard(&mut self, shard: &ShardId, files: &mut Files) {
+        if let Some(highest_vote) = files.highest_lost_vote(shard) {
+            self.acceptor.regain(shard, highest_vote);
+            files.mark_restored(shard);
         }
     }
 }

@@ -21,7 +21,7 @@ const COMPACT_RETRY: Duration = Duration::from_secs(10);
 const COMPACT_TIGHT_EVERY: Duration = Duration::from_secs(1);
 /// How long deletions are still accepted after a batch has found the disk full. Meanwhile the store releases the space that is
 /// reserved for them.
-const BLOCKED_AFTER: Duration = Duration::from_millis(1_500);
+const DELETIONS_REFUSED_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The state of the journal's compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,20 +38,20 @@ enum Compaction {
 /// The driver's end of the journal's thread.
 #[derive(Debug)]
 pub(in crate::replication::quorum) struct Appender {
-    journal: JournalWriter,
+    writer: JournalWriter,
     /// The journal has the [`mark`] that says that this data directory has held values that expire.
-    is_marked: bool,
+    has_expiry_marker: bool,
     /// The store has seen a value that expires, so the journal needs that mark.
-    pub(super) needs_mark: bool,
+    pub(super) needs_expiry_marker: bool,
     in_flight: bool,
     compaction: Compaction,
     /// The shards whose unapplied frames the last compaction repeated in its segment.
-    pub(super) carried: BTreeSet<ShardId>,
+    pub(super) carried_shards: BTreeSet<ShardId>,
     /// No compaction before then: the last one failed.
     compact_after: Duration,
     /// How many saves of the peer memory (the record of the peers' disks) were submitted, and how many of them are durable.
-    memories_submitted: u64,
-    memories_durable: u64,
+    peer_saves_submitted: u64,
+    peer_saves_durable: u64,
     /// When the last compaction ended, successfully or not.
     compacted_at: Duration,
     /// Something was appended since the last compaction began.
@@ -59,46 +59,47 @@ pub(in crate::replication::quorum) struct Appender {
     /// Why a batch waits for disk space, and since when.
     full: Option<(String, Duration)>,
     /// The disk has been full for so long that even deletions are refused.
-    is_blocked: bool,
+    refuses_deletions: bool,
     /// The journal's thread has ended: nothing will become durable any more.
     dead: bool,
 }
 
 impl Appender {
-    pub(in crate::replication::quorum) fn new(journal: JournalWriter) -> Self {
+    pub(in crate::replication::quorum) fn new(writer: JournalWriter) -> Self {
         Self {
-            is_marked: journal.was_marked,
-            needs_mark: false,
-            journal,
+            has_expiry_marker: writer.was_marked,
+            needs_expiry_marker: false,
+            writer,
             in_flight: false,
             compaction: Compaction::Idle,
-            carried: BTreeSet::new(),
+            carried_shards: BTreeSet::new(),
             compact_after: Duration::ZERO,
-            memories_submitted: 0,
-            memories_durable: 0,
+            peer_saves_submitted: 0,
+            peer_saves_durable: 0,
             compacted_at: Duration::ZERO,
             has_grown: true,
             full: None,
-            is_blocked: false,
+            refuses_deletions: false,
             dead: false,
         }
     }
 
     /// Why nothing can be stored now.
-    pub(super) fn full(&self) -> Option<&str> {
+    pub(super) fn full_error(&self) -> Option<&str> {
         self.full.as_ref().map(|(why, _)| why.as_str())
     }
 
     /// Why nothing can be stored, if that has lasted so long that even deletions are refused.
-    pub(super) fn blocked(&self) -> Option<&str> {
-        self.full().filter(|_| self.is_blocked)
+    pub(super) fn deletions_refused_error(&self) -> Option<&str> {
+        self.full_error().filter(|_| self.refuses_deletions)
     }
 
-    /// Updates `is_blocked`. If `space_is_wanted`, compacts even if there are few old segments. Returns the same as
+    /// Updates `refuses_deletions`. If `compact_early`, compacts even if there are few old segments. Returns the same as
     /// [`Appender::on_durable`].
-    pub(super) fn on_slow_tick(&mut self, now: Now, space_is_wanted: bool) -> Option<u64> {
-        self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
-        let is_time = space_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
+    pub(super) fn on_slow_tick(&mut self, now: Now, compact_early: bool) -> Option<u64> {
+        self.refuses_deletions =
+            self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + DELETIONS_REFUSED_AFTER);
+        let is_time = compact_early && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
         if is_time { self.compact(self.has_grown) } else { None }
     }
 
@@ -133,10 +134,10 @@ impl Appender {
         }
         let (mut entries, lsn) = acceptor.take_entries();
         // The mark is written when it is first needed, and repeated by every compaction.
-        let is_mark_due = if self.is_marked { rotate } else { self.needs_mark };
-        if is_mark_due {
+        let is_marker_due = if self.has_expiry_marker { rotate } else { self.needs_expiry_marker };
+        if is_marker_due {
             entries.extend(mark::entries());
-            self.is_marked = true;
+            self.has_expiry_marker = true;
         }
         self.has_grown = !rotate;
         if rotate {
@@ -145,14 +146,14 @@ impl Appender {
             entries.extend(acceptor.kept_entries());
             entries.extend(kept);
         }
-        self.in_flight = self.journal.submit(Submission::Append { entries, lsn, rotate });
+        self.in_flight = self.writer.submit(Submission::Append { entries, lsn, rotate });
     }
 
     /// Submits all that is left, before the journal is closed.
     pub(super) fn append_last(&mut self, acceptor: &mut Acceptor) {
         let (entries, lsn) = acceptor.take_entries();
         if !entries.is_empty() {
-            self.journal.submit(Submission::Append { entries, lsn, rotate: false });
+            self.writer.submit(Submission::Append { entries, lsn, rotate: false });
         }
     }
 
@@ -172,9 +173,9 @@ impl Appender {
     /// Retries a compaction that failed, or schedules a new one if `is_worth_it`. Returns the same as `on_durable`.
     fn compact(&mut self, is_worth_it: bool) -> Option<u64> {
         match self.compaction {
-            Compaction::Failed(before) => {
+            Compaction::Failed(first_kept_batch) => {
                 self.compaction = Compaction::Running;
-                return Some(before);
+                return Some(first_kept_batch);
             }
             Compaction::Idle if is_worth_it => self.compaction = Compaction::Due,
             Compaction::Idle | Compaction::Due | Compaction::Running => {}
@@ -182,16 +183,17 @@ impl Appender {
         None
     }
 
-    /// Handles the end of the shard files' sync. On success, drops the segments before batch `before`. Otherwise schedules a retry.
-    pub(super) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
+    /// Handles the end of the shard files' sync. On success, drops the segments before batch `first_kept_batch`. Otherwise schedules a
+    /// retry.
+    pub(super) fn on_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
         self.compacted_at = now.monotonic;
         match result {
             Ok(()) => {
                 self.compaction = Compaction::Idle;
-                self.journal.submit(Submission::DropBefore(before));
+                self.writer.submit(Submission::DropBefore(first_kept_batch));
             }
             Err(error) => {
-                self.compaction = Compaction::Failed(before);
+                self.compaction = Compaction::Failed(first_kept_batch);
                 self.compact_after = now.monotonic + COMPACT_RETRY;
                 tracing::warn!(%error, "the shard files could not be synced; the journal keeps its segments");
             }
@@ -208,28 +210,28 @@ impl Appender {
 
     pub(super) fn on_free_space(&mut self) {
         tracing::info!("the journal has free space again");
-        (self.full, self.is_blocked) = (None, false);
+        (self.full, self.refuses_deletions) = (None, false);
     }
 
     /// Saves the memory of the peers' disks. Returns `Some(n)` if votes must wait until `n` such saves are durable.
-    pub(super) fn remember(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
+    pub(super) fn save_peer_memory(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
         if let Some(memory) = memory
-            && self.journal.submit(Submission::Remember(memory))
+            && self.writer.submit(Submission::Remember(memory))
         {
-            self.memories_submitted += 1;
+            self.peer_saves_submitted += 1;
         }
-        (self.memories_submitted > self.memories_durable).then_some(self.memories_submitted)
+        (self.peer_saves_submitted > self.peer_saves_durable).then_some(self.peer_saves_submitted)
     }
 
     /// Counts one more durable save of the peer memory, and returns the total.
-    pub(super) fn on_remembered(&mut self) -> u64 {
-        self.memories_durable += 1;
-        self.memories_durable
+    pub(super) fn on_peer_memory_saved(&mut self) -> u64 {
+        self.peer_saves_durable += 1;
+        self.peer_saves_durable
     }
 
     /// Submits a change of the node header that nothing waits for.
-    pub(super) fn note(&mut self, change: Submission) {
-        self.journal.submit(change);
+    pub(super) fn submit_header_change(&mut self, change: Submission) {
+        self.writer.submit(change);
     }
 }
 
@@ -259,18 +261,18 @@ mod tests {
         let old = [Entry::Ceiling(ceiling), Entry::Accepted(address("k"), vote.clone()), refused, own.clone()];
         journal.append(&old, Lsn(4)).unwrap();
         let (events, mut written) = tokio::sync::mpsc::unbounded_channel();
-        let mut disk = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
+        let mut appender = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
         let refused = [(address("k").shard, Ballot(5))].into();
         let restored = Restored { ceiling, pending: vec![(address("k"), vote)], refused, bundles: Vec::new() };
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), restored);
         let now = Now { wall: 0, monotonic: Duration::ZERO };
-        assert_eq!(disk.on_durable(now, None, COMPACT_AT_SEGMENTS), None);
-        disk.append(&mut acceptor, vec![own], Some(now));
+        assert_eq!(appender.on_durable(now, None, COMPACT_AT_SEGMENTS), None);
+        appender.append(&mut acceptor, vec![own], Some(now));
         let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else { panic!() };
-        disk.on_synced(now, at, Ok(()));
-        drop(disk);
+        appender.on_synced(now, at, Ok(()));
+        drop(appender);
         let (journal, recovered) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
-        assert_eq!((journal.closed_segments(), recovered.damage), (1, None), "the old one is gone");
+        assert_eq!((journal.closed_segments(), recovered.damage), (1, None), "the old segment is removed");
         assert_eq!(recovered.restored.ceiling, ceiling);
         assert_eq!(recovered.restored.refused.len(), 1);
         assert_eq!((recovered.restored.pending.len(), recovered.outbox.len()), (1, 1));
@@ -284,21 +286,29 @@ mod tests {
             JournalConfig { segment_bytes: 1 << 16, durability: Durability::Os, ..JournalConfig::at(dir.path()) };
         let (journal, _) = Journal::open(config, 1).unwrap();
         let (events, _written) = tokio::sync::mpsc::unbounded_channel();
-        let mut disk = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
+        let mut appender = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), Restored::default());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
-        assert_eq!(disk.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);
-        disk.append(&mut acceptor, Vec::new(), Some(at(0)));
-        assert_eq!(disk.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), Some(7));
+        assert_eq!(appender.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);
+        appender.append(&mut acceptor, Vec::new(), Some(at(0)));
+        assert_eq!(appender.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), Some(7));
         // The new segment began at batch 7. After each failed sync, nothing is retried within `COMPACT_RETRY`. Then the sync is requested
         // again for the same batch, and not a second time while it runs.
         for round in 1..4 {
-            disk.on_synced(at(round * 20), 7, Err(store::Error::Timeout));
-            assert_eq!(disk.on_durable(at(round * 20 + 1), None, COMPACT_AT_SEGMENTS), None, "not at once");
-            assert_eq!(disk.on_durable(at(round * 20 + 11), None, COMPACT_AT_SEGMENTS), Some(7));
-            assert_eq!(disk.on_durable(at(round * 20 + 19), None, COMPACT_AT_SEGMENTS), None, "it runs");
+            appender.on_synced(at(round * 20), 7, Err(store::Error::Timeout));
+            assert_eq!(
+                appender.on_durable(at(round * 20 + 1), None, COMPACT_AT_SEGMENTS),
+                None,
+                "no retry before `COMPACT_RETRY`"
+            );
+            assert_eq!(appender.on_durable(at(round * 20 + 11), None, COMPACT_AT_SEGMENTS), Some(7));
+            assert_eq!(
+                appender.on_durable(at(round * 20 + 19), None, COMPACT_AT_SEGMENTS),
+                None,
+                "no second sync while one runs"
+            );
         }
-        disk.on_synced(at(100), 7, Ok(()));
-        assert_eq!((disk.on_durable(at(111), None, 0), disk.compaction), (None, Compaction::Idle));
+        appender.on_synced(at(100), 7, Ok(()));
+        assert_eq!((appender.on_durable(at(111), None, 0), appender.compaction), (None, Compaction::Idle));
     }
 }
