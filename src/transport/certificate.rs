@@ -35,7 +35,7 @@ pub(super) fn ca_of(secret: &[u8]) -> Result<CertificateDer<'static>, rcgen::Err
 }
 
 /// A fresh certificate for `node`, signed by the CA that `secret` stands for, as a chain of one; and its key.
-pub(super) fn signed_by(
+pub(super) fn issue_leaf(
     secret: &[u8],
     node: &NodeId,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), rcgen::Error> {
@@ -60,7 +60,7 @@ fn derive_ca_key(secret: &[u8]) -> Result<KeyPair, rcgen::Error> {
 
 /// The same on every node, whatever the time: two nodes must mean the same CA.
 fn ca_params() -> CertificateParams {
-    let mut params = timeless();
+    let mut params = always_valid_params();
     params.distinguished_name = named("outrigger cluster");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -69,7 +69,7 @@ fn ca_params() -> CertificateParams {
 }
 
 fn leaf_params(node: &NodeId) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = timeless();
+    let mut params = always_valid_params();
     params.distinguished_name = named(node.as_str());
     params.subject_alt_names = vec![SanType::DnsName(dns_name(node).try_into()?)];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -79,7 +79,7 @@ fn leaf_params(node: &NodeId) -> Result<CertificateParams, rcgen::Error> {
 }
 
 /// Parameters that are valid at any date. The secret is what admits a node, and a clock that jumps must not lock it out.
-fn timeless() -> CertificateParams {
+fn always_valid_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
@@ -282,7 +282,7 @@ mod tests {
         let name = dns_name(&longest);
         assert!(name.len() <= 253, "{} bytes", name.len());
         assert!(name.split('.').all(|label| (1..=63).contains(&label.len())), "{name}");
-        let (chain, _) = signed_by(b"a secret of sixteen bytes", &longest).unwrap();
+        let (chain, _) = issue_leaf(b"a secret of sixteen bytes", &longest).unwrap();
         assert_eq!(name_of(&chain[0]), Ok(longest));
     }
 
@@ -316,7 +316,7 @@ mod tests {
         // A DNS name in this module's encoding wins over the CN. Two of them are ambiguous, and `1` is not a base32 digit.
         assert_eq!(foreign(Some("b"), &[&dns_name(&node("a"))]), Ok(node("a")));
         assert_eq!(foreign(None, &[&dns_name(&node("a")), &dns_name(&node("b"))]), Err(NoName::Ambiguous));
-        assert_eq!(foreign(None, &["!".replace('!', "1.node.outrigger").as_str()]), Err(NoName::Nameless));
+        assert_eq!(foreign(None, &["1.node.outrigger"]), Err(NoName::Nameless));
     }
 
     #[test]
@@ -334,8 +334,8 @@ mod tests {
             assert_eq!(expiry(year, month, day), Some(wanted), "{year}-{month}-{day}");
         }
         // Tag 0x17 (UTC time), length 13, and 2026-11-24 21:07:50. The bad inputs lack the Z, the seconds or digits.
-        let noon = [b"\x17\x0d261124210750Z".as_slice(), b"rest"].concat();
-        assert_eq!(time(&noon), Some((1_795_554_470, &b"rest"[..])));
+        let utc_time = [b"\x17\x0d261124210750Z".as_slice(), b"rest"].concat();
+        assert_eq!(time(&utc_time), Some((1_795_554_470, &b"rest"[..])));
         for bad in [&b"\x17\x0d261124210750+"[..], b"\x17\x0b2611242107Z", b"\x17\x0d26112421075xZ", b"\x17\x01Z", b""]
         {
             assert_eq!(time(bad), None, "{bad:?}");

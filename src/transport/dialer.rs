@@ -97,7 +97,7 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
             DialOutcome::Connected => {
                 // Wait for the connection to show in the registry, and back off if it does not. The other end may have chosen a
                 // connection a moment before this end learns of it, or may still hold a connection that this end has lost.
-                if registers(connector.registry(), addr, backoff).await {
+                if wait_for_connection(connector.registry(), addr, backoff).await {
                     backoff = BACKOFF_MIN;
                 } else {
                     backoff = (backoff * 2).min(backoff_max);
@@ -117,7 +117,11 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
 }
 
 /// Whether a connection to `addr` exists, or is established within `time_limit`.
-async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, time_limit: Duration) -> bool {
+async fn wait_for_connection<L: LiveConnection>(
+    registry: &Registry<L>,
+    addr: SocketAddr,
+    time_limit: Duration,
+) -> bool {
     let mut changes = registry.changes();
     let stands = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };
     tokio::time::timeout(time_limit, stands).await.is_ok()

@@ -183,7 +183,7 @@ impl fmt::Display for Sources {
 #[derive(PartialEq, Eq)]
 pub(super) struct PemFile {
     path: PathBuf,
-    held: Vec<u8>,
+    contents: Vec<u8>,
 }
 
 impl Identity {
@@ -201,13 +201,13 @@ impl Identity {
     pub(super) fn read(&self) -> Result<Sources, Error> {
         match self {
             Self::KeyFile(path) => {
-                let held = read(KEY_FILE, path, SECRET_BYTES_MAX, Kept::Secret)?;
-                Ok(Sources::Secrets(secrets(path, &held)?))
+                let contents = read(KEY_FILE, path, SECRET_BYTES_MAX, Secrecy::Secret)?;
+                Ok(Sources::Secrets(secrets(path, &contents)?))
             }
             Self::Pem { ca, cert, key } => Ok(Sources::Pem {
-                ca: PemFile::read("CA file", ca, Kept::Open)?,
-                cert: PemFile::read("certificate file", cert, Kept::Open)?,
-                key: PemFile::read(PRIVATE_KEY_FILE, key, Kept::Secret)?,
+                ca: PemFile::read("CA file", ca, Secrecy::Public)?,
+                cert: PemFile::read("certificate file", cert, Secrecy::Public)?,
+                key: PemFile::read(PRIVATE_KEY_FILE, key, Secrecy::Secret)?,
             }),
         }
     }
@@ -217,21 +217,22 @@ const KEY_FILE: &str = "key file";
 pub(super) const PRIVATE_KEY_FILE: &str = "private key file";
 
 /// Splits a key file into secrets. A text file has one on each line that is not blank. Any other file is a single secret.
-fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+fn secrets(path: &Path, contents: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     // The byte order marks of UTF-8 and UTF-16. The latter count only before an ASCII character, since a random secret
     // may begin with the same two bytes.
-    if matches!(held, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
+    if matches!(contents, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, _, 0, ..] | [0xfe, 0xff, 0, _, ..]) {
         return Err(Error::ByteOrderMark { path: path.to_owned() });
     }
     let is_text = |text: &&str| !text.contains(|c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t'));
-    let lines: Vec<&[u8]> = match std::str::from_utf8(held).ok().filter(is_text) {
+    let lines: Vec<&[u8]> = match std::str::from_utf8(contents).ok().filter(is_text) {
         Some(text) => text.lines().map(|line| line.as_bytes().trim_ascii()).collect(),
-        None => vec![held.trim_ascii()],
+        None => vec![contents.trim_ascii()],
     };
     let numbered = || lines.iter().zip(1..).filter(|(line, _)| !line.is_empty());
     let keys = numbered().count();
     // In a file of several lines, refuse a comment or a Markdown fence, which would otherwise be trusted as a key.
-    if let Some((why, line)) = numbered().find_map(|(secret, line)| Some((no_key(secret).filter(|_| keys > 1)?, line)))
+    if let Some((why, line)) =
+        numbered().find_map(|(secret, line)| Some((why_not_a_key(secret).filter(|_| keys > 1)?, line)))
     {
         let source = io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is {why}"));
         return Err(Error::Read { what: KEY_FILE, path: path.to_owned(), source });
@@ -248,7 +249,7 @@ fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
 }
 
 /// Describes a line of a multi-line key file that was evidently not meant as a key.
-fn no_key(line: &[u8]) -> Option<String> {
+fn why_not_a_key(line: &[u8]) -> Option<String> {
     match line {
         [b'`', b'`', b'`', ..] => Some(Stray::Fence.to_string()),
         [b'#', b' ', ..] => {
@@ -261,7 +262,7 @@ fn no_key(line: &[u8]) -> Option<String> {
 impl Sources {
     /// Warns of characters that count as part of a key but look unintended. Such a key is neither cleaned nor refused, because that
     /// would cut the node off from peers that run with the same file.
-    pub(super) fn warn_of_oddities(&self) {
+    pub(super) fn warn_of_suspicious_keys(&self) {
         let Self::Secrets(secrets) = self else { return };
         for (odd, key) in secrets.iter().zip(1..).filter_map(|(secret, key)| Some((oddity(secret)?, key))) {
             tracing::warn!(
@@ -289,53 +290,53 @@ fn oddity(secret: &[u8]) -> Option<String> {
 }
 
 impl PemFile {
-    pub(super) fn read(what: &'static str, path: &Path, kept: Kept) -> Result<Self, Error> {
-        let held = read(what, path, PEM_BYTES_MAX, kept)?;
+    pub(super) fn read(what: &'static str, path: &Path, secrecy: Secrecy) -> Result<Self, Error> {
+        let contents = read(what, path, PEM_BYTES_MAX, secrecy)?;
         // Convert from UTF-16 and drop a byte order mark. Keep a file that is not valid text as it is: PEM allows any bytes between its
         // sections.
-        let decoded = text::decode(&held).map(|text| text.as_bytes().to_vec());
-        Ok(Self { path: path.to_owned(), held: decoded.unwrap_or(held) })
+        let decoded = text::decode(&contents).map(|text| text.as_bytes().to_vec());
+        Ok(Self { path: path.to_owned(), contents: decoded.unwrap_or(contents) })
     }
 
     pub(super) fn certificates(&self, what: &'static str) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.held).collect();
-        let found = found.map_err(|error| self.bad(what, error.to_string()))?;
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.contents).collect();
+        let found = found.map_err(|error| self.invalid(what, error.to_string()))?;
         if found.is_empty() {
-            return Err(self.bad(what, "no CERTIFICATE section".to_owned()));
+            return Err(self.invalid(what, "no CERTIFICATE section".to_owned()));
         }
         Ok(found)
     }
 
     pub(super) fn private_key(&self, what: &'static str) -> Result<PrivateKeyDer<'static>, Error> {
-        PrivateKeyDer::from_pem_slice(&self.held).map_err(|error| self.bad(what, error.to_string()))
+        PrivateKeyDer::from_pem_slice(&self.contents).map_err(|error| self.invalid(what, error.to_string()))
     }
 
-    pub(super) fn bad(&self, what: &'static str, reason: String) -> Error {
+    pub(super) fn invalid(&self, what: &'static str, reason: String) -> Error {
         Error::Pem { what, path: self.path.clone(), reason }
     }
 }
 
 /// Which users may see what a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kept {
-    Open,
+pub(super) enum Secrecy {
+    Public,
     Secret,
 }
 
 /// Reads a file of at most `max` bytes. `what` names it in errors.
-fn read(what: &'static str, path: &Path, max: usize, kept: Kept) -> Result<Vec<u8>, Error> {
+fn read(what: &'static str, path: &Path, max: usize, secrecy: Secrecy) -> Result<Vec<u8>, Error> {
     let failed = |source| Error::Read { what, path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
-    if kept == Kept::Secret {
+    if secrecy == Secrecy::Secret {
         refuse_exposed(what, path, &file.metadata().map_err(failed)?)?;
     }
-    let mut held = Vec::new();
+    let mut contents = Vec::new();
     let limit = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(limit).read_to_end(&mut held).map_err(failed)?;
-    if held.len() > max {
+    file.take(limit).read_to_end(&mut contents).map_err(failed)?;
+    if contents.len() > max {
         return Err(Error::TooLarge { what, path: path.to_owned(), max });
     }
-    Ok(held)
+    Ok(contents)
 }
 
 /// Refuses a file that other users can access. The mode of anything but a regular file, such as a shell's pipe, is not checked.
@@ -351,8 +352,8 @@ fn refuse_exposed(what: &'static str, path: &Path, found: &std::fs::Metadata) ->
 mod tests {
     use super::*;
 
-    fn keys(held: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-        secrets(Path::new("k"), held).map_err(|error| error.to_string())
+    fn keys(contents: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        secrets(Path::new("k"), contents).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -381,7 +382,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for saved in [Vec::from(pem), pem.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
             std::fs::write(&file, saved).unwrap();
-            let read = PemFile::read("CA file", file.path(), Kept::Open).unwrap();
+            let read = PemFile::read("CA file", file.path(), Secrecy::Public).unwrap();
             assert_eq!(read.certificates("CA file").unwrap()[0].as_ref(), b"abc");
         }
     }

@@ -22,6 +22,7 @@ mod queue;
 pub mod quic;
 mod refusal;
 mod registry;
+mod signal;
 #[cfg(test)]
 mod tests;
 pub mod tls;

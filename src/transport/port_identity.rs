@@ -7,7 +7,7 @@ use rustls::ServerConfig;
 use rustls::crypto::ring;
 
 use super::certificate::expiry_of;
-use super::identity::{Error, Kept, PRIVATE_KEY_FILE, PemFile};
+use super::identity::{Error, PRIVATE_KEY_FILE, PemFile, Secrecy};
 
 const CERTIFICATE_FILE: &str = "certificate file";
 
@@ -27,11 +27,11 @@ pub(crate) struct PortPem {
 }
 
 impl PortIdentity {
-    /// Reads both files. The key file (`Kept::Secret`) is refused if its permissions expose it to other users. Blocking.
+    /// Reads both files. The key file (`Secrecy::Secret`) is refused if its permissions expose it to other users. Blocking.
     pub(crate) fn read(&self) -> Result<PortPem, Error> {
         Ok(PortPem {
-            cert: PemFile::read(CERTIFICATE_FILE, &self.cert, Kept::Open)?,
-            key: PemFile::read(PRIVATE_KEY_FILE, &self.key, Kept::Secret)?,
+            cert: PemFile::read(CERTIFICATE_FILE, &self.cert, Secrecy::Public)?,
+            key: PemFile::read(PRIVATE_KEY_FILE, &self.key, Secrecy::Secret)?,
         })
     }
 }
@@ -44,7 +44,7 @@ impl PortPem {
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         match builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key) {
             Err(rustls::Error::InconsistentKeys(_)) => {
-                Err(self.key.bad(PRIVATE_KEY_FILE, "it is not the key of the first certificate in cert".to_owned()))
+                Err(self.key.invalid(PRIVATE_KEY_FILE, "it is not the key of the first certificate in cert".to_owned()))
             }
             config => Ok((config?, expires)),
         }

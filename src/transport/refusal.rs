@@ -29,7 +29,7 @@ pub(super) enum ConnectionStage {
 pub(super) struct Refusals {
     tls: Counter,
     hello: Counter,
-    known: Mutex<VecDeque<Refusal>>,
+    recent: Mutex<VecDeque<Refusal>>,
 }
 
 impl Refusals {
@@ -37,12 +37,12 @@ impl Refusals {
         Self {
             tls: metrics::counter!(PEERS_REFUSED, "reason" => "tls"),
             hello: metrics::counter!(PEERS_REFUSED, "reason" => "hello"),
-            known: Mutex::default(),
+            recent: Mutex::default(),
         }
     }
 
     /// Counts a refusal, and logs it if it is new.
-    pub(super) fn note(&self, stage: ConnectionStage, addr: SocketAddr, node: Option<&NodeId>, reason: &str) {
+    pub(super) fn record(&self, stage: ConnectionStage, addr: SocketAddr, node: Option<&NodeId>, reason: &str) {
         match stage {
             ConnectionStage::Tls => self.tls.increment(1),
             ConnectionStage::Hello | ConnectionStage::TheirHello => self.hello.increment(1),
@@ -51,14 +51,14 @@ impl Refusals {
             reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect();
         let refusal = Refusal { node: node.cloned(), addr, reason };
         {
-            let mut known = self.known.lock();
-            if known.iter().any(|known| known.is_same(&refusal)) {
+            let mut recent = self.recent.lock();
+            if recent.iter().any(|entry| entry.is_same(&refusal)) {
                 return;
             }
-            if known.len() >= REFUSALS_MAX {
-                known.pop_front();
+            if recent.len() >= REFUSALS_MAX {
+                recent.pop_front();
             }
-            known.push_back(refusal.clone());
+            recent.push_back(refusal.clone());
         }
         let peer = refusal.node.as_ref().map_or("unknown", NodeId::as_str);
         match stage {
@@ -70,11 +70,11 @@ impl Refusals {
 
     /// Forgets the refusals of `node` and those from `addr`, so that the same refusal would be logged again.
     pub(super) fn clear(&self, node: &NodeId, addr: SocketAddr) {
-        self.known.lock().retain(|known| known.node.as_ref() != Some(node) && known.addr != addr);
+        self.recent.lock().retain(|entry| entry.node.as_ref() != Some(node) && entry.addr != addr);
     }
 
     pub(super) fn all(&self) -> Vec<Refusal> {
-        self.known.lock().iter().cloned().collect()
+        self.recent.lock().iter().cloned().collect()
     }
 }
 
@@ -104,16 +104,16 @@ mod tests {
         let refusals = Refusals::new();
         let node = NodeId::parse("b").unwrap();
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        refusals.note(ConnectionStage::Hello, addr(1), Some(&node), "other\nvoters");
-        refusals.note(ConnectionStage::Hello, addr(2), Some(&node), "other\nvoters");
-        refusals.note(ConnectionStage::Tls, addr(3), None, "no certificate");
-        refusals.note(ConnectionStage::Tls, addr(4), None, "no certificate");
+        refusals.record(ConnectionStage::Hello, addr(1), Some(&node), "other\nvoters");
+        refusals.record(ConnectionStage::Hello, addr(2), Some(&node), "other\nvoters");
+        refusals.record(ConnectionStage::Tls, addr(3), None, "no certificate");
+        refusals.record(ConnectionStage::Tls, addr(4), None, "no certificate");
         let reasons: Vec<_> = refusals.all().into_iter().map(|refusal| refusal.reason).collect();
         assert_eq!(reasons, ["other voters", "no certificate"]);
         refusals.clear(&node, addr(9));
         assert_eq!(refusals.all().len(), 1);
         for n in 0..200 {
-            refusals.note(ConnectionStage::Hello, addr(1), Some(&node), &n.to_string());
+            refusals.record(ConnectionStage::Hello, addr(1), Some(&node), &n.to_string());
         }
         assert_eq!(refusals.all().len(), REFUSALS_MAX);
     }

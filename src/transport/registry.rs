@@ -3,11 +3,12 @@
 //! Two nodes may dial each other at the same moment. One may also have restarted, or have closed a connection that the other still
 //! considers open. So that both keep the same connection, only the node with the smaller name decides. For each new connection:
 //!
-//! 1. The larger node reports its `Knowledge`: the token (a random id) of the last connection that it kept, and whether that is still open.
+//! 1. The larger node reports its `PeerReport`: the token (a random id) of the last connection that it kept, and whether that is still
+//!    open.
 //! 2. The smaller node keeps the new connection if it has no open one, if the peer has restarted, or if the report shows that the peer has
 //!    lost the current one (`admit`). Otherwise it closes the new one as a duplicate. A report that names an older token proves nothing,
 //!    since the peer may not have heard of the current connection yet.
-//! 3. If it keeps the connection, it sends the token, and the larger node replaces whatever connection it had (`obey`).
+//! 3. If it keeps the connection, it sends the token, and the larger node replaces whatever connection it had (`register_as_decided`).
 //!
 //! A peer's `Down` event must come before its next `Up`. So the registry remembers a closed connection until its end has been reported, and
 //! hands it to the successor to wait for.
@@ -28,7 +29,7 @@ pub(super) trait LiveConnection: Send + Sync + 'static {
     /// The peer's address.
     fn addr(&self) -> SocketAddr;
     /// Identifies the peer's process: a random number that it drew when it started. Another number means that it has restarted.
-    fn run(&self) -> u64;
+    fn process_id(&self) -> u64;
     /// The connection's number, drawn by the smaller of the two nodes.
     fn token(&self) -> u64;
     /// True once nothing can be sent any more.
@@ -39,11 +40,11 @@ pub(super) trait LiveConnection: Send + Sync + 'static {
 
 /// What the larger node knows when it asks the smaller to keep a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Knowledge {
+pub(super) struct PeerReport {
     /// The last token it learnt from this peer; 0 is none.
-    pub(super) learnt: u64,
+    pub(super) last_token: u64,
     /// Whether that connection is still open, as far as it knows.
-    pub(super) stands: bool,
+    pub(super) is_open: bool,
 }
 
 /// The result of registering a connection.
@@ -73,7 +74,7 @@ struct PeerEntry<L> {
     /// The previous connection, until its end has been reported.
     ending: Option<Arc<L>>,
     /// The token of the latest connection that was kept; 0 if none.
-    learnt: u64,
+    last_token: u64,
 }
 
 impl<L> RegistryState<L> {
@@ -116,7 +117,7 @@ impl<L: LiveConnection> Registry<L> {
     }
 
     /// Notes which node answered at an address that this node dials.
-    pub(super) fn found(&self, addr: SocketAddr, node: &NodeId) {
+    pub(super) fn record_address(&self, addr: SocketAddr, node: &NodeId) {
         self.inner.write().dialled.insert(addr, node.clone());
     }
 
@@ -131,11 +132,11 @@ impl<L: LiveConnection> Registry<L> {
     }
 
     /// What this node, being the larger, knows of its connection to `node`.
-    pub(super) fn knowledge(&self, node: &NodeId) -> Knowledge {
+    pub(super) fn report_for(&self, node: &NodeId) -> PeerReport {
         let inner = self.inner.read();
-        let Some(peer) = inner.peers.get(node) else { return Knowledge { learnt: 0, stands: false } };
-        let stands = peer.link.as_ref().is_some_and(|link| !link.is_closed());
-        Knowledge { learnt: peer.learnt, stands }
+        let Some(peer) = inner.peers.get(node) else { return PeerReport { last_token: 0, is_open: false } };
+        let is_open = peer.link.as_ref().is_some_and(|link| !link.is_closed());
+        PeerReport { last_token: peer.last_token, is_open }
     }
 
     /// Whether a connection to `node` fits within the limit. A peer over the limit is refused before it relies on the connection.
@@ -143,17 +144,17 @@ impl<L: LiveConnection> Registry<L> {
         self.inner.read().has_capacity(node)
     }
 
-    /// Decides, on the node with the smaller name, whether to keep the new connection `link`. `theirs` is the peer's report.
-    pub(super) fn admit(&self, link: &Arc<L>, theirs: Knowledge) -> Registration<L> {
+    /// Decides, on the node with the smaller name, whether to keep the new connection `link`. `report` is the peer's report.
+    pub(super) fn admit(&self, link: &Arc<L>, report: PeerReport) -> Registration<L> {
         self.put(link, |old| {
             // The peer knew the current connection, and has seen it close.
-            let lost = theirs.learnt == old.token() && !theirs.stands;
-            old.is_closed() || old.run() != link.run() || lost
+            let lost = report.last_token == old.token() && !report.is_open;
+            old.is_closed() || old.process_id() != link.process_id() || lost
         })
     }
 
     /// Keeps `link`, as the other node has decided.
-    pub(super) fn obey(&self, link: &Arc<L>) -> Registration<L> {
+    pub(super) fn register_as_decided(&self, link: &Arc<L>) -> Registration<L> {
         self.put(link, |_| true)
     }
 
@@ -167,13 +168,14 @@ impl<L: LiveConnection> Registry<L> {
         if inner.peers.len() >= PEERS_MAX && !inner.peers.contains_key(link.node()) {
             inner.peers.retain(|_, peer| peer.is_connected());
         }
-        let peer = inner.peers.entry(link.node().clone()).or_insert(PeerEntry { link: None, ending: None, learnt: 0 });
+        let peer =
+            inner.peers.entry(link.node().clone()).or_insert(PeerEntry { link: None, ending: None, last_token: 0 });
         if let Some(old) = &peer.link
             && !is_replaceable(old)
         {
             return Registration::Duplicate;
         }
-        peer.learnt = link.token();
+        peer.last_token = link.token();
         let ending = peer.ending.take();
         let old = peer.link.replace(Arc::clone(link));
         drop(inner);
@@ -185,11 +187,11 @@ impl<L: LiveConnection> Registry<L> {
         Registration::Kept(old.or(ending))
     }
 
-    /// Removes `link`, if it is still the current connection. Its successor waits for it until [`Self::over`].
+    /// Removes `link`, if it is still the current connection. Its successor waits for it until [`Self::on_down_reported`].
     pub(super) fn remove(&self, link: &Arc<L>) {
         let mut inner = self.inner.write();
         if let Some(peer) = inner.peers.get_mut(link.node())
-            && peer.link.as_ref().is_some_and(|held| Arc::ptr_eq(held, link))
+            && peer.link.as_ref().is_some_and(|registered| Arc::ptr_eq(registered, link))
         {
             peer.ending = peer.link.take();
         }
@@ -198,10 +200,10 @@ impl<L: LiveConnection> Registry<L> {
     }
 
     /// Learns that the end of `link` has been reported, and drops the last reference to it.
-    pub(super) fn over(&self, link: &Arc<L>) {
+    pub(super) fn on_down_reported(&self, link: &Arc<L>) {
         let mut inner = self.inner.write();
         if let Some(peer) = inner.peers.get_mut(link.node())
-            && peer.ending.as_ref().is_some_and(|held| Arc::ptr_eq(held, link))
+            && peer.ending.as_ref().is_some_and(|registered| Arc::ptr_eq(registered, link))
         {
             peer.ending = None;
         }
@@ -216,7 +218,7 @@ mod tests {
 
     struct Fake {
         node: NodeId,
-        run: u64,
+        process_id: u64,
         token: u64,
         closed: AtomicBool,
     }
@@ -228,8 +230,8 @@ mod tests {
         fn addr(&self) -> SocketAddr {
             SocketAddr::from(([127, 0, 0, 1], 7117))
         }
-        fn run(&self) -> u64 {
-            self.run
+        fn process_id(&self) -> u64 {
+            self.process_id
         }
         fn token(&self) -> u64 {
             self.token
@@ -243,23 +245,23 @@ mod tests {
     }
 
     /// A connection to node b, with the id of b's process and the connection's token.
-    fn link(run: u64, token: u64) -> Arc<Fake> {
-        Arc::new(Fake { node: NodeId::parse("b").unwrap(), run, token, closed: AtomicBool::new(false) })
+    fn link(process_id: u64, token: u64) -> Arc<Fake> {
+        Arc::new(Fake { node: NodeId::parse("b").unwrap(), process_id, token, closed: AtomicBool::new(false) })
     }
 
     /// The report of a peer that has not heard of any connection yet.
-    const UNKNOWING: Knowledge = Knowledge { learnt: 0, stands: false };
+    const NO_CONNECTION_YET: PeerReport = PeerReport { last_token: 0, is_open: false };
 
     #[test]
     fn the_first_of_two_simultaneous_connections_is_kept() {
         let registry = Registry::new();
         let (first, second) = (link(1, 10), link(1, 11));
-        assert!(matches!(registry.admit(&first, UNKNOWING), Registration::Kept(None)));
+        assert!(matches!(registry.admit(&first, NO_CONNECTION_YET), Registration::Kept(None)));
         assert!(
-            matches!(registry.admit(&second, UNKNOWING), Registration::Duplicate),
-            "the peer has not yet learnt of 10"
+            matches!(registry.admit(&second, NO_CONNECTION_YET), Registration::Duplicate),
+            "the peer has not heard of token 10 yet"
         );
-        let knows = Knowledge { learnt: 10, stands: true };
+        let knows = PeerReport { last_token: 10, is_open: true };
         assert!(matches!(registry.admit(&second, knows), Registration::Duplicate));
         assert!(!first.is_closed());
     }
@@ -268,26 +270,31 @@ mod tests {
     fn a_connection_that_the_peer_has_lost_gives_way() {
         let registry = Registry::new();
         let (first, second, third) = (link(1, 10), link(1, 11), link(2, 12));
-        assert!(matches!(registry.admit(&first, UNKNOWING), Registration::Kept(None)));
-        let lost = Knowledge { learnt: 10, stands: false };
+        assert!(matches!(registry.admit(&first, NO_CONNECTION_YET), Registration::Kept(None)));
+        let lost = PeerReport { last_token: 10, is_open: false };
         assert!(matches!(registry.admit(&second, lost), Registration::Kept(Some(old)) if old.token == 10));
         assert!(first.is_closed());
-        // The peer has restarted (run 2), so the new connection wins whatever its report says.
-        assert!(matches!(registry.admit(&third, UNKNOWING), Registration::Kept(Some(_))), "its process is a new one");
+        // The peer has restarted (process 2), so the new connection wins whatever its report says.
+        assert!(
+            matches!(registry.admit(&third, NO_CONNECTION_YET), Registration::Kept(Some(_))),
+            "its process is a new one"
+        );
     }
 
     #[test]
     fn a_new_connection_waits_until_the_end_of_the_old_one_is_reported() {
         let registry = Registry::new();
         let (first, second, third) = (link(1, 10), link(2, 11), link(3, 12));
-        registry.obey(&first);
+        registry.register_as_decided(&first);
         registry.remove(&first);
         assert!(registry.get(first.node()).is_none());
-        assert!(matches!(registry.admit(&second, UNKNOWING), Registration::Kept(Some(before)) if before.token == 10));
-        registry.over(&first);
+        assert!(
+            matches!(registry.admit(&second, NO_CONNECTION_YET), Registration::Kept(Some(before)) if before.token == 10)
+        );
+        registry.on_down_reported(&first);
         registry.remove(&second);
-        registry.over(&second);
-        assert!(matches!(registry.obey(&third), Registration::Kept(None)));
+        registry.on_down_reported(&second);
+        assert!(matches!(registry.register_as_decided(&third), Registration::Kept(None)));
     }
 
     #[test]
@@ -295,36 +302,36 @@ mod tests {
         let registry = Registry::new();
         let peer = |n: usize| {
             let node = NodeId::parse(&format!("n{n}")).unwrap();
-            Arc::new(Fake { node, run: 1, token: 10, closed: AtomicBool::new(false) })
+            Arc::new(Fake { node, process_id: 1, token: 10, closed: AtomicBool::new(false) })
         };
         let peers: Vec<_> = (0..=PEERS_MAX).map(peer).collect();
         let (one_more, others) = peers.split_last().unwrap();
         for peer in others {
             assert!(
                 registry.has_capacity(peer.node())
-                    && matches!(registry.admit(peer, UNKNOWING), Registration::Kept(None))
+                    && matches!(registry.admit(peer, NO_CONNECTION_YET), Registration::Kept(None))
             );
         }
         assert!(!registry.has_capacity(one_more.node()));
-        assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::TooMany));
+        assert!(matches!(registry.admit(one_more, NO_CONNECTION_YET), Registration::TooMany));
         // A peer that is already connected still fits.
-        assert!(registry.has_capacity(others[7].node()), "it has its place");
+        assert!(registry.has_capacity(others[7].node()), "a connected peer still fits");
         registry.remove(&others[7]);
-        registry.over(&others[7]);
+        registry.on_down_reported(&others[7]);
         assert!(registry.has_capacity(one_more.node()));
-        assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::Kept(None)));
+        assert!(matches!(registry.admit(one_more, NO_CONNECTION_YET), Registration::Kept(None)));
     }
 
     #[test]
     fn removing_a_replaced_connection_leaves_its_successor() {
         let registry = Registry::new();
         let (first, second) = (link(1, 10), link(1, 11));
-        registry.obey(&first);
-        registry.obey(&second);
+        registry.register_as_decided(&first);
+        registry.register_as_decided(&second);
         registry.remove(&first);
         assert_eq!(registry.get(first.node()).map(|link| link.token), Some(11));
-        assert_eq!(registry.knowledge(first.node()), Knowledge { learnt: 11, stands: true });
+        assert_eq!(registry.report_for(first.node()), PeerReport { last_token: 11, is_open: true });
         registry.remove(&second);
-        assert_eq!(registry.knowledge(first.node()), Knowledge { learnt: 11, stands: false });
+        assert_eq!(registry.report_for(first.node()), PeerReport { last_token: 11, is_open: false });
     }
 }

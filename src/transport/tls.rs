@@ -75,7 +75,7 @@ impl Sources {
                 }
                 // There is a first: reading refuses an empty file.
                 let first = secrets.first().map_or(&[][..], Vec::as_slice);
-                certificate::signed_by(first, node)?
+                certificate::issue_leaf(first, node)?
             }
         };
         configure(roots, chain, key, node)
@@ -84,14 +84,14 @@ impl Sources {
 
 /// Verifies this node's own certificate as its peers will, both as a server's and as a client's.
 fn check_own(verifier: &NodeVerifier, chain: &[CertificateDer<'static>], node: &NodeId) -> Result<(), Error> {
-    let Some((leaf, between)) = chain.split_first() else { return Err(Error::NoName(NoName::Nameless)) };
+    let Some((leaf, intermediates)) = chain.split_first() else { return Err(Error::NoName(NoName::Nameless)) };
     let found = certificate::name_of(leaf)?;
     if found != *node {
         return Err(Error::OtherName { node: node.clone(), found });
     }
     let now = UnixTime::now();
-    verifier.verify_server(leaf, between, now).map_err(Error::Unfit)?;
-    verifier.clients.verify_client_cert(leaf, between, now).map_err(Error::Unfit)?;
+    verifier.verify_server(leaf, intermediates, now).map_err(Error::Unfit)?;
+    verifier.clients.verify_client_cert(leaf, intermediates, now).map_err(Error::Unfit)?;
     Ok(())
 }
 
@@ -131,7 +131,7 @@ fn client(
 
 /// Checks chain, validity, usage and signatures as webpki does. Instead of a host name, it requires a node's name.
 ///
-/// In its methods, `leaf` is the peer's own certificate, and `between` are the intermediate ones.
+/// In its methods, `leaf` is the peer's own certificate, and `intermediates` are the intermediate ones.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,
@@ -143,11 +143,11 @@ impl NodeVerifier {
     fn verify_server(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let parsed = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, now, self.algorithms.all)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
         names_a_node(leaf)
     }
 }
@@ -160,12 +160,12 @@ impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.verify_server(leaf, between, now).map(|()| ServerCertVerified::assertion())
+        self.verify_server(leaf, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -199,10 +199,10 @@ impl ClientCertVerifier for NodeVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.clients.verify_client_cert(leaf, between, now)?;
+        let verified = self.clients.verify_client_cert(leaf, intermediates, now)?;
         names_a_node(leaf).map(|()| verified)
     }
 

@@ -3,11 +3,11 @@
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
 /// The size of the length before each message, in bytes.
-pub(super) const HEAD_BYTES: usize = 4;
+pub(super) const PREFIX_BYTES: usize = 4;
 /// Messages up to this size are copied into one buffer with their neighbours; larger ones are handed on as they are.
 const COPY_BYTES_MAX: usize = 16 * 1024;
 /// The most memory that is preallocated on the strength of a declared length. The rest is allocated as bytes arrive.
-const BELIEVED_BYTES_MAX: usize = 32 * 1024;
+const PREALLOCATED_BYTES_MAX: usize = 32 * 1024;
 
 /// A message that says it is larger than the stream allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -18,17 +18,17 @@ pub(super) struct TooLarge {
 }
 
 /// The length that goes before a message; no message has 4 GiB.
-pub(super) fn head(message: &[u8]) -> [u8; HEAD_BYTES] {
+pub(super) fn length_prefix(message: &[u8]) -> [u8; PREFIX_BYTES] {
     u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
 /// Moves `messages`, each with its length, into `chunks`, ready to be written. Small ones are copied together in the buffer `small`, and
 /// large ones are not copied.
 pub(super) fn pack(messages: &mut Vec<Bytes>, small: &mut BytesMut, chunks: &mut Vec<Bytes>) {
-    let copied = |message: &Bytes| HEAD_BYTES + if message.len() <= COPY_BYTES_MAX { message.len() } else { 0 };
+    let copied = |message: &Bytes| PREFIX_BYTES + if message.len() <= COPY_BYTES_MAX { message.len() } else { 0 };
     small.reserve(messages.iter().map(copied).sum());
     for message in messages.drain(..) {
-        small.put_slice(&head(&message));
+        small.put_slice(&length_prefix(&message));
         if message.len() <= COPY_BYTES_MAX {
             small.put_slice(&message);
         } else {
@@ -48,13 +48,13 @@ pub(super) struct Unpacker {
     /// What is left of the latest chunk.
     chunk: Bytes,
     /// The start of a message that spans chunks, with its length.
-    begun: BytesMut,
+    partial: BytesMut,
 }
 
 impl Unpacker {
     /// For messages of up to `max` bytes.
     pub(super) fn new(max: usize) -> Self {
-        Self { max, chunk: Bytes::new(), begun: BytesMut::new() }
+        Self { max, chunk: Bytes::new(), partial: BytesMut::new() }
     }
 
     /// Takes the next chunk of the stream. Call it only after [`Self::next`] has returned `None`.
@@ -65,44 +65,44 @@ impl Unpacker {
 
     /// The next complete message, or `None` if another chunk is needed.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, TooLarge> {
-        if self.begun.is_empty()
+        if self.partial.is_empty()
             && let Some(bytes) = self.length(&self.chunk)?
-            && self.chunk.len() >= HEAD_BYTES + bytes
+            && self.chunk.len() >= PREFIX_BYTES + bytes
         {
-            let mut message = self.chunk.split_to(HEAD_BYTES + bytes);
-            return Ok(Some(message.split_off(HEAD_BYTES)));
+            let mut message = self.chunk.split_to(PREFIX_BYTES + bytes);
+            return Ok(Some(message.split_off(PREFIX_BYTES)));
         }
-        // The message spans chunks, so collect it in `begun`: first its length, then its bytes.
-        self.take(HEAD_BYTES);
-        let Some(bytes) = self.length(&self.begun)? else { return Ok(None) };
-        self.begun.reserve((HEAD_BYTES + bytes).min(BELIEVED_BYTES_MAX).saturating_sub(self.begun.len()));
-        self.take(HEAD_BYTES + bytes);
-        if self.begun.len() < HEAD_BYTES + bytes {
+        // The message spans chunks, so collect it in `partial`: first its length, then its bytes.
+        self.take(PREFIX_BYTES);
+        let Some(bytes) = self.length(&self.partial)? else { return Ok(None) };
+        self.partial.reserve((PREFIX_BYTES + bytes).min(PREALLOCATED_BYTES_MAX).saturating_sub(self.partial.len()));
+        self.take(PREFIX_BYTES + bytes);
+        if self.partial.len() < PREFIX_BYTES + bytes {
             return Ok(None);
         }
-        let mut message = std::mem::take(&mut self.begun).freeze();
-        Ok(Some(message.split_off(HEAD_BYTES)))
+        let mut message = std::mem::take(&mut self.partial).freeze();
+        Ok(Some(message.split_off(PREFIX_BYTES)))
     }
 
     /// True between messages: where a stream may end.
-    pub(super) fn is_between(&self) -> bool {
-        self.chunk.is_empty() && self.begun.is_empty()
+    pub(super) fn is_at_boundary(&self) -> bool {
+        self.chunk.is_empty() && self.partial.is_empty()
     }
 
     /// The length that these bytes begin with. `None` if there are too few of them to tell.
     fn length(&self, bytes: &[u8]) -> Result<Option<usize>, TooLarge> {
-        let Some(head) = bytes.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-        let bytes = usize::try_from(u32::from_be_bytes(*head)).unwrap_or(usize::MAX);
+        let Some(length_prefix) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let bytes = usize::try_from(u32::from_be_bytes(*length_prefix)).unwrap_or(usize::MAX);
         if bytes > self.max {
             return Err(TooLarge { bytes, max: self.max });
         }
         Ok(Some(bytes))
     }
 
-    /// Moves bytes from the chunk to `begun`, until that has `until` bytes or the chunk is used up.
+    /// Moves bytes from the chunk to `partial`, until that has `until` bytes or the chunk is used up.
     fn take(&mut self, until: usize) {
-        let missing = until.saturating_sub(self.begun.len()).min(self.chunk.len());
-        self.begun.put((&mut self.chunk).take(missing));
+        let missing = until.saturating_sub(self.partial.len()).min(self.chunk.len());
+        self.partial.put((&mut self.chunk).take(missing));
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
                     read.push(message);
                 }
             }
-            prop_assert!(unpacker.is_between());
+            prop_assert!(unpacker.is_at_boundary());
             prop_assert_eq!(read, messages);
         }
     }
@@ -146,7 +146,7 @@ mod tests {
         let mut unpacker = Unpacker::new(10);
         unpacker.push(Bytes::from_static(&[0xff]));
         assert_eq!(unpacker.next(), Ok(None));
-        assert!(!unpacker.is_between());
+        assert!(!unpacker.is_at_boundary());
         unpacker.push(Bytes::from_static(&[0xff, 0xff, 0xff]));
         assert!(unpacker.next().is_err());
     }

@@ -1,8 +1,10 @@
 //! One link (connection) of the in-memory network. Each of its two ends is run by a task on its own node's runtime.
 //!
-//! A link carries two *lanes*, ordered streams of protocol messages and of gossip, and *calls*: a request with a stream of answers.
-//! `Up` and `Down` are the events by which an end reports to its node that the link has begun or ended. The *network model*
-//! (`network_model.rs`) decides what is delayed or lost. A `NetworkState` is the state of one node on this network.
+//! - A link carries two *lanes*, ordered streams of protocol messages and of gossip, and *calls*: a request with a stream of answers.
+//! - An end reports to its node that the link has begun or ended by the events `Up` and `Down`.
+//! - The *network model* (`network_model.rs`) decides what is delayed or lost.
+//!
+//! In the functions here, `local` is the node that runs the task, `link` is its end, and `opposite` is the peer's end.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -10,66 +12,65 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::super::queue::SendQueue;
 use super::super::registry::LiveConnection;
+use super::super::signal::Signal;
 use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, LANE_BYTES_MAX, Lane};
-use super::NetworkState;
-use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, Transit, pass, passage};
+use super::MemoryNode;
+use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, Transit, deliver_packet, resend_until_delivered};
 use crate::types::NodeId;
 
-/// One end of a link. It carries the name of the node at the other end.
+/// One end of a link.
 pub(super) struct MemoryLink {
-    pub(super) node: NodeId,
-    pub(super) addr: SocketAddr,
-    /// The random id of the peer's process.
-    run: u64,
-    /// The connection's random number; see `registry.rs`.
+    pub(super) peer_name: NodeId,
+    pub(super) peer_addr: SocketAddr,
+    peer_process_id: u64,
+    /// The link's random id, by which two nodes that dial each other at once agree on which link to keep (`transport/registry.rs`).
     token: u64,
     protocol: SendQueue,
     gossip: SendQueue,
     /// Limits the calls that are open at once.
     pub(super) calls: Arc<Semaphore>,
     /// Notified of every keep-alive that arrives at this end.
-    heard: Notify,
+    keep_alive_received: Notify,
     /// Set once the peer has taken all that was queued before the queues were closed.
-    pub(super) flushed: CancellationToken,
+    pub(super) flushed: Signal,
     /// Set once `Down` has been reported.
-    over: CancellationToken,
+    down_reported: Signal,
     pub(super) wire: Arc<Wire>,
-    pub(super) peer: Weak<NetworkState>,
+    pub(super) peer: Weak<MemoryNode>,
 }
 
 /// What both ends of a link share: it is cut for both at once.
 #[derive(Default)]
 pub(super) struct Wire {
-    pub(super) cut: CancellationToken,
+    pub(super) cut_signal: Signal,
     reason: OnceLock<String>,
 }
 
 impl Wire {
     pub(super) fn cut(&self, reason: &str) {
         let _ = self.reason.set(reason.to_owned());
-        self.cut.cancel();
+        self.cut_signal.set();
     }
 }
 
 impl LiveConnection for MemoryLink {
     fn node(&self) -> &NodeId {
-        &self.node
+        &self.peer_name
     }
     fn addr(&self) -> SocketAddr {
-        self.addr
+        self.peer_addr
     }
-    fn run(&self) -> u64 {
-        self.run
+    fn process_id(&self) -> u64 {
+        self.peer_process_id
     }
     fn token(&self) -> u64 {
         self.token
     }
     fn is_closed(&self) -> bool {
-        self.wire.cut.is_cancelled()
+        self.wire.cut_signal.is_set()
     }
     fn replace(&self) {
         self.wire.cut("a newer connection took its place");
@@ -78,19 +79,19 @@ impl LiveConnection for MemoryLink {
 
 impl MemoryLink {
     /// Creates the end that leads to `peer`.
-    pub(super) fn to(peer: &Arc<NetworkState>, token: u64, wire: &Arc<Wire>) -> Arc<Self> {
+    pub(super) fn to(peer: &Arc<MemoryNode>, token: u64, wire: &Arc<Wire>) -> Arc<Self> {
         let dropped = metrics::counter!(crate::telemetry::MESSAGES_DROPPED);
         Arc::new(Self {
-            node: peer.node.clone(),
-            addr: peer.addr,
-            run: peer.run,
+            peer_name: peer.node.clone(),
+            peer_addr: peer.addr,
+            peer_process_id: peer.process_id,
             token,
             protocol: SendQueue::new(dropped.clone(), LANE_BYTES_MAX),
             gossip: SendQueue::new(dropped, LANE_BYTES_MAX),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
-            heard: Notify::new(),
-            flushed: CancellationToken::new(),
-            over: CancellationToken::new(),
+            keep_alive_received: Notify::new(),
+            flushed: Signal::default(),
+            down_reported: Signal::default(),
             wire: Arc::clone(wire),
             peer: Arc::downgrade(peer),
         })
@@ -104,7 +105,7 @@ impl MemoryLink {
     }
 
     /// Stops accepting messages to send.
-    pub(super) fn finish(&self) {
+    pub(super) fn close_queues(&self) {
         self.protocol.close();
         self.gossip.close();
     }
@@ -122,56 +123,61 @@ impl MemoryLink {
     /// The error for a call that has broken off: the reason why the wire was cut, or else that the peer has dropped the call.
     pub(super) fn broken(&self) -> CallError {
         let reason = self.wire.reason.get().cloned().unwrap_or_else(|| "it gave the call up".to_owned());
-        CallError::Broken(self.node.clone(), reason)
+        CallError::Broken(self.peer_name.clone(), reason)
     }
 }
 
-/// Runs one end, `link`, which takes what the `opposite` end has queued. Reports `Up` with the peer's `hello` once the link that it
-/// replaces, `before`, is over, and `Down` when the wire is cut.
-pub(super) async fn run(
-    shared: Arc<NetworkState>,
+/// Runs one end of a link. Reports `Up` with the peer's `hello` once the `replaced` link has reported `Down`, and reports `Down` itself
+/// when the wire is cut.
+pub(super) async fn run_link_end(
+    local: Arc<MemoryNode>,
     link: Arc<MemoryLink>,
     opposite: Arc<MemoryLink>,
     hello: Bytes,
-    before: Option<Arc<MemoryLink>>,
+    replaced: Option<Arc<MemoryLink>>,
 ) {
-    if let Some(before) = before {
-        before.over.cancelled().await;
+    if let Some(replaced) = replaced {
+        replaced.down_reported.wait().await;
     }
-    shared.refusals.clear(&link.node, link.addr);
-    let _ = shared.inbox.events.send(Event::Up { node: link.node.clone(), hello }).await;
-    let receive = async {
-        let lanes = (Lane::Protocol, Lane::Gossip);
-        tokio::join!(receive(&shared, &link, &opposite, lanes.0), receive(&shared, &link, &opposite, lanes.1));
-        opposite.flushed.cancel();
+    local.refusals.clear(&link.peer_name, link.peer_addr);
+    let _ = local.inbox.events.send(Event::Up { node: link.peer_name.clone(), hello }).await;
+    let receive_all = async {
+        tokio::join!(
+            receive(&local, &link, &opposite, Lane::Protocol),
+            receive(&local, &link, &opposite, Lane::Gossip)
+        );
+        // All that the opposite end had queued has arrived here.
+        opposite.flushed.set();
     };
     // Receive, send keep-alives and watch for silence until the wire is cut. If all of that ends first, still wait for the cut.
-    let live = async { tokio::join!(receive, notice_silence(&shared, &link), keep_alive(&shared, &link, &opposite)) };
-    link.wire.cut.run_until_cancelled(live).await;
-    link.wire.cut.cancelled().await;
-    shared.registry.remove(&link);
-    link.finish();
+    let tasks =
+        async { tokio::join!(receive_all, notice_silence(&local, &link), keep_alive(&local, &link, &opposite)) };
+    link.wire.cut_signal.run_until_set(tasks).await;
+    link.wire.cut_signal.wait().await;
+    local.registry.remove(&link);
+    link.close_queues();
     let reason = link.wire.reason.get().cloned().unwrap_or_default();
-    let _ = shared.inbox.events.send(Event::Down { node: link.node.clone(), reason }).await;
-    link.over.cancel();
-    shared.registry.over(&link);
+    let _ = local.inbox.events.send(Event::Down { node: link.peer_name.clone(), reason }).await;
+    link.down_reported.set();
+    local.registry.on_down_reported(&link);
 }
 
 /// Takes what the other end sends in one lane, until it has finished and all of it has arrived.
-async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
-    let model = shared.model();
-    // `transit` holds the messages that the network model delays. `more` is false once the sender's queue is closed and empty.
-    let (mut transit, mut batch, mut more) = (Transit::default(), Vec::new(), true);
-    while more || !transit.is_empty() {
+async fn receive(local: &MemoryNode, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
+    let model = local.model();
+    // `transit` holds the messages that the network model delays.
+    let (mut transit, mut batch, mut sender_is_open) = (Transit::default(), Vec::new(), true);
+    while sender_is_open || !transit.is_empty() {
         tokio::select! {
             biased;
-            message = transit.next() => deliver(shared, link, lane, message).await,
-            taken = opposite.queue(lane).take(&mut batch), if more && !transit.is_full() => {
-                more = taken;
+            message = transit.next() => deliver(local, link, lane, message).await,
+            is_open = opposite.queue(lane).take(&mut batch), if sender_is_open && !transit.is_full() => {
+                sender_is_open = is_open;
                 for message in batch.drain(..) {
-                    let fate = model.message(&link.node, &shared.node, lane, message.len());
-                    if let Some(message) = transit.send(message, fate) {
-                        deliver(shared, link, lane, message).await;
+                    let (from, to) = (&link.peer_name, &local.node);
+                    let delivery = model.message(from, to, lane, message.len());
+                    if let Some(message) = transit.send(message, delivery) {
+                        deliver(local, link, lane, message).await;
                     }
                 }
             }
@@ -179,94 +185,99 @@ async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink
     }
 }
 
-async fn deliver(shared: &NetworkState, link: &MemoryLink, lane: Lane, message: Bytes) {
+async fn deliver(local: &MemoryNode, link: &MemoryLink, lane: Lane, message: Bytes) {
     match lane {
         Lane::Protocol => {
-            let _ = shared.inbox.events.send(Event::Message { node: link.node.clone(), message }).await;
+            let _ = local.inbox.events.send(Event::Message { node: link.peer_name.clone(), message }).await;
         }
         Lane::Gossip => {
-            let _ = shared.inbox.gossip.try_send((link.addr, message));
+            let _ = local.inbox.gossip.try_send((link.peer_addr, message));
         }
     }
 }
 
 /// Sends keep-alives to the other end, if the network model closes idle links.
-async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink) {
-    let model = shared.model();
+async fn keep_alive(local: &MemoryNode, link: &MemoryLink, opposite: &MemoryLink) {
+    let model = local.model();
     while model.idle_limit().is_some() {
-        if model.packet(&shared.node, &link.node).is_some() {
-            opposite.heard.notify_one();
+        if model.packet(&local.node, &link.peer_name).is_some() {
+            opposite.keep_alive_received.notify_one();
         }
         sleep(KEEP_ALIVE).await;
     }
 }
 
 /// Closes the link after too long a silence, whether or not the other end considers it open.
-async fn notice_silence(shared: &NetworkState, link: &MemoryLink) {
-    let Some(limit) = shared.model().idle_limit() else { return };
-    while timeout(limit, link.heard.notified()).await.is_ok() {}
+async fn notice_silence(local: &MemoryNode, link: &MemoryLink) {
+    let Some(limit) = local.model().idle_limit() else { return };
+    while timeout(limit, link.keep_alive_received.notified()).await.is_ok() {}
     link.wire.cut("it is silent");
 }
 
 /// Carries one call on behalf of the caller: the request out and the answers back, until either end drops it or the wire is cut.
-pub(super) async fn carry(
-    caller: Arc<NetworkState>,
+pub(super) async fn run_call(
+    caller: Arc<MemoryNode>,
     link: Arc<MemoryLink>,
     request: Bytes,
     to_caller: mpsc::Sender<Result<Bytes, CallError>>,
     _permit: OwnedSemaphorePermit,
 ) {
-    let complete = tokio::select! {
-        complete = exchange(&caller, &link, request, &to_caller) => complete,
+    let has_ended_cleanly = tokio::select! {
+        has_ended_cleanly = exchange(&caller, &link, request, &to_caller) => has_ended_cleanly,
         () = to_caller.closed() => true,
-        () = link.wire.cut.cancelled() => false,
+        () = link.wire.cut_signal.wait() => false,
     };
-    if !complete {
+    if !has_ended_cleanly {
         let _ = to_caller.send(Err(link.broken())).await;
     }
 }
 
 /// Delivers the request, and passes its answers back. Returns false if the call broke.
 async fn exchange(
-    caller: &NetworkState,
+    caller: &MemoryNode,
     link: &Arc<MemoryLink>,
     request: Bytes,
     to_caller: &mpsc::Sender<Result<Bytes, CallError>>,
 ) -> bool {
     let (answers, from_handler) = mpsc::channel(CALL_ANSWERS_MAX);
     let Some(peer) = link.peer.upgrade() else {
-        link.wire.cut.cancelled().await;
+        link.wire.cut_signal.wait().await;
         return false;
     };
     let call = Call { node: caller.node.clone(), request, answers };
     let model = Arc::clone(&caller.network.model);
-    let handed = peer.handle.spawn(hand_over(model, Arc::clone(link), call, peer.inbox.calls.clone()));
+    let delivery = peer.handle.spawn(deliver_request(model, Arc::clone(link), call, peer.inbox.calls.clone()));
     drop(peer);
-    let handed = handed.await.unwrap_or(false);
-    if handed {
-        bring_back(caller, link, from_handler, to_caller).await;
+    let was_delivered = delivery.await.unwrap_or(false);
+    if was_delivered {
+        forward_answers(caller, link, from_handler, to_caller).await;
     }
     if link.peer_is_dead() {
         // The peer was killed while its handlers were answering, and the link has not noticed yet.
-        link.wire.cut.cancelled().await;
+        link.wire.cut_signal.wait().await;
         return false;
     }
-    handed
+    was_delivered
 }
 
 /// Brings a call to its handler, on the handler's runtime.
-async fn hand_over(model: Arc<dyn NetworkModel>, link: Arc<MemoryLink>, call: Call, calls: mpsc::Sender<Call>) -> bool {
+async fn deliver_request(
+    model: Arc<dyn NetworkModel>,
+    link: Arc<MemoryLink>,
+    call: Call,
+    calls: mpsc::Sender<Call>,
+) -> bool {
     let caller = call.node.clone();
     let work = async {
-        pass(&*model, &caller, &link.node).await;
+        deliver_packet(&*model, &caller, &link.peer_name).await;
         calls.send(call).await.is_ok()
     };
-    link.wire.cut.run_until_cancelled(work).await.unwrap_or(false)
+    link.wire.cut_signal.run_until_set(work).await.unwrap_or(false)
 }
 
 /// Brings the answers back in order, a few of them on their way at a time.
-async fn bring_back(
-    caller: &NetworkState,
+async fn forward_answers(
+    caller: &MemoryNode,
     link: &MemoryLink,
     mut from_handler: mpsc::Receiver<Bytes>,
     to_caller: &mpsc::Sender<Result<Bytes, CallError>>,
@@ -274,9 +285,9 @@ async fn bring_back(
     let (departing, mut arriving) = mpsc::channel::<(Option<Instant>, Bytes)>(CALL_ANSWERS_MAX);
     let depart = async move {
         while let Some(answer) = from_handler.recv().await {
-            // The model may rewrite the answer (`said`). `passage` resends until a packet gets through, and returns that one's delay.
-            let answer = caller.model().said(&link.node, TrafficKind::Answer, answer);
-            let delay = passage(caller.model(), &link.node, &caller.node).await;
+            // `said` lets the model rewrite the answer.
+            let answer = caller.model().said(&link.peer_name, TrafficKind::Answer, answer);
+            let delay = resend_until_delivered(caller.model(), &link.peer_name, &caller.node).await;
             let due = (!delay.is_zero()).then(|| sleep(delay).deadline());
             if departing.send((due, answer)).await.is_err() {
                 return;

@@ -32,15 +32,15 @@ use super::{
     Refusal, SendError, Transport,
 };
 use crate::types::NodeId;
-use link::{MemoryLink, Wire, carry, run};
+use link::{MemoryLink, Wire, run_call, run_link_end};
 pub use network_model::{Fate, KEEP_ALIVE, NetworkModel, TrafficKind};
-use network_model::{PerfectNetwork, pass};
+use network_model::{PerfectNetwork, deliver_packet};
 
-// The name that was released.
+// An alias, kept for compatibility with released versions.
 #[doc(hidden)]
 pub use network_model::TrafficKind as Words;
 
-// The name that was released.
+// An alias, kept for compatibility with released versions.
 #[doc(hidden)]
 pub use network_model::NetworkModel as Weather;
 
@@ -54,7 +54,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// What connects the nodes of one test.
 pub struct Network {
     model: Arc<dyn NetworkModel>,
-    world: Mutex<World>,
+    topology: Mutex<Topology>,
 }
 
 /// How the peers of a killed node learn of its death.
@@ -68,8 +68,8 @@ pub enum Ending {
 
 /// Which nodes are on the network, and which pairs are cut off from each other.
 #[derive(Default)]
-struct World {
-    nodes: HashMap<SocketAddr, Weak<NetworkState>>,
+struct Topology {
+    nodes: HashMap<SocketAddr, Weak<MemoryNode>>,
     addrs: HashMap<NodeId, SocketAddr>,
     cuts: HashSet<(NodeId, NodeId)>,
     /// How many addresses were handed out.
@@ -78,19 +78,19 @@ struct World {
 
 /// A node's transport on a [`Network`]. Dropping it closes it.
 pub struct MemoryTransport {
-    shared: Arc<NetworkState>,
+    shared: Arc<MemoryNode>,
 }
 
 /// One node's state on the network.
-struct NetworkState {
+struct MemoryNode {
     network: Arc<Network>,
     /// Runs all that this node does here.
     handle: Handle,
     /// Killed: nothing that still happens to it concerns its peers.
     dead: AtomicBool,
     node: NodeId,
-    /// A random id of this node's process.
-    run: u64,
+    /// Random. It tells a restarted node from its former self.
+    process_id: u64,
     addr: SocketAddr,
     handshake: Arc<dyn Handshake>,
     registry: Registry<MemoryLink>,
@@ -109,7 +109,7 @@ impl Network {
     /// A network without nodes, with this fault model.
     #[must_use]
     pub fn under(model: Arc<dyn NetworkModel>) -> Arc<Self> {
-        Arc::new(Self { model, world: Mutex::default() })
+        Arc::new(Self { model, topology: Mutex::default() })
     }
 
     /// Adds a node, which lives on the runtime that this is called on. A name keeps its address once its former holder is
@@ -119,14 +119,14 @@ impl Network {
     /// Outside of a runtime.
     pub fn join(self: &Arc<Self>, node: NodeId, handshake: Arc<dyn Handshake>) -> (Arc<MemoryTransport>, Inbox) {
         let (to_inbox, inbox) = Inbox::channel();
-        let mut world = self.world.lock();
-        let addr = world.address_for(&node);
-        let shared = Arc::new(NetworkState {
+        let mut topology = self.topology.lock();
+        let addr = topology.address_for(&node);
+        let shared = Arc::new(MemoryNode {
             network: Arc::clone(self),
             handle: Handle::current(),
             dead: AtomicBool::new(false),
             node,
-            run: rand::random(),
+            process_id: rand::random(),
             addr,
             handshake,
             registry: Registry::new(),
@@ -134,16 +134,16 @@ impl Network {
             refusals: Refusals::new(),
             inbox: to_inbox,
         });
-        world.nodes.insert(addr, Arc::downgrade(&shared));
+        topology.nodes.insert(addr, Arc::downgrade(&shared));
         (Arc::new(MemoryTransport { shared }), inbox)
     }
 
     /// Cuts what connects two nodes, in both directions, until [`Self::heal`]; their connection ends at once.
     pub fn cut(&self, a: &NodeId, b: &NodeId) {
-        let mut world = self.world.lock();
-        world.cuts.insert(pair(a, b));
-        let nodes: Vec<_> = world.nodes.values().filter_map(Weak::upgrade).collect();
-        drop(world);
+        let mut topology = self.topology.lock();
+        topology.cuts.insert(pair(a, b));
+        let nodes: Vec<_> = topology.nodes.values().filter_map(Weak::upgrade).collect();
+        drop(topology);
         for node in nodes.iter().filter(|node| node.node == *a) {
             if let Some(link) = node.registry.get(b) {
                 link.wire.cut("it is silent");
@@ -153,18 +153,19 @@ impl Network {
 
     /// Restores what [`Self::cut`] cut.
     pub fn heal(&self, a: &NodeId, b: &NodeId) {
-        self.world.lock().cuts.remove(&pair(a, b));
+        self.topology.lock().cuts.remove(&pair(a, b));
     }
 
     /// Kills the nodes of that name, before their runtime is dropped. Their unsent messages are lost and their open calls
     /// break. The next node with that name counts as another process.
     pub fn kill(&self, node: &NodeId, ending: Ending) {
-        let mut world = self.world.lock();
-        let held: Vec<_> = world.nodes.values().filter_map(Weak::upgrade).filter(|held| held.node == *node).collect();
-        for killed in held {
+        let mut topology = self.topology.lock();
+        let namesakes: Vec<_> =
+            topology.nodes.values().filter_map(Weak::upgrade).filter(|joined_node| joined_node.node == *node).collect();
+        for killed in namesakes {
             killed.dead.store(true, Ordering::Release);
             killed.dialer.close();
-            world.nodes.remove(&killed.addr);
+            topology.nodes.remove(&killed.addr);
             for link in killed.registry.all() {
                 link.abandon();
                 if ending == Ending::Reset || self.model.idle_limit().is_none() {
@@ -175,22 +176,26 @@ impl Network {
     }
 
     /// The node at `addr`, unless there is none or it is cut off from `from`.
-    fn reach(&self, from: &NodeId, addr: SocketAddr) -> Option<Arc<NetworkState>> {
-        let world = self.world.lock();
-        let peer = world.nodes.get(&addr)?.upgrade()?;
-        (!world.cuts.contains(&pair(from, &peer.node))).then_some(peer)
+    fn reach(&self, from: &NodeId, addr: SocketAddr) -> Option<Arc<MemoryNode>> {
+        let topology = self.topology.lock();
+        let peer = topology.nodes.get(&addr)?.upgrade()?;
+        (!topology.cuts.contains(&pair(from, &peer.node))).then_some(peer)
     }
 
     /// Removes the node, unless another node has taken its address since.
-    fn leave(&self, node: &Arc<NetworkState>) {
-        let mut world = self.world.lock();
-        if world.nodes.get(&node.addr).is_some_and(|held| std::ptr::eq(held.as_ptr(), Arc::as_ptr(node))) {
-            world.nodes.remove(&node.addr);
+    fn leave(&self, node: &Arc<MemoryNode>) {
+        let mut topology = self.topology.lock();
+        if topology
+            .nodes
+            .get(&node.addr)
+            .is_some_and(|joined_node| std::ptr::eq(joined_node.as_ptr(), Arc::as_ptr(node)))
+        {
+            topology.nodes.remove(&node.addr);
         }
     }
 }
 
-impl World {
+impl Topology {
     /// The address that this name had before, if it is free. Otherwise a new, made-up one.
     fn address_for(&mut self, node: &NodeId) -> SocketAddr {
         if let Some(addr) = self.addrs.get(node)
@@ -211,7 +216,7 @@ fn pair(a: &NodeId, b: &NodeId) -> (NodeId, NodeId) {
     (a.min(b).clone(), a.max(b).clone())
 }
 
-impl Connector for NetworkState {
+impl Connector for MemoryNode {
     type Link = MemoryLink;
 
     async fn attempt(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
@@ -223,18 +228,18 @@ impl Connector for NetworkState {
     }
 }
 
-impl NetworkState {
+impl MemoryNode {
     fn model(&self) -> &dyn NetworkModel {
         &*self.network.model
     }
 
     /// What this node sends, after the network model has had the chance to rewrite it.
-    fn said(&self, words: TrafficKind, bytes: Bytes) -> Bytes {
-        self.model().said(&self.node, words, bytes)
+    fn rewrite_outgoing(&self, kind: TrafficKind, bytes: Bytes) -> Bytes {
+        self.model().said(&self.node, kind, bytes)
     }
 
     fn hello(&self, peer: &NodeId) -> Bytes {
-        self.said(TrafficKind::Hello, self.handshake.hello(peer))
+        self.rewrite_outgoing(TrafficKind::Hello, self.handshake.hello(peer))
     }
 
     fn is_dead(&self) -> bool {
@@ -244,28 +249,27 @@ impl NetworkState {
     /// Simulates dialling `addr`: waits out the round trips, has both nodes check each other's hello, and connects them.
     async fn shake_hands(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
         let Some(peer) = self.network.reach(&self.node, addr) else { return DialOutcome::Failed };
-        if peer.run == self.run {
+        if peer.process_id == self.process_id {
             return DialOutcome::Myself;
         }
         // One round trip for TLS, one for the hellos.
         for _ in 0..2 {
-            pass(self.model(), &self.node, &peer.node).await;
-            pass(self.model(), &peer.node, &self.node).await;
+            deliver_packet(self.model(), &self.node, &peer.node).await;
+            deliver_packet(self.model(), &peer.node, &self.node).await;
         }
-        // Note which node is at this address. Below, `to_peer` and `to_us` are the two hellos, and `theirs` and `ours` the verdicts.
-        self.registry.found(addr, &peer.node);
-        let to_peer = self.hello(&peer.node);
+        self.registry.record_address(addr, &peer.node);
+        let own_hello = self.hello(&peer.node);
         // A paused peer does not answer.
-        let answer = peer.handle.spawn(Arc::clone(&peer).answer(Arc::clone(&self), to_peer.clone()));
-        let Ok((theirs, to_us)) = answer.await else { return DialOutcome::Failed };
-        let ours = self.accepts_hello(&peer, &to_us);
-        if !(ours && theirs) {
+        let answer = peer.handle.spawn(Arc::clone(&peer).answer(Arc::clone(&self), own_hello.clone()));
+        let Ok((peer_accepts, peer_hello)) = answer.await else { return DialOutcome::Failed };
+        let we_accept = self.accepts_hello(&peer, &peer_hello);
+        if !(we_accept && peer_accepts) {
             return DialOutcome::Refused;
         }
         if peer.node < self.node {
-            connect_pair(&peer, to_peer, &self, to_us)
+            connect_pair(&peer, own_hello, &self, peer_hello)
         } else {
-            connect_pair(&self, to_us, &peer, to_peer)
+            connect_pair(&self, peer_hello, &peer, own_hello)
         }
     }
 
@@ -286,8 +290,8 @@ impl NetworkState {
             self.handshake.check(&peer.node, hello)
         };
         if let Err(reason) = &verdict {
-            self.refusals.note(ConnectionStage::Hello, peer.addr, Some(&peer.node), reason);
-            peer.refusals.note(ConnectionStage::TheirHello, self.addr, Some(&self.node), reason);
+            self.refusals.record(ConnectionStage::Hello, peer.addr, Some(&peer.node), reason);
+            peer.refusals.record(ConnectionStage::TheirHello, self.addr, Some(&self.node), reason);
         }
         verdict.is_ok()
     }
@@ -296,42 +300,48 @@ impl NetworkState {
 /// Connects two nodes that have accepted each other's hellos, and hands each the other's hello. The node with the `smaller` name decides
 /// whether the link is kept (`registry.rs`).
 fn connect_pair(
-    smaller: &Arc<NetworkState>,
-    to_smaller: Bytes,
-    larger: &Arc<NetworkState>,
-    to_larger: Bytes,
+    smaller: &Arc<MemoryNode>,
+    hello_to_smaller: Bytes,
+    larger: &Arc<MemoryNode>,
+    hello_to_larger: Bytes,
 ) -> DialOutcome {
     let wire = Arc::new(Wire::default());
     // The connection's random id. 0 would mean none.
     let token = rand::random_range(1..=u64::MAX);
-    // The two ends of the link: `down` belongs to the smaller node, and `up` to the larger.
-    let (down, up) = (MemoryLink::to(larger, token, &wire), MemoryLink::to(smaller, token, &wire));
+    let smaller_end = MemoryLink::to(larger, token, &wire);
+    let larger_end = MemoryLink::to(smaller, token, &wire);
     // One handshake at a time, or two could be registered in opposite orders at the two ends.
-    let world = smaller.network.world.lock();
-    if smaller.is_dead() || larger.is_dead() || world.cuts.contains(&pair(&smaller.node, &larger.node)) {
+    let topology = smaller.network.topology.lock();
+    if smaller.is_dead() || larger.is_dead() || topology.cuts.contains(&pair(&smaller.node, &larger.node)) {
         return DialOutcome::Failed;
     }
-    // The smaller node decides from what the larger knows, and the larger follows. Each gets the link that the new one replaces, if any.
-    let known = larger.registry.knowledge(&smaller.node);
-    let before = match smaller.registry.admit(&down, known) {
-        Registration::Kept(before) => before,
+    // The smaller node decides, from the larger one's report on their previous link. The larger follows.
+    let report = larger.registry.report_for(&smaller.node);
+    let replaced_at_smaller = match smaller.registry.admit(&smaller_end, report) {
+        Registration::Kept(replaced) => replaced,
         Registration::Duplicate => return DialOutcome::Connected,
         Registration::TooMany => return DialOutcome::Refused,
     };
-    let Registration::Kept(before_larger) = larger.registry.obey(&up) else {
+    let Registration::Kept(replaced_at_larger) = larger.registry.register_as_decided(&larger_end) else {
         wire.cut("no room for another peer");
-        smaller.registry.remove(&down);
+        smaller.registry.remove(&smaller_end);
         return DialOutcome::Refused;
     };
-    drop(world);
-    smaller.handle.spawn(run(Arc::clone(smaller), Arc::clone(&down), Arc::clone(&up), to_smaller, before));
-    larger.handle.spawn(run(Arc::clone(larger), up, down, to_larger, before_larger));
+    drop(topology);
+    smaller.handle.spawn(run_link_end(
+        Arc::clone(smaller),
+        Arc::clone(&smaller_end),
+        Arc::clone(&larger_end),
+        hello_to_smaller,
+        replaced_at_smaller,
+    ));
+    larger.handle.spawn(run_link_end(Arc::clone(larger), larger_end, smaller_end, hello_to_larger, replaced_at_larger));
     DialOutcome::Connected
 }
 
 impl MemoryTransport {
     /// Leaves the network and ends all links at once, without waiting for queued messages as `close` does.
-    fn shut(&self) {
+    fn abort(&self) {
         self.shared.dialer.close();
         if self.shared.is_dead() {
             return;
@@ -368,7 +378,7 @@ impl Transport for MemoryTransport {
 
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
         let link = self.shared.registry.get(to).ok_or(SendError::NotConnected)?;
-        link.queue(Lane::Protocol).push(self.shared.said(TrafficKind::Message, message))
+        link.queue(Lane::Protocol).push(self.shared.rewrite_outgoing(TrafficKind::Message, message))
     }
 
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
@@ -381,21 +391,21 @@ impl Transport for MemoryTransport {
             return Err(CallError::TooLarge { bytes: request.len() });
         }
         let link = self.shared.registry.get(to).ok_or_else(not_connected)?;
-        let request = self.shared.said(TrafficKind::Request, request);
+        let request = self.shared.rewrite_outgoing(TrafficKind::Request, request);
         let permit = tokio::select! {
             permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| link.broken())?,
-            () = link.wire.cut.cancelled() => return Err(link.broken()),
+            () = link.wire.cut_signal.wait() => return Err(link.broken()),
         };
         let (to_caller, answers) = mpsc::channel(CALL_ANSWERS_MAX);
-        self.shared.handle.spawn(carry(Arc::clone(&self.shared), link, request, to_caller, permit));
+        self.shared.handle.spawn(run_call(Arc::clone(&self.shared), link, request, to_caller, permit));
         Ok(answers)
     }
 
     fn links(&self) -> Vec<Link> {
         let links = self.shared.registry.all();
         let describe = |link: &Arc<MemoryLink>| Link {
-            node: link.node.clone(),
-            addr: link.addr,
+            node: link.peer_name.clone(),
+            addr: link.peer_addr,
             round_trip: self.shared.model().round_trip(),
         };
         links.iter().map(describe).collect()
@@ -408,19 +418,19 @@ impl Transport for MemoryTransport {
     async fn close(&self) {
         self.shared.dialer.close();
         let links = self.shared.registry.all();
-        links.iter().for_each(|link| link.finish());
+        links.iter().for_each(|link| link.close_queues());
         let flush = async {
             for link in &links {
-                link.flushed.cancelled().await;
+                link.flushed.wait().await;
             }
         };
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
-        self.shut();
+        self.abort();
     }
 }
 
 impl Drop for MemoryTransport {
     fn drop(&mut self) {
-        self.shut();
+        self.abort();
     }
 }

@@ -62,8 +62,8 @@ pub trait NetworkModel: Send + Sync + 'static {
     }
 
     /// Rewrites the bytes that `by` sends, so that it can pass for another version of the program. By default they are unchanged.
-    fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
-        let _ = (by, words);
+    fn said(&self, by: &NodeId, kind: TrafficKind, bytes: Bytes) -> Bytes {
+        let _ = (by, kind);
         bytes
     }
 
@@ -80,7 +80,7 @@ pub(super) struct PerfectNetwork;
 impl NetworkModel for PerfectNetwork {}
 
 /// Resends a packet until one gets through. Returns the delay of that one.
-pub(super) async fn passage(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) -> Duration {
+pub(super) async fn resend_until_delivered(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) -> Duration {
     loop {
         match model.packet(from, to) {
             Some(delay) => return delay,
@@ -89,9 +89,9 @@ pub(super) async fn passage(model: &dyn NetworkModel, from: &NodeId, to: &NodeId
     }
 }
 
-/// Like `passage`, but also waits out the delay, so it returns when the packet has arrived.
-pub(super) async fn pass(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) {
-    let delay = passage(model, from, to).await;
+/// Like `resend_until_delivered`, but also waits out the delay, so it returns when the packet has arrived.
+pub(super) async fn deliver_packet(model: &dyn NetworkModel, from: &NodeId, to: &NodeId) {
+    let delay = resend_until_delivered(model, from, to).await;
     if !delay.is_zero() {
         sleep(delay).await;
     }

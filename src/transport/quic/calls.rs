@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::close::{CALL_CANCELLED, CloseCause};
 use super::link::{Messages, QuicLink};
 use crate::transport::registry::LiveConnection as _;
-use crate::transport::wire::head;
+use crate::transport::wire::length_prefix;
 use crate::transport::{CALL_ANSWERS_MAX, Call, CallError, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// How long a request may take to arrive.
@@ -27,11 +27,11 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
     }
     let permit = tokio::select! {
         permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| broken(link, "it closes"))?,
-        error = link.connection.closed() => return Err(broken(link, &CloseCause::of(&error).into_words())),
+        error = link.connection.closed() => return Err(broken(link, &CloseCause::of(&error).into_reason())),
     };
     let (mut send, recv) = link.connection.open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
-    // `head` is the length prefix that precedes every message on a stream.
-    let mut chunks = [Bytes::copy_from_slice(&head(&request)), request];
+    // `length_prefix` is the length prefix that precedes every message on a stream.
+    let mut chunks = [Bytes::copy_from_slice(&length_prefix(&request)), request];
     send.write_all_chunks(&mut chunks).await.map_err(|error| broken(link, &error.to_string()))?;
     let _ = send.finish();
     let (to_caller, answers) = mpsc::channel(CALL_ANSWERS_MAX);
@@ -55,7 +55,7 @@ async fn read_answers(
         let answer = match answer {
             Ok(Some(answer)) => Ok(answer),
             // The normal end: the stream has ended without an error, and not in the middle of a message.
-            Ok(None) if answers.broken.is_none() && answers.is_between() => return,
+            Ok(None) if answers.broken.is_none() && answers.is_at_boundary() => return,
             Ok(None) => Err(broken(&link, &why(answers.broken.take()))),
             Err(reason) => Err(broken(&link, &reason)),
         };
@@ -70,7 +70,7 @@ async fn read_answers(
 fn why(error: Option<ReadError>) -> String {
     match error {
         None => "an answer was cut short".to_owned(),
-        Some(ReadError::ConnectionLost(error)) => CloseCause::of(&error).into_words(),
+        Some(ReadError::ConnectionLost(error)) => CloseCause::of(&error).into_reason(),
         Some(ReadError::Reset(_)) => "it gave the call up".to_owned(),
         Some(error) => error.to_string(),
     }
@@ -124,7 +124,7 @@ async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, ca
             tracing::error!(peer = %link.node(), bytes = answer.len(), "an answer is too large: call given up");
             return;
         }
-        let mut chunks = [Bytes::copy_from_slice(&head(&answer)), answer];
+        let mut chunks = [Bytes::copy_from_slice(&length_prefix(&answer)), answer];
         if stream.send.write_all_chunks(&mut chunks).await.is_err() {
             return;
         }

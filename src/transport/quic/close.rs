@@ -70,7 +70,7 @@ impl CloseCause {
     }
 
     /// The cause as text, in which "it" is the peer.
-    pub(super) fn into_words(self) -> String {
+    pub(super) fn into_reason(self) -> String {
         match self {
             Self::Tls(reason) | Self::Refused(reason) | Self::Broken(reason) => reason,
             Self::Duplicate => "another connection to it stands".to_owned(),

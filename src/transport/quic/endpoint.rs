@@ -55,10 +55,10 @@ pub(super) struct Configs {
 pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Error> {
     let tls = sources.configure(node)?;
     let expires = tls.expires;
-    let unfit = |error: &dyn std::fmt::Display| Error::Setup(error.to_string());
+    let setup_error = |error: &dyn std::fmt::Display| Error::Setup(error.to_string());
     let transport = Arc::new(transport());
 
-    let crypto = QuicServerConfig::try_from(tls.server).map_err(|error| unfit(&error))?;
+    let crypto = QuicServerConfig::try_from(tls.server).map_err(|error| setup_error(&error))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     server
         .transport_config(Arc::clone(&transport))
@@ -67,7 +67,7 @@ pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Err
         .incoming_buffer_size(INCOMING_BYTES_MAX)
         .incoming_buffer_size_total(INCOMING_BYTES_TOTAL_MAX);
 
-    let crypto = QuicClientConfig::try_from(tls.client).map_err(|error| unfit(&error))?;
+    let crypto = QuicClientConfig::try_from(tls.client).map_err(|error| setup_error(&error))?;
     let mut client = quinn::ClientConfig::new(Arc::new(crypto));
     client.transport_config(transport);
     Ok(Configs { server, client, expires })
@@ -134,7 +134,7 @@ pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used
         let identity = identity.clone();
         let Ok(read) = tokio::task::spawn_blocking(move || identity.read()).await else { continue };
         let Some(shared) = shared.upgrade() else { return };
-        let trouble = match read {
+        let reload_error = match read {
             Err(error) => Some(error.to_string()),
             Ok(sources) if sources == used => None,
             Ok(sources) if seen.as_ref() == Some(&sources) => match refresh(&shared, &sources) {
@@ -149,7 +149,7 @@ pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used
                 continue;
             }
         };
-        tell(&shared, trouble);
+        report_reload_error(&shared, reload_error);
     }
 }
 
@@ -158,21 +158,21 @@ fn refresh(shared: &QuicState, sources: &Sources) -> Result<(), Error> {
     let configs = configure(sources, &shared.node)?;
     shared.endpoint.set_server_config(Some(configs.server));
     *shared.client.write() = configs.client;
-    shared.metrics.expires(configs.expires);
+    shared.metrics.set_certificate_expiry(configs.expires);
     shared.metrics.changes.increment(1);
-    shared.changes.fetch_add(1, Ordering::Relaxed);
-    sources.warn_of_oddities();
+    shared.identity_reloads.fetch_add(1, Ordering::Relaxed);
+    sources.warn_of_suspicious_keys();
     tracing::info!("key or certificate files changed: new connections use {sources}");
     Ok(())
 }
 
 /// Publishes why the changed files cannot be used (`None` if all is well), and logs when that changes.
-fn tell(shared: &QuicState, trouble: Option<String>) {
-    shared.metrics.outdated.set(if trouble.is_some() { 1.0 } else { 0.0 });
-    let former = std::mem::replace(&mut *shared.trouble.lock(), trouble.clone());
-    match trouble {
-        Some(trouble) if former.as_ref() != Some(&trouble) => {
-            tracing::error!("changed key or certificate files cannot be used, the former ones are: {trouble}");
+fn report_reload_error(shared: &QuicState, reload_error: Option<String>) {
+    shared.metrics.outdated.set(if reload_error.is_some() { 1.0 } else { 0.0 });
+    let former = std::mem::replace(&mut *shared.reload_error.lock(), reload_error.clone());
+    match reload_error {
+        Some(reload_error) if former.as_ref() != Some(&reload_error) => {
+            tracing::error!("changed key or certificate files cannot be used, the former ones are: {reload_error}");
         }
         None if former.is_some() => tracing::info!("key and certificate files can be used again"),
         _ => {}

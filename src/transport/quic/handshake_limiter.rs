@@ -45,15 +45,15 @@ pub(super) struct HandshakePermit {
 }
 
 impl HandshakeLimiter {
-    /// Decides on a connection from this address. `is_proven` says that the sender has shown that it receives packets there.
-    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> HandshakeVerdict {
+    /// Decides on a connection from this address. `is_validated` says that the sender has shown that it receives packets there.
+    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_validated: bool) -> HandshakeVerdict {
         let host = host(from);
         let mut counts = self.0.lock();
-        let here = counts.by_host.get(&host).copied().unwrap_or(0);
-        if counts.all >= HANDSHAKES_MAX || here >= HANDSHAKES_PER_HOST_MAX {
+        let of_host = counts.by_host.get(&host).copied().unwrap_or(0);
+        if counts.all >= HANDSHAKES_MAX || of_host >= HANDSHAKES_PER_HOST_MAX {
             return HandshakeVerdict::Ignored;
         }
-        if !is_proven && (counts.all >= HANDSHAKES_MAX / 2 || here >= HANDSHAKES_PER_HOST_MAX / 2) {
+        if !is_validated && (counts.all >= HANDSHAKES_MAX / 2 || of_host >= HANDSHAKES_PER_HOST_MAX / 2) {
             return HandshakeVerdict::MustValidate;
         }
         counts.all += 1;
@@ -66,9 +66,9 @@ impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut counts = self.limiter.0.lock();
         counts.all = counts.all.saturating_sub(1);
-        if let Some(here) = counts.by_host.get_mut(&self.host) {
-            *here = here.saturating_sub(1);
-            if *here == 0 {
+        if let Some(of_host) = counts.by_host.get_mut(&self.host) {
+            *of_host = of_host.saturating_sub(1);
+            if *of_host == 0 {
                 counts.by_host.remove(&self.host);
             }
         }
@@ -87,9 +87,9 @@ fn host(addr: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn come(limiter: &Arc<HandshakeLimiter>, from: &str, is_proven: bool) -> Option<HandshakePermit> {
-        match limiter.enter(from.parse().unwrap(), is_proven) {
-            HandshakeVerdict::Admitted(visit) => Some(visit),
+    fn try_admit(limiter: &Arc<HandshakeLimiter>, from: &str, is_validated: bool) -> Option<HandshakePermit> {
+        match limiter.enter(from.parse().unwrap(), is_validated) {
+            HandshakeVerdict::Admitted(permit) => Some(permit),
             HandshakeVerdict::MustValidate | HandshakeVerdict::Ignored => None,
         }
     }
@@ -97,25 +97,25 @@ mod tests {
     #[test]
     fn neither_one_host_nor_forged_addresses_use_up_the_limits() {
         let limiter = Arc::new(HandshakeLimiter::default());
-        let crowd = |from: &str, is_proven| -> Vec<_> {
-            std::iter::from_fn(|| come(&limiter, from, is_proven)).take(HANDSHAKES_MAX + 1).collect()
+        let admit_all = |from: &str, is_validated| -> Vec<_> {
+            std::iter::from_fn(|| try_admit(&limiter, from, is_validated)).take(HANDSHAKES_MAX + 1).collect()
         };
-        let forged = crowd("10.0.0.1", false);
+        let forged = admit_all("10.0.0.1", false);
         assert_eq!(forged.len(), HANDSHAKES_PER_HOST_MAX / 2);
         assert!(matches!(limiter.enter([10, 0, 0, 1].into(), false), HandshakeVerdict::MustValidate));
-        let proven = crowd("10.0.0.1", true);
+        let proven = admit_all("10.0.0.1", true);
         assert_eq!(forged.len() + proven.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(matches!(limiter.enter([10, 0, 0, 1].into(), true), HandshakeVerdict::Ignored));
         // The addresses of one IPv6 network are one host's.
-        let six = crowd("fd00::1", true);
+        let six = admit_all("fd00::1", true);
         assert_eq!(six.len(), HANDSHAKES_PER_HOST_MAX);
-        assert!(come(&limiter, "fd00::ffff:2", true).is_none());
+        assert!(try_admit(&limiter, "fd00::ffff:2", true).is_none());
         // Half of the limit is in use, so new connections from any host must validate their address.
         assert!(matches!(limiter.enter([10, 0, 0, 2].into(), false), HandshakeVerdict::MustValidate));
-        let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| crowd(from, true));
+        let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| admit_all(from, true));
         assert_eq!(others.each_ref().map(Vec::len), [HANDSHAKES_PER_HOST_MAX, HANDSHAKES_PER_HOST_MAX, 0]);
         drop(proven);
-        assert_eq!(crowd("10.0.0.1", true).len(), HANDSHAKES_PER_HOST_MAX / 2);
+        assert_eq!(admit_all("10.0.0.1", true).len(), HANDSHAKES_PER_HOST_MAX / 2);
         drop((forged, six, others));
         assert!(limiter.0.lock().by_host.is_empty() && limiter.0.lock().all == 0);
     }

@@ -1,7 +1,10 @@
-//! The tasks that run a link from start to end. They send and receive protocol messages and gossip, each in its own lane (a QUIC stream).
+//! The tasks that run a link from start to end. A *link* is the connection to one peer. It carries protocol messages and gossip, each in
+//! its own *lane* (a QUIC stream).
 //!
-//! A *link* is the connection to one peer, and the *registry* holds each peer's current link. `link.over` and `link.flushed` are
-//! cancellation tokens that serve as one-time signals: `cancel()` announces that the link has ended, or that its queues are written.
+//! Two nodes may dial each other at once. So the node with the smaller name decides which connection to keep, and tells the other in a
+//! `KeepNotice`. The *registry* holds each peer's current link (`transport/registry.rs`).
+//!
+//! A link ends in three steps: it leaves the registry and closes its queues, it reports `Down`, and then its successor may report `Up`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::calls;
 use super::close::{BROKEN, CloseCause, MALFORMED};
-use super::link::{Messages, QuicLink, say};
+use super::link::{Messages, QuicLink, write_message};
 use super::shared::QuicState;
 use crate::transport::queue::SendQueue;
 use crate::transport::wire::pack;
@@ -24,56 +27,64 @@ use crate::types::NodeId;
 const PROTOCOL: u8 = 1;
 const GOSSIP: u8 = 2;
 
-/// Runs a link that the registry has accepted, until its connection ends. Announces it once `before`, the link that it replaces, is over.
-/// `keep` is set on the node that decided to keep the connection: the stream on which to tell the peer, and the connection's token.
+/// The message that tells the peer to keep a connection.
+pub(super) struct KeepNotice {
+    /// The stream on which the hellos were exchanged.
+    pub(super) stream: SendStream,
+    /// The random id that the connection has from now on.
+    pub(super) token: u64,
+}
+
+/// Runs a link that the registry has accepted, until its connection ends. `replaced` is the previous link to that peer. `keep_notice` is
+/// given on the node that decided to keep the connection.
 pub(super) fn start(
     shared: Arc<QuicState>,
     link: Arc<QuicLink>,
     hello: Bytes,
-    before: Option<Arc<QuicLink>>,
-    keep: Option<(SendStream, u64)>,
+    replaced: Option<Arc<QuicLink>>,
+    keep_notice: Option<KeepNotice>,
 ) {
     tokio::spawn(async move {
-        // `told` is false if the peer could not be told to keep the connection, which is then dropped without any event.
-        let told = match keep {
-            Some((send, token)) => tell_to_keep(send, token).await.is_ok(),
+        // If the notice cannot be sent, the link is dropped without any event.
+        let peer_knows = match keep_notice {
+            Some(notice) => send_keep_notice(notice).await.is_ok(),
             None => true,
         };
         // The old link's `Down` event must come before this link's `Up`.
-        if let Some(before) = before {
-            before.over.cancelled().await;
+        if let Some(replaced) = replaced {
+            replaced.down_reported.wait().await;
         }
-        if told {
-            run(&shared, &link, hello).await;
+        if peer_knows {
+            run_link(&shared, &link, hello).await;
         } else {
             shared.registry.remove(&link);
-            link.finish();
+            link.close_queues();
         }
-        link.over.cancel();
-        shared.registry.over(&link);
+        link.down_reported.set();
+        shared.registry.on_down_reported(&link);
     });
 }
 
 /// Reports `Up`, runs the link's readers and writers until the connection closes, and then reports `Down`.
-pub(super) async fn run(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hello: Bytes) {
+pub(super) async fn run_link(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hello: Bytes) {
     shared.refusals.clear(&link.node, link.addr);
     shared.metrics.live.increment(1);
     tracing::info!(peer = %link.node, addr = %link.addr, "connected");
     let _ = shared.inbox.events.send(Event::Up { node: link.node.clone(), hello }).await;
 
     let readers = tokio::spawn(read_lanes(Arc::clone(shared), Arc::clone(link)));
-    let mut others = JoinSet::new();
-    others.spawn(write_lanes(Arc::clone(link)));
-    others.spawn(calls::serve(Arc::clone(link), shared.inbox.calls.clone()));
+    let mut writers_and_calls = JoinSet::new();
+    writers_and_calls.spawn(write_lanes(Arc::clone(link)));
+    writers_and_calls.spawn(calls::serve(Arc::clone(link), shared.inbox.calls.clone()));
 
     let error = link.connection.closed().await;
     shared.registry.remove(link);
-    link.finish();
-    others.shutdown().await;
+    link.close_queues();
+    writers_and_calls.shutdown().await;
     // What arrived before the end is still handed on, and `Down` comes after it.
     let _ = readers.await;
 
-    let reason = link.closed_because.get().cloned().unwrap_or_else(|| CloseCause::of(&error).into_words());
+    let reason = link.closed_because.get().cloned().unwrap_or_else(|| CloseCause::of(&error).into_reason());
     tracing::info!(peer = %link.node, addr = %link.addr, "disconnected: {reason}");
     shared.metrics.live.decrement(1);
     let _ = shared.inbox.events.send(Event::Down { node: link.node.clone(), reason }).await;
@@ -84,7 +95,7 @@ async fn write_lanes(link: Arc<QuicLink>) {
     let (protocol, gossip) =
         tokio::join!(write_lane(&link, &link.protocol, PROTOCOL), write_lane(&link, &link.gossip, GOSSIP));
     match protocol.and(gossip) {
-        Ok(()) => link.flushed.cancel(),
+        Ok(()) => link.flushed.set(),
         // This has no effect if the write failed because the connection ended.
         Err(error) => link.close(BROKEN, &format!("a lane cannot be written: {error}")),
     }
@@ -93,20 +104,20 @@ async fn write_lanes(link: Arc<QuicLink>) {
 /// The lane's stream is opened with its first message. Everything that waits goes into one write.
 async fn write_lane(link: &QuicLink, queue: &SendQueue, lane: u8) -> Result<(), quinn::WriteError> {
     let mut stream = None;
-    // `pack` turns the messages of `batch` into `chunks` to write, and uses `small` to gather short ones.
-    let (mut batch, mut chunks, mut small) = (Vec::new(), Vec::new(), BytesMut::new());
+    // `pack` turns the messages of `batch` into `chunks` to write, and uses `short_messages` to gather short ones.
+    let (mut batch, mut chunks, mut short_messages) = (Vec::new(), Vec::new(), BytesMut::new());
     while queue.take(&mut batch).await {
         let stream = match &mut stream {
             Some(stream) => stream,
             None => {
-                small.extend_from_slice(&[lane]);
+                short_messages.extend_from_slice(&[lane]);
                 let opened = link.connection.open_uni().await?;
                 // Higher priority than the answers of calls, so that bulk data does not delay votes.
                 let _ = opened.set_priority(1);
                 stream.insert(opened)
             }
         };
-        pack(&mut batch, &mut small, &mut chunks);
+        pack(&mut batch, &mut short_messages, &mut chunks);
         stream.write_all_chunks(&mut chunks).await?;
         chunks.clear();
     }
@@ -163,9 +174,8 @@ async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -
     Ok(())
 }
 
-/// Tells the peer to keep this connection. Of two nodes, the one with the smaller name decides that.
-async fn tell_to_keep(mut send: SendStream, token: u64) -> Result<(), quinn::WriteError> {
-    say(&mut send, &token.to_be_bytes()).await?;
-    let _ = send.finish();
+async fn send_keep_notice(KeepNotice { mut stream, token }: KeepNotice) -> Result<(), quinn::WriteError> {
+    write_message(&mut stream, &token.to_be_bytes()).await?;
+    let _ = stream.finish();
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! One link: a connection whose two ends have agreed to talk, with the send queues of its two lanes (protocol messages and gossip).
-//! Also reads (`Messages`) and writes (`say`) the length-prefixed messages of a stream.
+//! Also reads (`Messages`) and writes (`write_message`) the length-prefixed messages of a stream.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -7,11 +7,11 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use super::close::{REPLACED, close};
 use crate::transport::queue::SendQueue;
 use crate::transport::registry::LiveConnection;
+use crate::transport::signal::Signal;
 use crate::transport::wire::Unpacker;
 use crate::transport::{CALLS_PER_PEER_MAX, Lane, Link, wire};
 use crate::types::NodeId;
@@ -25,7 +25,7 @@ pub(super) struct QuicLink {
     pub(super) node: NodeId,
     pub(super) addr: SocketAddr,
     /// The random id of the peer's process.
-    run: u64,
+    process_id: u64,
     /// The connection's random id, by which the two ends agree on which of two connections to keep (`transport/registry.rs`).
     token: u64,
     pub(super) protocol: SendQueue,
@@ -35,9 +35,9 @@ pub(super) struct QuicLink {
     /// Why this node itself closed it.
     pub(super) closed_because: OnceLock<String>,
     /// Set once both lanes have been written to their end.
-    pub(super) flushed: CancellationToken,
+    pub(super) flushed: Signal,
     /// Set once the link's end has been reported to the node, as a `Down` event.
-    pub(super) over: CancellationToken,
+    pub(super) down_reported: Signal,
 }
 
 impl LiveConnection for QuicLink {
@@ -47,8 +47,8 @@ impl LiveConnection for QuicLink {
     fn addr(&self) -> SocketAddr {
         self.addr
     }
-    fn run(&self) -> u64 {
-        self.run
+    fn process_id(&self) -> u64 {
+        self.process_id
     }
     fn token(&self) -> u64 {
         self.token
@@ -67,7 +67,7 @@ impl QuicLink {
         connection: Connection,
         node: NodeId,
         addr: SocketAddr,
-        run: u64,
+        process_id: u64,
         token: u64,
         dropped: &Counter,
         queue_bytes_max: usize,
@@ -76,14 +76,14 @@ impl QuicLink {
             connection,
             node,
             addr,
-            run,
+            process_id,
             token,
             protocol: SendQueue::new(dropped.clone(), queue_bytes_max),
             gossip: SendQueue::new(dropped.clone(), queue_bytes_max),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
             closed_because: OnceLock::new(),
-            flushed: CancellationToken::new(),
-            over: CancellationToken::new(),
+            flushed: Signal::default(),
+            down_reported: Signal::default(),
         }
     }
 
@@ -99,22 +99,22 @@ impl QuicLink {
     }
 
     /// Queues nothing more; what waits is still written.
-    pub(super) fn finish(&self) {
+    pub(super) fn close_queues(&self) {
         self.protocol.close();
         self.gossip.close();
     }
 
-    /// Waits until the peer's QUIC has acknowledged everything that was queued before [`Self::finish`].
+    /// Waits until the peer's QUIC has acknowledged everything that was queued before [`Self::close_queues`].
     pub(super) async fn flushed(&self) {
         tokio::select! {
-            () = self.flushed.cancelled() => (),
+            () = self.flushed.wait() => (),
             _ = self.connection.closed() => (),
         }
     }
 
     pub(super) fn close(&self, code: u32, reason: &str) {
         let _ = self.closed_because.set(reason.to_owned());
-        self.finish();
+        self.close_queues();
         close(&self.connection, code, reason);
     }
 }
@@ -158,8 +158,8 @@ impl Messages {
     }
 
     /// Whether the stream is between two messages, where it may end.
-    pub(super) fn is_between(&self) -> bool {
-        self.unpacker.is_between()
+    pub(super) fn is_at_boundary(&self) -> bool {
+        self.unpacker.is_at_boundary()
     }
 
     /// Asks the other end to send no more.
@@ -169,6 +169,6 @@ impl Messages {
 }
 
 /// Writes one message with its length before it.
-pub(super) async fn say(send: &mut SendStream, message: &[u8]) -> Result<(), quinn::WriteError> {
-    send.write_all(&[&wire::head(message), message].concat()).await
+pub(super) async fn write_message(send: &mut SendStream, message: &[u8]) -> Result<(), quinn::WriteError> {
+    send.write_all(&[&wire::length_prefix(message), message].concat()).await
 }

@@ -69,14 +69,14 @@ impl QuicTransport {
     ) -> Result<(Arc<Self>, Inbox), Error> {
         // `sources` holds the contents of the key or certificate files, from which the TLS configurations are built.
         let sources = config.identity.read()?;
-        sources.warn_of_oddities();
+        sources.warn_of_suspicious_keys();
         let configs = endpoint::configure(&sources, &config.node)?;
         let endpoint = endpoint::open(&config, configs.server)?;
         let local_addr = endpoint.local_addr().map_err(|source| Error::Listen { listen: config.listen, source })?;
         let (to_inbox, inbox) = Inbox::channel();
         let shared = Arc::new(QuicState {
             node: config.node,
-            run: rand::random(),
+            process_id: rand::random(),
             local_addr,
             endpoint,
             client: RwLock::new(configs.client),
@@ -84,15 +84,15 @@ impl QuicTransport {
             registry: Registry::new(),
             dialer: Dialer::new(BACKOFF_MAX),
             refusals: Refusals::new(),
-            changes: AtomicU64::new(0),
-            trouble: Mutex::default(),
+            identity_reloads: AtomicU64::new(0),
+            reload_error: Mutex::default(),
             inbox: to_inbox,
             metrics: QuicMetrics::new(),
             queue_bytes_max,
         });
         tokio::spawn(handshake::accept(Arc::clone(&shared)));
         tokio::spawn(keep_alive::send_together(Arc::downgrade(&shared)));
-        shared.metrics.expires(configs.expires);
+        shared.metrics.set_certificate_expiry(configs.expires);
         shared.metrics.outdated.set(0.0);
         tokio::spawn(endpoint::reload(Arc::downgrade(&shared), config.identity, sources, config.reload_every));
         Ok((Arc::new(Self { shared }), inbox))
@@ -101,13 +101,13 @@ impl QuicTransport {
     /// How often changed key or certificate files were taken into use since the start.
     #[must_use]
     pub fn identity_changes(&self) -> u64 {
-        self.shared.changes.load(Ordering::Relaxed)
+        self.shared.identity_reloads.load(Ordering::Relaxed)
     }
 
     /// Why the current key or certificate files cannot be used, in which case the previous ones still are. `None` if all is well.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
-        self.shared.trouble.lock().clone()
+        self.shared.reload_error.lock().clone()
     }
 }
 
@@ -168,7 +168,7 @@ impl Transport for QuicTransport {
         let links = self.shared.registry.all();
         let flush = async {
             for link in &links {
-                link.finish();
+                link.close_queues();
             }
             for link in &links {
                 link.flushed().await;

@@ -69,7 +69,7 @@ pub enum Error {
 pub(super) struct QuicState {
     pub(super) node: NodeId,
     /// A random id that distinguishes this process from others with the same name, including earlier runs of this node.
-    pub(super) run: u64,
+    pub(super) process_id: u64,
     pub(super) local_addr: SocketAddr,
     pub(super) endpoint: quinn::Endpoint,
     /// The settings for new outgoing connections. They are replaced when the key or certificate files change.
@@ -81,9 +81,9 @@ pub(super) struct QuicState {
     pub(super) dialer: Dialer,
     pub(super) refusals: Refusals,
     /// How many times changed key or certificate files were loaded.
-    pub(super) changes: AtomicU64,
+    pub(super) identity_reloads: AtomicU64,
     /// Why changed key or certificate files are not in use.
-    pub(super) trouble: Mutex<Option<String>>,
+    pub(super) reload_error: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
     pub(super) metrics: QuicMetrics,
     /// The byte limit of each send queue. A peer has one for each *lane*, a kind of traffic that must not delay the others.
@@ -113,7 +113,7 @@ impl QuicMetrics {
     }
 
     /// Sets the gauge of the certificate's expiry. Unix seconds are small enough to be exact as floating-point numbers.
-    pub(super) fn expires(&self, at: i64) {
+    pub(super) fn set_certificate_expiry(&self, at: i64) {
         self.expiry.set(at as f64);
     }
 }

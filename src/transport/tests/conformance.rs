@@ -4,8 +4,7 @@
 //! a *hello*, which the other may refuse.
 //!
 //! The helpers are in `mod.rs`. `a.up("b")`, `a.down("b")` and `a.message("b")` expect that to be a's next event, and return b's hello, the
-//! reason for the disconnect, or the message. `a.meets(b)` connects the two, and `a.tells(b, text)` checks that a message arrives. `soon`
-//! and `until` wait with a timeout; their first argument only labels the failure.
+//! reason for the disconnect, or the message. The first argument of `with_timeout` and `until` only labels the failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use super::super::{
     CALLS_PER_PEER_MAX, Call, CallError, Event, INBOX_EVENTS_MAX, LANE_MESSAGES_MAX, MESSAGE_BYTES_MAX,
     REQUEST_BYTES_MAX, SendError, Transport,
 };
-use super::{Harness, OverMemory, OverQuic, Peer, Words, node, soon, until};
+use super::{FixedHandshake, Harness, OverMemory, OverQuic, Peer, node, until, with_timeout};
 
 // Runs each named function below as two tests, one over each transport.
 macro_rules! conformance {
@@ -38,7 +37,7 @@ conformance! {
     large_messages_pass_and_too_large_ones_do_not
     a_call_streams_its_answers
     a_slow_caller_slows_the_handler_and_delays_nobody_else
-    either_end_of_a_call_may_let_go
+    either_end_may_drop_a_call
     a_call_breaks_with_its_connection
     calls_beyond_the_bound_wait
     a_refused_hello_brings_nobody_up
@@ -74,7 +73,7 @@ async fn both_ends_learn_of_each_other_and_of_the_end(harness: impl Harness) {
     assert_eq!((&links[0].node, links[0].addr), (&b.node, b.addr));
     assert!(links[0].round_trip > Duration::ZERO);
 
-    soon("the close", b.transport.close()).await;
+    with_timeout("the close", b.transport.close()).await;
     assert_eq!(a.down("b").await, "leaving");
     b.down("a").await;
     assert!(a.transport.links().is_empty());
@@ -112,7 +111,7 @@ async fn large_messages_pass_and_too_large_ones_do_not(harness: impl Harness) {
 }
 
 async fn next_call(peer: &mut Peer<impl Transport>) -> Call {
-    soon("a call", peer.inbox.calls.recv()).await.unwrap()
+    with_timeout("a call", peer.inbox.calls.recv()).await.unwrap()
 }
 
 async fn a_call_streams_its_answers(harness: impl Harness) {
@@ -127,10 +126,10 @@ async fn a_call_streams_its_answers(harness: impl Harness) {
         }
     });
     for n in 0..200_usize {
-        let answer = soon("an answer", answers.recv()).await.unwrap().unwrap();
+        let answer = with_timeout("an answer", answers.recv()).await.unwrap().unwrap();
         assert!(answer == vec![n as u8; n * 997], "answer {n}");
     }
-    assert!(soon("the end", answers.recv()).await.is_none());
+    assert!(with_timeout("the end", answers.recv()).await.is_none());
 }
 
 async fn a_slow_caller_slows_the_handler_and_delays_nobody_else(harness: impl Harness) {
@@ -143,27 +142,27 @@ async fn a_slow_caller_slows_the_handler_and_delays_nobody_else(harness: impl Ha
         taken += 1;
         assert!(taken < 200, "nothing slows the handler");
     }
-    a.tells(&mut b, "a vote").await;
+    a.assert_delivers(&mut b, "a vote").await;
     drop(call);
     for _ in 0..taken {
-        soon("an answer", answers.recv()).await.unwrap().unwrap();
+        with_timeout("an answer", answers.recv()).await.unwrap().unwrap();
     }
-    assert!(soon("the end", answers.recv()).await.is_none());
+    assert!(with_timeout("the end", answers.recv()).await.is_none());
 }
 
 /// If the caller drops its receiver, the handler sees the call cancelled. If the handler drops the call, the caller sees a normal end.
-async fn either_end_of_a_call_may_let_go(harness: impl Harness) {
+async fn either_end_may_drop_a_call(harness: impl Harness) {
     let (a, mut b) = harness.connected("a", "b").await;
     let mut answers = a.transport.call(&b.node, Bytes::from_static(b"one")).await.unwrap();
     let call = next_call(&mut b).await;
     call.answers.send(Bytes::from_static(b"only")).await.unwrap();
-    assert_eq!(soon("an answer", answers.recv()).await.unwrap().unwrap(), "only");
+    assert_eq!(with_timeout("an answer", answers.recv()).await.unwrap().unwrap(), "only");
     drop(answers);
-    soon("the cancellation", call.answers.closed()).await;
+    with_timeout("the cancellation", call.answers.closed()).await;
 
     let mut answers = a.transport.call(&b.node, Bytes::from_static(b"two")).await.unwrap();
     drop(next_call(&mut b).await);
-    assert!(soon("the end", answers.recv()).await.is_none());
+    assert!(with_timeout("the end", answers.recv()).await.is_none());
 }
 
 async fn a_call_breaks_with_its_connection(harness: impl Harness) {
@@ -171,10 +170,10 @@ async fn a_call_breaks_with_its_connection(harness: impl Harness) {
     let mut answers = a.transport.call(&b.node, Bytes::from_static(b"long")).await.unwrap();
     let call = next_call(&mut b).await;
     b.transport.close().await;
-    let end = soon("the break", answers.recv()).await.unwrap();
+    let end = with_timeout("the break", answers.recv()).await.unwrap();
     assert!(matches!(end, Err(CallError::Broken(peer, _)) if peer == b.node));
-    assert!(soon("the end", answers.recv()).await.is_none());
-    soon("the cancellation", call.answers.closed()).await;
+    assert!(with_timeout("the end", answers.recv()).await.is_none());
+    with_timeout("the cancellation", call.answers.closed()).await;
 }
 
 async fn calls_beyond_the_bound_wait(harness: impl Harness) {
@@ -190,15 +189,15 @@ async fn calls_beyond_the_bound_wait(harness: impl Harness) {
     assert!(timeout(Duration::from_millis(200), &mut one_more).await.is_err());
     // Ending one call frees a slot for the call that waits.
     open.pop();
-    let _answers = soon("room", one_more).await.unwrap();
+    let _answers = with_timeout("room", one_more).await.unwrap();
     assert_eq!(next_call(&mut b).await.request, "more");
 }
 
 /// If one end refuses the other's hello, neither reports a connection, and both record the reason.
 async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     // b's hello is "go away to a". a refuses it, as every node from `start` would, with that text plus "? no" as the reason.
-    let rude = Arc::new(Words { says: "go away", refuses: "nothing" });
-    let (mut a, mut b) = (harness.start("a").await, harness.start_greeting("b", rude).await);
+    let rude = Arc::new(FixedHandshake { sends: "go away", refuses: "nothing" });
+    let (mut a, mut b) = (harness.start("a").await, harness.start_with_handshake("b", rude).await);
     b.transport.dial(a.addr);
     let refusal = a.refusal("go away to a? no").await;
     assert_eq!(refusal.node.as_ref(), Some(&b.node));
@@ -207,7 +206,7 @@ async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     a.transport.dial(b.addr);
     // A third, compatible node is the first whose connection is announced.
     let mut c = harness.start("c").await;
-    c.meets(&mut a).await;
+    c.connect(&mut a).await;
     assert!(b.inbox.events.try_recv().is_err());
     // Repeated refusals of the same peer for the same reason are recorded once.
     assert_eq!(a.transport.refusals().len(), 1, "one reason, however often it was tried");
@@ -222,8 +221,8 @@ async fn simultaneous_dials_end_with_one_connection(harness: impl Harness) {
         a.up(&b_name).await;
         b.up(&a_name).await;
         for n in 0..20 {
-            a.tells(&mut b, &n.to_string()).await;
-            b.tells(&mut a, &n.to_string()).await;
+            a.assert_delivers(&mut b, &n.to_string()).await;
+            b.assert_delivers(&mut a, &n.to_string()).await;
         }
         assert_eq!((a.transport.links().len(), b.transport.links().len()), (1, 1));
     }
@@ -239,14 +238,14 @@ async fn a_restarted_peer_is_dialled_again(harness: impl Harness) {
     assert_eq!(b.addr, former);
     b.up("a").await;
     a.up("b").await;
-    a.tells(&mut b, "again").await;
+    a.assert_delivers(&mut b, "again").await;
 }
 
 async fn a_forgotten_peer_is_not_dialled_again(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
     a.transport.forget(b.addr);
     // `forget` only stops further dials. The existing connection still works.
-    a.tells(&mut b, "it stands").await;
+    a.assert_delivers(&mut b, "it stands").await;
     b.transport.close().await;
     drop(b);
     a.down("b").await;
@@ -281,10 +280,10 @@ async fn gossip_goes_by_address_both_ways(harness: impl Harness) {
     // The largest payload of a UDP datagram.
     let large = Bytes::from(vec![b'g'; 65_507]);
     a.transport.gossip(b.addr, large.clone()).unwrap();
-    let (from, message) = soon("gossip", b.inbox.gossip.recv()).await.unwrap();
+    let (from, message) = with_timeout("gossip", b.inbox.gossip.recv()).await.unwrap();
     assert!(from == a.addr && message == large);
     b.transport.gossip(from, Bytes::from_static(b"answer")).unwrap();
-    let (from, message) = soon("gossip", a.inbox.gossip.recv()).await.unwrap();
+    let (from, message) = with_timeout("gossip", a.inbox.gossip.recv()).await.unwrap();
     assert_eq!((from, message), (b.addr, Bytes::from_static(b"answer")));
 }
 
@@ -293,7 +292,7 @@ async fn closing_sends_what_was_queued(harness: impl Harness) {
     for n in 0..500 {
         a.send(&b, format!("{n:>512}"));
     }
-    soon("the close", a.transport.close()).await;
+    with_timeout("the close", a.transport.close()).await;
     for n in 0..500 {
         assert_eq!(b.message("a").await, format!("{n:>512}"));
     }
@@ -319,7 +318,7 @@ async fn dialling_oneself_or_twice_does_no_harm(harness: impl Harness) {
     }
     a.up("b").await;
     b.up("a").await;
-    a.tells(&mut b, "x").await;
+    a.assert_delivers(&mut b, "x").await;
     assert_eq!(a.transport.links().len(), 1);
     assert!(a.transport.refusals().is_empty());
     let event: Result<Event, _> = a.inbox.events.try_recv();

@@ -33,13 +33,13 @@ pub(in crate::transport) fn node(name: &str) -> NodeId {
 }
 
 /// Awaits `work`, and fails the test if it takes too long. `what` names it in the message.
-pub(in crate::transport) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(in crate::transport) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
 }
 
 /// Polls for a condition that no event reports.
 pub(in crate::transport) async fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    soon(what, async {
+    with_timeout(what, async {
         loop {
             if let Some(found) = ask() {
                 return found;
@@ -51,25 +51,25 @@ pub(in crate::transport) async fn until<T>(what: &str, mut ask: impl FnMut() -> 
 }
 
 /// A handshake that sends a fixed hello, and refuses one given hello.
-pub(in crate::transport) struct Words {
-    pub(in crate::transport) says: &'static str,
+pub(in crate::transport) struct FixedHandshake {
+    pub(in crate::transport) sends: &'static str,
     pub(in crate::transport) refuses: &'static str,
 }
 
-impl Handshake for Words {
+impl Handshake for FixedHandshake {
     fn hello(&self, peer: &NodeId) -> Bytes {
-        format!("{} to {peer}", self.says).into()
+        format!("{} to {peer}", self.sends).into()
     }
 
     fn check(&self, _peer: &NodeId, hello: &[u8]) -> Result<(), String> {
-        let heard = String::from_utf8_lossy(hello);
-        if heard.starts_with(self.refuses) { Err(format!("{heard}? no")) } else { Ok(()) }
+        let received = String::from_utf8_lossy(hello);
+        if received.starts_with(self.refuses) { Err(format!("{received}? no")) } else { Ok(()) }
     }
 }
 
 /// The usual handshake of these tests: sends "hello", and refuses "go away".
-pub(in crate::transport) fn polite() -> Arc<dyn Handshake> {
-    Arc::new(Words { says: "hello", refuses: "go away" })
+pub(in crate::transport) fn default_handshake() -> Arc<dyn Handshake> {
+    Arc::new(FixedHandshake { sends: "hello", refuses: "go away" })
 }
 
 /// A node under test: its transport and its inbox.
@@ -86,7 +86,7 @@ impl<T: Transport> Peer<T> {
     }
 
     pub(in crate::transport) async fn event(&mut self) -> Event {
-        soon("an event", self.inbox.events.recv()).await.expect("the inbox is open")
+        with_timeout("an event", self.inbox.events.recv()).await.expect("the inbox is open")
     }
 
     /// Expects the next event to be that `peer` is connected. Returns its hello.
@@ -118,19 +118,19 @@ impl<T: Transport> Peer<T> {
     }
 
     /// Dials `other`, and waits until both ends are up.
-    pub(in crate::transport) async fn meets(&mut self, other: &mut Self) {
-        self.meets_at(other.addr, other).await;
+    pub(in crate::transport) async fn connect(&mut self, other: &mut Self) {
+        self.connect_at(other.addr, other).await;
     }
 
-    /// Like `meets`, but dials `addr` instead of `other`'s own address.
-    pub(in crate::transport) async fn meets_at(&mut self, addr: SocketAddr, other: &mut Self) {
+    /// Like `connect`, but dials `addr` instead of `other`'s own address.
+    pub(in crate::transport) async fn connect_at(&mut self, addr: SocketAddr, other: &mut Self) {
         self.transport.dial(addr);
         self.up(other.node.as_str()).await;
         other.up(self.node.as_str()).await;
     }
 
     /// Sends a message, and expects it to be the next event in `other`'s inbox.
-    pub(in crate::transport) async fn tells(&self, other: &mut Self, message: &str) {
+    pub(in crate::transport) async fn assert_delivers(&self, other: &mut Self, message: &str) {
         self.send(other, message.to_owned());
         assert_eq!(other.message(self.node.as_str()).await, message);
     }
@@ -145,24 +145,24 @@ impl<T: Transport> Peer<T> {
 /// Makes nodes of one cluster; a node started under a former name listens where that one did.
 pub(in crate::transport) trait Harness: Default {
     /// The transport under test.
-    type Door: Transport;
+    type UnderTest: Transport;
 
     /// Starts a node with this handshake.
-    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<Self::Door>;
+    async fn start_with_handshake(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<Self::UnderTest>;
 
-    async fn start(&self, name: &str) -> Peer<Self::Door> {
-        self.start_greeting(name, polite()).await
+    async fn start(&self, name: &str) -> Peer<Self::UnderTest> {
+        self.start_with_handshake(name, default_handshake()).await
     }
 
     /// Starts a second node with the name of a running one, at another address.
-    async fn twin(&self, name: &str) -> Peer<Self::Door> {
+    async fn twin(&self, name: &str) -> Peer<Self::UnderTest> {
         self.start(name).await
     }
 
     /// Two nodes with a connection between them.
-    async fn connected(&self, a: &str, b: &str) -> (Peer<Self::Door>, Peer<Self::Door>) {
+    async fn connected(&self, a: &str, b: &str) -> (Peer<Self::UnderTest>, Peer<Self::UnderTest>) {
         let (mut a, mut b) = (self.start(a).await, self.start(b).await);
-        a.meets(&mut b).await;
+        a.connect(&mut b).await;
         (a, b)
     }
 }
@@ -176,9 +176,9 @@ impl Default for OverMemory {
 }
 
 impl Harness for OverMemory {
-    type Door = MemoryTransport;
+    type UnderTest = MemoryTransport;
 
-    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<MemoryTransport> {
+    async fn start_with_handshake(&self, name: &str, handshake: Arc<dyn Handshake>) -> Peer<MemoryTransport> {
         Peer::new(name, self.0.join(node(name), handshake))
     }
 }
@@ -215,11 +215,11 @@ impl Default for OverQuic {
 
 impl OverQuic {
     /// Writes a file that only its owner may read into the test's directory.
-    pub(in crate::transport) fn file(&self, name: &str, held: impl AsRef<[u8]>) -> PathBuf {
+    pub(in crate::transport) fn file(&self, name: &str, contents: impl AsRef<[u8]>) -> PathBuf {
         let path = self.dir.path().join(name);
         let mut options = std::fs::File::options();
         let file = options.create(true).truncate(true).write(true).mode(0o600).open(&path);
-        file.unwrap().write_all(held.as_ref()).unwrap();
+        file.unwrap().write_all(contents.as_ref()).unwrap();
         path
     }
 
@@ -232,7 +232,7 @@ impl OverQuic {
     }
 
     pub(in crate::transport) async fn start_with(&self, config: Config) -> QuicPeer {
-        self.listen(config, polite()).await
+        self.listen(config, default_handshake()).await
     }
 
     /// Starts a node, and retries while its port is taken: a former holder's socket closes a moment after its last connection.
@@ -248,9 +248,9 @@ impl OverQuic {
 }
 
 impl Harness for OverQuic {
-    type Door = QuicTransport;
+    type UnderTest = QuicTransport;
 
-    async fn start_greeting(&self, name: &str, handshake: Arc<dyn Handshake>) -> QuicPeer {
+    async fn start_with_handshake(&self, name: &str, handshake: Arc<dyn Handshake>) -> QuicPeer {
         self.listen(self.config(name), handshake).await
     }
 

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::super::memory::{Ending, Fate, Network, NetworkModel};
 use super::super::{Call, CallError, Event, Inbox, Lane, Transport};
-use super::{node, polite};
+use super::{default_handshake, node};
 use crate::types::NodeId;
 
 const IDLE: Duration = Duration::from_secs(3);
@@ -23,7 +23,7 @@ const MS: Duration = Duration::from_millis(1);
 /// A scripted fault model, which the test changes as it goes. Links time out after `IDLE`.
 /// A *message* is what `Transport::send` sends. A *packet* stands for all other traffic, such as that of dials and calls.
 #[derive(Default)]
-struct Told {
+struct ScriptedModel {
     /// What becomes of the next messages, in order.
     fates: Mutex<VecDeque<Fate>>,
     /// Directions that nothing passes.
@@ -32,13 +32,13 @@ struct Told {
     delay: Mutex<Duration>,
 }
 
-impl Told {
+impl ScriptedModel {
     fn passes(&self, from: &NodeId, to: &NodeId) -> bool {
         !self.cut.lock().contains(&(from.as_str(), to.as_str()))
     }
 }
 
-impl NetworkModel for Told {
+impl NetworkModel for ScriptedModel {
     fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> Fate {
         if !self.passes(from, to) {
             return Fate::Lost;
@@ -66,7 +66,7 @@ struct Machine {
 impl Machine {
     fn new(network: &Arc<Network>, name: &str) -> Self {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        let (transport, inbox) = runtime.block_on(async { network.join(node(name), polite()) });
+        let (transport, inbox) = runtime.block_on(async { network.join(node(name), default_handshake()) });
         Self { runtime, node: node(name), transport, inbox }
     }
 
@@ -89,7 +89,7 @@ impl Machine {
 }
 
 /// Lets time pass on these machines, in turns of a millisecond.
-fn pass(machines: &mut [&mut Machine], time: Duration) {
+fn advance(machines: &mut [&mut Machine], time: Duration) {
     for _ in 0..time.as_millis() {
         for machine in &mut *machines {
             machine.runtime.block_on(async { sleep(MS).await });
@@ -98,14 +98,14 @@ fn pass(machines: &mut [&mut Machine], time: Duration) {
 }
 
 /// The fault model, the network, and the connected nodes a and b.
-fn connected() -> (Arc<Told>, Arc<Network>, Machine, Machine) {
-    let told = Arc::new(Told::default());
-    let network = Network::under(Arc::clone(&told) as Arc<dyn NetworkModel>);
+fn connected() -> (Arc<ScriptedModel>, Arc<Network>, Machine, Machine) {
+    let model = Arc::new(ScriptedModel::default());
+    let network = Network::under(Arc::clone(&model) as Arc<dyn NetworkModel>);
     let (mut a, mut b) = (Machine::new(&network, "a"), Machine::new(&network, "b"));
     dial(&a, &b);
-    pass(&mut [&mut a, &mut b], 5 * MS);
+    advance(&mut [&mut a, &mut b], 5 * MS);
     assert_eq!((a.events(), b.events()), (vec!["b up".to_owned()], vec!["a up".to_owned()]));
-    (told, network, a, b)
+    (model, network, a, b)
 }
 
 fn dial(from: &Machine, to: &Machine) {
@@ -115,7 +115,7 @@ fn dial(from: &Machine, to: &Machine) {
 
 #[test]
 fn messages_are_delayed_reordered_doubled_and_lost() {
-    let (told, _network, mut a, mut b) = connected();
+    let (model, _network, mut a, mut b) = connected();
     let ms = |n| Duration::from_millis(n);
     let fates = [
         Fate::Arrives(ms(20)),
@@ -125,14 +125,14 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
         Fate::Arrives(ms(10)),
         Fate::Arrives(Duration::ZERO),
     ];
-    told.fates.lock().extend(fates);
+    model.fates.lock().extend(fates);
     for n in 0..6 {
         a.transport.send(&b.node, Bytes::from(n.to_string())).unwrap();
     }
     // By delay, the messages arrive in this order: 5, 3, then 1 and 4, 0, and the second copy of 3. Message 2 is lost.
     let mut heard = Vec::new();
     for _ in 0..7 {
-        pass(&mut [&mut a, &mut b], ms(5));
+        advance(&mut [&mut a, &mut b], ms(5));
         heard.push(b.events().join(" "));
     }
     // One entry for every 5 ms. A message that is due exactly at the end of one shows in the next.
@@ -141,16 +141,16 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
 
 #[test]
 fn equal_delays_keep_the_order_and_closing_delivers_what_was_queued() {
-    let (told, _network, mut a, mut b) = connected();
-    *told.delay.lock() = Duration::from_millis(40);
+    let (model, _network, mut a, mut b) = connected();
+    *model.delay.lock() = Duration::from_millis(40);
     for n in 0..100 {
         a.transport.send(&b.node, Bytes::from(n.to_string())).unwrap();
     }
     let transport = Arc::clone(&a.transport);
     let closing = a.runtime.spawn(async move { transport.close().await });
-    pass(&mut [&mut a, &mut b], 30 * MS);
+    advance(&mut [&mut a, &mut b], 30 * MS);
     assert_eq!(b.events(), Vec::<String>::new());
-    pass(&mut [&mut a, &mut b], 20 * MS);
+    advance(&mut [&mut a, &mut b], 20 * MS);
     a.done(closing);
     let mut heard = b.events();
     assert_eq!(heard.pop().unwrap(), "a down: leaving");
@@ -161,23 +161,23 @@ fn equal_delays_keep_the_order_and_closing_delivers_what_was_queued() {
 /// once the cut is over.
 #[test]
 fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
-    let (told, _network, mut a, mut b) = connected();
-    told.cut.lock().push(("a", "b"));
+    let (model, _network, mut a, mut b) = connected();
+    model.cut.lock().push(("a", "b"));
     a.transport.send(&b.node, Bytes::from_static(b"lost")).unwrap();
     b.transport.send(&a.node, Bytes::from_static(b"heard")).unwrap();
-    pass(&mut [&mut a, &mut b], IDLE - 800 * MS);
+    advance(&mut [&mut a, &mut b], IDLE - 800 * MS);
     assert_eq!((a.events(), b.events()), (vec!["heard".to_owned()], vec![]));
-    pass(&mut [&mut a, &mut b], 900 * MS);
+    advance(&mut [&mut a, &mut b], 900 * MS);
     assert_eq!(
         (a.events(), b.events()),
         (vec!["b down: it is silent".to_owned()], vec!["a down: it is silent".into()])
     );
     // A new link needs both directions, whichever node dials.
     dial(&b, &a);
-    pass(&mut [&mut a, &mut b], 4 * IDLE);
+    advance(&mut [&mut a, &mut b], 4 * IDLE);
     assert_eq!((a.events(), b.events()), (vec![], vec![]));
-    told.cut.lock().clear();
-    pass(&mut [&mut a, &mut b], IDLE);
+    model.cut.lock().clear();
+    advance(&mut [&mut a, &mut b], IDLE);
     assert_eq!((a.events(), b.events()), (vec!["b up".to_owned()], vec!["a up".to_owned()]));
 }
 
@@ -185,10 +185,10 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
 fn a_paused_machine_times_out_and_answers_no_dial() {
     let (_told, _network, mut a, mut b) = connected();
     // Only a is ticked, so b is paused.
-    pass(&mut [&mut a], 2 * IDLE);
+    advance(&mut [&mut a], 2 * IDLE);
     assert_eq!(a.events(), ["b down: it is silent"]);
     assert_eq!(b.events(), Vec::<String>::new());
-    pass(&mut [&mut a, &mut b], IDLE);
+    advance(&mut [&mut a, &mut b], IDLE);
     assert_eq!(a.events(), ["b up"]);
     assert_eq!(b.events(), ["a down: it is silent", "a up"]);
 }
@@ -198,33 +198,33 @@ fn a_paused_machine_times_out_and_answers_no_dial() {
 #[test]
 fn a_killed_node_is_missed_at_once_or_after_a_while_and_its_successor_is_welcome() {
     for ending in [Ending::Reset, Ending::Silent] {
-        let (told, network, mut a, mut b) = connected();
-        *told.delay.lock() = 10 * MS;
+        let (model, network, mut a, mut b) = connected();
+        *model.delay.lock() = 10 * MS;
         let addr = b.transport.local_addr();
         b.transport.send(&a.node, Bytes::from_static(b"on its way")).unwrap();
-        pass(&mut [&mut a, &mut b], 2 * MS);
+        advance(&mut [&mut a, &mut b], 2 * MS);
         // No time passes between this message and the kill, so it never leaves b.
         b.transport.send(&a.node, Bytes::from_static(b"never sent")).unwrap();
         network.kill(&b.node, ending);
         drop(b);
-        pass(&mut [&mut a], 20 * MS);
+        advance(&mut [&mut a], 20 * MS);
         let at_once = vec!["b down: its process is gone".to_owned()];
         assert_eq!(a.events(), if ending == Ending::Reset { at_once } else { vec!["on its way".to_owned()] });
         if ending == Ending::Silent {
             assert!(a.transport.send(&node("b"), Bytes::from_static(b"in vain")).is_ok());
-            pass(&mut [&mut a], IDLE);
+            advance(&mut [&mut a], IDLE);
             assert_eq!(a.events(), ["b down: it is silent"]);
         }
         let mut b = Machine::new(&network, "b");
         assert_eq!(b.transport.local_addr(), addr);
-        pass(&mut [&mut a, &mut b], 500 * MS);
+        advance(&mut [&mut a, &mut b], 500 * MS);
         assert_eq!((a.events(), b.events()), (vec!["b up".to_owned()], vec!["a up".to_owned()]));
         network.kill(&b.node, Ending::Silent);
         drop(b);
         // This time b restarts before a has noticed the kill, so the new connection replaces the old one.
         let mut b = Machine::new(&network, "b");
         dial(&b, &a);
-        pass(&mut [&mut a, &mut b], 500 * MS);
+        advance(&mut [&mut a, &mut b], 500 * MS);
         let replaced = "b down: a newer connection took its place".to_owned();
         assert_eq!((a.events(), b.events()), (vec![replaced, "b up".to_owned()], vec!["a up".to_owned()]));
     }
@@ -236,26 +236,26 @@ type Answers = mpsc::Receiver<Result<Bytes, CallError>>;
 fn call(a: &mut Machine, b: &mut Machine) -> (Answers, Call) {
     let (transport, to) = (Arc::clone(&a.transport), b.node.clone());
     let answers = a.runtime.spawn(async move { transport.call(&to, Bytes::from_static(b"tell")).await });
-    pass(&mut [a, b], 20 * MS);
+    advance(&mut [a, b], 20 * MS);
     (a.done(answers).unwrap(), b.inbox.calls.try_recv().unwrap())
 }
 
 /// The answers to a call are delayed by the network. A short cut loses none of them, and the call then ends normally.
 #[test]
 fn a_call_takes_its_time_and_outlasts_a_short_cut() {
-    let (told, _network, mut a, mut b) = connected();
-    *told.delay.lock() = 15 * MS;
+    let (model, _network, mut a, mut b) = connected();
+    *model.delay.lock() = 15 * MS;
     let (mut answers, call) = call(&mut a, &mut b);
     for n in ["1", "2", "3"] {
         call.answers.try_send(Bytes::from(n)).unwrap();
     }
     drop(call);
-    pass(&mut [&mut a, &mut b], 10 * MS);
+    advance(&mut [&mut a, &mut b], 10 * MS);
     assert!(answers.try_recv().is_err());
-    told.cut.lock().push(("b", "a"));
-    pass(&mut [&mut a, &mut b], 10 * MS);
-    told.cut.lock().clear();
-    pass(&mut [&mut a, &mut b], 300 * MS);
+    model.cut.lock().push(("b", "a"));
+    advance(&mut [&mut a, &mut b], 10 * MS);
+    model.cut.lock().clear();
+    advance(&mut [&mut a, &mut b], 300 * MS);
     for n in ["1", "2", "3"] {
         assert_eq!(answers.try_recv().unwrap().unwrap(), n);
     }
@@ -269,15 +269,15 @@ fn a_call_to_a_killed_node_breaks_and_never_ends_as_if_it_were_complete() {
         let (_told, network, mut a, mut b) = connected();
         let (mut answers, call) = call(&mut a, &mut b);
         call.answers.try_send(Bytes::from_static(b"half")).unwrap();
-        pass(&mut [&mut a, &mut b], 10 * MS);
+        advance(&mut [&mut a, &mut b], 10 * MS);
         network.kill(&b.node, ending);
         drop((b, call));
         assert_eq!(answers.try_recv().unwrap().unwrap(), "half");
-        pass(&mut [&mut a], 10 * MS);
+        advance(&mut [&mut a], 10 * MS);
         if ending == Ending::Silent {
             assert!(matches!(answers.try_recv(), Err(mpsc::error::TryRecvError::Empty)));
         }
-        pass(&mut [&mut a], IDLE);
+        advance(&mut [&mut a], IDLE);
         assert!(matches!(answers.try_recv().unwrap(), Err(CallError::Broken(..))));
     }
 }

@@ -1,9 +1,8 @@
 //! Tests that need real QUIC: which peers are admitted, the effect of garbage packets, how a restart looks to a peer, certificate files,
 //! and the limits on peers and handshakes.
 //!
-//! The helpers are from `transport::tests`. `a.meets(b)` dials and waits until both ends are connected. `a.tells(b, text)` sends a message
-//! and asserts that it arrives. `up` and `down` expect the next event to be that a peer has connected or disconnected. `refusal(words)`
-//! waits for a refused connection whose reason contains the words. `polite()` is the usual handshake, which sends "hello".
+//! The helpers are from `transport::tests`. `up` and `down` expect the next event to be that a peer has connected or disconnected.
+//! `refusal(words)` waits for a refused connection whose reason contains the words.
 
 mod handshakes;
 mod rotation;
@@ -20,7 +19,9 @@ use tokio::runtime::Runtime;
 use super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
-use crate::transport::tests::{Harness, OverQuic, QuicPeer, TEST_TIMEOUT, node, polite, soon, step_the_clock, until};
+use crate::transport::tests::{
+    Harness, OverQuic, QuicPeer, TEST_TIMEOUT, default_handshake, node, step_the_clock, until, with_timeout,
+};
 use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
 
 /// Settings for node `name`, with `key` as the shared secret in its key file.
@@ -31,7 +32,7 @@ fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
 
 impl QuicPeer {
     /// Begins a connection with this node's certificate, on which nothing is said.
-    fn connects_silently(&self, to: SocketAddr) -> quinn::Connecting {
+    fn connect_silently(&self, to: SocketAddr) -> quinn::Connecting {
         let shared = &self.transport.shared;
         shared.endpoint.connect_with(shared.client.read().clone(), to, "x").unwrap()
     }
@@ -48,7 +49,7 @@ async fn a_peer_with_another_key_is_refused_on_both_ends() {
     // Dialling in the other direction connects nothing either, while a node with the right key is admitted.
     a.transport.dial(b.addr);
     let mut c = harness.start("c").await;
-    c.meets(&mut a).await;
+    c.connect(&mut a).await;
     assert!(b.inbox.events.try_recv().is_err());
 }
 
@@ -57,16 +58,16 @@ async fn white_space_around_the_secret_does_not_matter_but_its_length_does() {
     let harness = OverQuic::default();
     let mut a = harness.start("a").await;
     let mut b = harness.start_with(with_key(&harness, "b", "  the secret of these tests\r\n\n")).await;
-    b.meets(&mut a).await;
+    b.connect(&mut a).await;
     let start = |key: String| {
         let config = with_key(&harness, "c", &key);
-        QuicTransport::start(config, polite()).map(drop).unwrap_err().to_string()
+        QuicTransport::start(config, default_handshake()).map(drop).unwrap_err().to_string()
     };
     // The padding to 40 bytes is white space, and does not count.
     assert!(start(format!("{:>40}", "fifteen bytes..")).contains("holds 15 bytes, too few"));
     assert!(start("x".repeat(4097)).contains("more than 4096 bytes"));
     let missing = Config { identity: tls::Identity::KeyFile("/nowhere/key".into()), ..harness.config("c") };
-    let error = QuicTransport::start(missing, polite()).map(drop).unwrap_err();
+    let error = QuicTransport::start(missing, default_handshake()).map(drop).unwrap_err();
     assert!(matches!(error, Error::Identity(tls::Error::Read { .. })), "{error}");
 }
 
@@ -75,8 +76,8 @@ async fn any_node_name_passes_through_a_certificate() {
     let harness = OverQuic::default();
     let longest = format!("Pod_1@x.{}", "Y".repeat(120));
     let (mut a, mut b) = harness.connected("a", &longest).await;
-    a.tells(&mut b, "x").await;
-    b.tells(&mut a, "y").await;
+    a.assert_delivers(&mut b, "x").await;
+    b.assert_delivers(&mut a, "y").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,8 +93,8 @@ async fn noise_on_the_port_does_nothing() {
             noise.send_to(&packet, a.addr).unwrap();
         }
     }
-    a.tells(&mut b, "x").await;
-    b.tells(&mut a, "y").await;
+    a.assert_delivers(&mut b, "x").await;
+    b.assert_delivers(&mut a, "y").await;
     assert!(a.transport.refusals().is_empty());
 }
 
@@ -119,8 +120,8 @@ async fn a_peer_that_says_nothing_is_closed() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
     let mut b = harness.start("b").await;
-    let silent = a.connects_silently(b.addr).await.unwrap();
-    let error = soon("the close", silent.closed()).await;
+    let silent = a.connect_silently(b.addr).await.unwrap();
+    let error = with_timeout("the close", silent.closed()).await;
     assert!(error.to_string().contains("no hello within"), "{error}");
     assert!(b.inbox.events.try_recv().is_err());
 }
@@ -131,9 +132,9 @@ fn runtime() -> Runtime {
 }
 
 /// Runs both runtimes alternately, a millisecond at a time, until the condition holds.
-fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
+fn run_until(runtimes: [&Runtime; 2], what: &str, condition: impl Fn() -> bool) {
     for _ in 0..TEST_TIMEOUT.as_millis() {
-        if is_so() {
+        if condition() {
             return;
         }
         for runtime in runtimes {
@@ -143,22 +144,24 @@ fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
     panic!("waited in vain for {what}");
 }
 
-/// Node b has a runtime of its own, `there`, so that it can be killed without closing its connection. `step_the_clock` advances the paused
-/// clock in small steps, so that it does not jump to a timeout.
+/// Node b has a runtime of its own, `peer_runtime`, so that it can be killed without closing its connection. `step_the_clock` advances the
+/// paused clock in small steps, so that it does not jump to a timeout.
 #[test]
 fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
     let harness = OverQuic::default();
-    let (here, there) = (runtime(), runtime());
-    let mut a = here.block_on(harness.start("a"));
-    let mut b = there.block_on(harness.start("b"));
-    here.block_on(async { a.transport.dial(b.addr) });
-    run_until([&here, &there], "a connection", || !a.inbox.events.is_empty() && !b.inbox.events.is_empty());
-    here.block_on(a.up("b"));
-    there.block_on(b.up("a"));
+    let (own_runtime, peer_runtime) = (runtime(), runtime());
+    let mut a = own_runtime.block_on(harness.start("a"));
+    let mut b = peer_runtime.block_on(harness.start("b"));
+    own_runtime.block_on(async { a.transport.dial(b.addr) });
+    run_until([&own_runtime, &peer_runtime], "a connection", || {
+        !a.inbox.events.is_empty() && !b.inbox.events.is_empty()
+    });
+    own_runtime.block_on(a.up("b"));
+    peer_runtime.block_on(b.up("a"));
     // With its runtime gone, the node sends nothing more.
-    drop(there);
+    drop(peer_runtime);
     drop(b);
-    here.block_on(async {
+    own_runtime.block_on(async {
         step_the_clock();
         let mut b = harness.start("b").await;
         assert_eq!(a.down("b").await, "it has restarted");
@@ -171,19 +174,21 @@ fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
 fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
     for (name, peer) in [("a", "b"), ("b", "a")] {
         let harness = OverQuic::default();
-        let (here, there) = (runtime(), runtime());
-        let mut stays = here.block_on(harness.start(name));
-        let mut dies = there.block_on(harness.start(peer));
-        there.block_on(async { dies.transport.dial(stays.addr) });
-        run_until([&here, &there], "a connection", || !stays.inbox.events.is_empty() && !dies.inbox.events.is_empty());
-        there.block_on(dies.up(name));
-        here.block_on(stays.up(peer));
+        let (own_runtime, peer_runtime) = (runtime(), runtime());
+        let mut stays = own_runtime.block_on(harness.start(name));
+        let mut dies = peer_runtime.block_on(harness.start(peer));
+        peer_runtime.block_on(async { dies.transport.dial(stays.addr) });
+        run_until([&own_runtime, &peer_runtime], "a connection", || {
+            !stays.inbox.events.is_empty() && !dies.inbox.events.is_empty()
+        });
+        peer_runtime.block_on(dies.up(name));
+        own_runtime.block_on(stays.up(peer));
         // Send more than the inbox holds. The old connection's messages and its `Down` must still come before the new connection's `Up`.
         (0..2 * INBOX_EVENTS_MAX).for_each(|n| dies.send(&stays, format!("{n}")));
-        run_until([&here, &there], "a full inbox", || stays.inbox.events.len() == INBOX_EVENTS_MAX);
-        drop(there);
+        run_until([&own_runtime, &peer_runtime], "a full inbox", || stays.inbox.events.len() == INBOX_EVENTS_MAX);
+        drop(peer_runtime);
         drop(dies);
-        here.block_on(async {
+        own_runtime.block_on(async {
             step_the_clock();
             let mut back = harness.start(peer).await;
             back.transport.dial(stays.addr);
@@ -196,7 +201,7 @@ fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
             };
             assert!(matches!(down, Event::Down { .. }), "{down:?}");
             stays.up(peer).await;
-            back.tells(&mut stays, "x").await;
+            back.assert_delivers(&mut stays, "x").await;
         });
     }
 }
@@ -212,10 +217,10 @@ async fn a_dual_stack_socket_knows_itself_and_its_ipv4_peers() {
     let outcome = crate::transport::dialer::Connector::attempt(Arc::clone(&a.transport.shared), a_addr).await;
     assert_eq!(outcome, crate::transport::dialer::DialOutcome::Myself);
     a.transport.dial(a_addr);
-    a.meets(&mut b).await;
+    a.connect(&mut b).await;
     assert_eq!(a.transport.links()[0].addr, b.addr);
     b.transport.gossip(a_addr, Bytes::from_static(b"x")).unwrap();
-    assert_eq!(soon("gossip", a.inbox.gossip.recv()).await.unwrap().0, b.addr);
+    assert_eq!(with_timeout("gossip", a.inbox.gossip.recv()).await.unwrap().0, b.addr);
     assert!(a.transport.refusals().is_empty() && a.inbox.events.try_recv().is_err());
 }
 
@@ -271,14 +276,14 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     harness.file("a-ca.pem", "-----BEGIN CERTIFICATE-----\nnonsense\n");
     until("the trouble", || a.transport.trouble()).await;
     let mut c = harness.start_with(old.config(&harness, "c", "c", &old.pem)).await;
-    c.meets(&mut a).await;
+    c.connect(&mut a).await;
 
     // Once a trusts both CAs it admits b, and its existing connection to c survives the reload.
     harness.file("a-ca.pem", &both);
     until("the end of the trouble", || a.transport.trouble().is_none().then_some(())).await;
     b.transport.forget(a.addr);
-    b.meets(&mut a).await;
-    a.tells(&mut c, "what stood still stands").await;
+    b.connect(&mut a).await;
+    a.assert_delivers(&mut c, "what stood still stands").await;
     assert!(!matches!(a.inbox.events.try_recv(), Ok(Event::Down { .. })));
 }
 
@@ -286,7 +291,7 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
 async fn wrong_certificates_are_found_at_start() {
     let harness = OverQuic::default();
     let (ours, others) = (Authority::new(), Authority::new());
-    let error = |config: Config| match QuicTransport::start(config, polite()) {
+    let error = |config: Config| match QuicTransport::start(config, default_handshake()) {
         Err(Error::Identity(error)) => error,
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("it should not start"),
@@ -306,7 +311,7 @@ async fn a_port_that_is_taken_is_named() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
     let config = Config { listen: a.addr, ..harness.config("b") };
-    let error = QuicTransport::start(config, polite()).map(drop).unwrap_err().to_string();
+    let error = QuicTransport::start(config, default_handshake()).map(drop).unwrap_err().to_string();
     assert!(error.contains(&a.addr.to_string()), "{error}");
 }
 
@@ -316,11 +321,11 @@ async fn a_peer_over_the_limit_is_told_the_limit() {
     let harness = OverQuic::default();
     let (b, a) = harness.connected("b", "a").await;
     let connection = a.transport.shared.registry.get(&b.node).unwrap().connection.clone();
-    // Fill a's table of peers with dummy links that all share the connection to b. `obey` registers a link unconditionally.
+    // Fill a's table of peers with dummy links that all share the connection to b. `register_as_decided` registers a link unconditionally.
     for n in 1..PEERS_MAX {
         let other = node(&format!("n{n}"));
         let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop(), 1);
-        a.transport.shared.registry.obey(&Arc::new(link));
+        a.transport.shared.registry.register_as_decided(&Arc::new(link));
     }
     let c = harness.start("c").await;
     c.transport.dial(a.addr);
@@ -330,7 +335,7 @@ async fn a_peer_over_the_limit_is_told_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_connections_is_bounded_and_passes() {
+async fn a_flood_of_connections_is_bounded_and_others_still_connect() {
     const FLOOD: usize = 150;
     let harness = OverQuic::default();
     let a = harness.start("a").await;
@@ -338,7 +343,7 @@ async fn a_flood_of_connections_is_bounded_and_passes() {
     // Each connection shows a valid certificate but sends no hello, so its handshake stays in progress until it times out.
     let mut flood = tokio::task::JoinSet::new();
     for _ in 0..FLOOD {
-        let connecting = a.connects_silently(b.addr);
+        let connecting = a.connect_silently(b.addr);
         flood.spawn(async move { tokio::time::timeout(Duration::from_secs(2), connecting).await });
     }
     let mut open = Vec::new();
@@ -347,5 +352,5 @@ async fn a_flood_of_connections_is_bounded_and_passes() {
     }
     assert!(!open.is_empty() && open.len() <= HANDSHAKES_PER_HOST_MAX, "{} in progress", open.len());
     let mut c = harness.start("c").await;
-    c.meets(&mut b).await;
+    c.connect(&mut b).await;
 }

@@ -1,7 +1,7 @@
 //! Tests of key rotation: two nodes and a third that lags behind, with connections that stay open throughout.
 //!
 //! A key file has one secret per line. A node signs its own certificate with the first, and trusts certificates from all of them.
-//! `meets` connects two nodes, `tells` checks that a message arrives, and `refusal` waits for a refusal whose reason has the given words.
+//! `refusal` waits for a refused connection whose reason has the given words.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ async fn start(harness: &OverQuic, name: &str, keys: &[&str]) -> QuicPeer {
 
 impl QuicPeer {
     /// Switches the node to other keys, without a restart.
-    async fn turns_to(&self, harness: &OverQuic, keys: &[&str]) {
+    async fn rotate_keys(&self, harness: &OverQuic, keys: &[&str]) {
         let before = self.transport.identity_changes();
         harness.file(&format!("key of {}", self.node), format!("{}\n", keys.join("\n")));
         until("the change", || (self.transport.identity_changes() > before).then_some(())).await;
@@ -41,50 +41,50 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     let mut a = start(&harness, "a", &[OLD]).await;
     let mut b = start(&harness, "b", &[OLD]).await;
     let mut late = start(&harness, "late", &[OLD]).await;
-    a.meets(&mut b).await;
-    a.meets(&mut late).await;
+    a.connect(&mut b).await;
+    a.connect(&mut late).await;
 
     // First: `a` and `b` trust the new key, but still sign with the old one. They accept nodes that sign with either.
-    a.turns_to(&harness, &[OLD, NEW]).await;
-    b.turns_to(&harness, &[OLD, NEW]).await;
+    a.rotate_keys(&harness, &[OLD, NEW]).await;
+    b.rotate_keys(&harness, &[OLD, NEW]).await;
     for (name, keys) in [("guest", [OLD, NEW]), ("ghost", [NEW, OLD])] {
         let mut guest = start(&harness, name, &keys).await;
-        guest.meets(&mut a).await;
+        guest.connect(&mut a).await;
         guest.leaves(&mut a).await;
     }
     let mut old = start(&harness, "old", &[OLD]).await;
-    old.meets(&mut a).await;
+    old.connect(&mut a).await;
     old.leaves(&mut a).await;
 
     // Second: the new key signs. A node still on the old one keeps its connection, and cannot make another.
-    a.turns_to(&harness, &[NEW, OLD]).await;
-    b.turns_to(&harness, &[NEW, OLD]).await;
-    a.tells(&mut late, "still here").await;
-    late.tells(&mut a, "me too").await;
+    a.rotate_keys(&harness, &[NEW, OLD]).await;
+    b.rotate_keys(&harness, &[NEW, OLD]).await;
+    a.assert_delivers(&mut late, "still here").await;
+    late.assert_delivers(&mut a, "me too").await;
     let mut forgotten = start(&harness, "forgotten", &[OLD]).await;
     forgotten.transport.dial(a.addr);
     forgotten.refusal("key_file").await;
     assert!(forgotten.inbox.events.try_recv().is_err());
     // Once its key file has the new key too, it connects without a restart.
-    forgotten.turns_to(&harness, &[OLD, NEW]).await;
+    forgotten.rotate_keys(&harness, &[OLD, NEW]).await;
     forgotten.up("a").await;
     a.up("forgotten").await;
     forgotten.leaves(&mut a).await;
 
     // Third: the old key is removed. A node that signs with it is refused, even if it trusts the new one.
-    late.turns_to(&harness, &[NEW, OLD]).await;
+    late.rotate_keys(&harness, &[NEW, OLD]).await;
     for member in [&a, &b, &late] {
-        member.turns_to(&harness, &[NEW]).await;
+        member.rotate_keys(&harness, &[NEW]).await;
     }
     let stolen = start(&harness, "stolen", &[OLD, NEW]).await;
     stolen.transport.dial(b.addr);
     b.refusal("key_file").await;
-    b.meets(&mut late).await;
+    b.connect(&mut late).await;
 
     // The connections from the start have lasted through all three stages.
-    a.tells(&mut b, "never interrupted").await;
-    b.tells(&mut a, "nor I").await;
-    a.tells(&mut late, "nor we").await;
+    a.assert_delivers(&mut b, "never interrupted").await;
+    b.assert_delivers(&mut a, "nor I").await;
+    a.assert_delivers(&mut late, "nor we").await;
     for member in [&mut a, &mut b, &mut late] {
         assert!(!matches!(member.inbox.events.try_recv(), Ok(Event::Down { .. })), "{}", member.node);
     }
@@ -110,10 +110,10 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     trouble("cannot read").await;
     // Meanwhile the former key is in use.
     let mut b = start(&harness, "b", &[OLD]).await;
-    b.meets(&mut a).await;
+    b.connect(&mut a).await;
     assert_eq!(raw.identity_changes(), 0);
     harness.file("key of a", OLD);
     until("the end of the trouble", || raw.trouble().is_none().then_some(())).await;
-    a.turns_to(&harness, &[NEW, OLD]).await;
-    b.tells(&mut a, "still here").await;
+    a.rotate_keys(&harness, &[NEW, OLD]).await;
+    b.assert_delivers(&mut a, "still here").await;
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::transport::Transport as _;
-use crate::transport::tests::{Harness, OverQuic, QuicPeer, soon, until};
+use crate::transport::tests::{Harness, OverQuic, QuicPeer, until, with_timeout};
 
 /// 10 Mbit/s, as bytes per tick.
 const BYTES_PER_TICK: usize = 2_500;
@@ -45,11 +45,11 @@ impl SlowLink {
             let (bytes, caller) = near_in.recv_from(&mut packet).await.unwrap();
             near_in.connect(caller).await.unwrap();
             let _ = to_node.try_send(packet[..bytes].to_vec());
-            tokio::spawn(take_in(far_in, to_caller));
-            take_in(near_in, to_node).await;
+            tokio::spawn(receive_packets(far_in, to_caller));
+            receive_packets(near_in, to_node).await;
         });
-        tokio::spawn(pass_on(from_caller, far, there));
-        tokio::spawn(pass_on(from_node, near, Arc::clone(&returned)));
+        tokio::spawn(forward_packets(from_caller, far, there));
+        tokio::spawn(forward_packets(from_node, near, Arc::clone(&returned)));
         Self { addr, returned }
     }
 
@@ -59,7 +59,7 @@ impl SlowLink {
 }
 
 /// Puts the packets that arrive at the socket into the router's queue.
-async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
+async fn receive_packets(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
     let mut packet = vec![0; DATAGRAM_BYTES_MAX];
     while !router.is_closed() {
         if let Ok(bytes) = socket.recv(&mut packet).await {
@@ -70,7 +70,7 @@ async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
 }
 
 /// Sends the queued packets at the link's speed, and counts their bytes in `passed`.
-async fn pass_on(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, passed: Arc<AtomicUsize>) {
+async fn forward_packets(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, passed: Arc<AtomicUsize>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut credit = 0;
@@ -92,7 +92,7 @@ const ANSWER_BYTES: usize = 1024 * 1024;
 async fn ask_for_bulk(a: &QuicPeer, b: &mut QuicPeer) {
     for _ in 0..CALLS {
         let mut answers = a.transport.call(&b.node, Bytes::from_static(b"bulk")).await.unwrap();
-        let call = soon("a call", b.inbox.calls.recv()).await.unwrap();
+        let call = with_timeout("a call", b.inbox.calls.recv()).await.unwrap();
         let answer = Bytes::from(vec![7; ANSWER_BYTES]);
         tokio::spawn(async move { while call.answers.send(answer.clone()).await.is_ok() {} });
         tokio::spawn(async move { while matches!(answers.recv().await, Some(Ok(_))) {} });
@@ -109,21 +109,21 @@ async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     let harness = OverQuic::default();
     let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
     let link = SlowLink::to(b.addr).await;
-    a.meets_at(link.addr, &mut b).await;
+    a.connect_at(link.addr, &mut b).await;
     ask_for_bulk(&a, &mut b).await;
     until("bulk", || (link.returned() > ANSWER_BYTES).then_some(())).await;
-    // Delay is measured in the bytes that cross the link meanwhile. `tells` sends a message and waits until it has arrived.
+    // Delay is measured in the bytes that cross the link meanwhile. `assert_delivers` sends a message and waits until it has arrived.
     for round in 0..10 {
         let before = link.returned();
-        b.tells(&mut a, "a vote").await;
+        b.assert_delivers(&mut a, "a vote").await;
         let passed = link.returned() - before;
         assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a vote");
 
         let before = link.returned();
         let mut answers = b.transport.call(&a.node, Bytes::from_static(b"small")).await.unwrap();
-        let call = soon("a call", a.inbox.calls.recv()).await.unwrap();
+        let call = with_timeout("a call", a.inbox.calls.recv()).await.unwrap();
         call.answers.send(call.request.clone()).await.unwrap();
-        assert_eq!(soon("an answer", answers.recv()).await.unwrap().unwrap(), "small");
+        assert_eq!(with_timeout("an answer", answers.recv()).await.unwrap().unwrap(), "small");
         let passed = link.returned() - before;
         assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a small call");
     }
