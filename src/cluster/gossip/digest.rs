@@ -38,7 +38,7 @@ const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 /// An empty list of updates.
-const NO_NEWS: u8 = 0;
+const NO_UPDATES: u8 = 0;
 
 /// A message with a digest.
 pub(super) struct DigestMessage<'a> {
@@ -47,7 +47,7 @@ pub(super) struct DigestMessage<'a> {
     /// Each node's id, and its whole entry as it is encoded.
     entries: Vec<(ChitchatId, Cow<'a, [u8]>)>,
     /// The encoded updates that follow the digest.
-    news: &'a [u8],
+    updates: &'a [u8],
 }
 
 /// Why a node is left out of a digest.
@@ -80,20 +80,20 @@ impl<'a> DigestMessage<'a> {
             entries.push((id, start.get(..start.len() - rest.len()).unwrap_or_default().into()));
         }
         if kind == SYN {
-            return Ok(Self { cluster: Some(String::deserialize(&mut rest)?), entries, news: &[NO_NEWS] });
+            return Ok(Self { cluster: Some(String::deserialize(&mut rest)?), entries, updates: &[NO_UPDATES] });
         }
-        Ok(Self { cluster: None, entries, news: rest })
+        Ok(Self { cluster: None, entries, updates: rest })
     }
 
     /// Removes the unknown nodes that have an invalid name or do not fit beside those that are `known`, and reports each to `left_out`.
-    pub(super) fn fit(
+    pub(super) fn drop_invalid_and_excess(
         &mut self,
         known: &BTreeMap<ChitchatId, NodeState>,
         mut left_out: impl FnMut(&str, OmissionCause),
     ) {
         let mut incarnations = known.len();
         self.entries.retain(|(id, _)| {
-            let unfit = match id {
+            let cause = match id {
                 id if known.contains_key(id) => return true,
                 id if NodeId::parse(&id.node_id).is_err() => OmissionCause::Name,
                 _ if incarnations >= INCARNATIONS_MAX => OmissionCause::TooMany,
@@ -102,13 +102,17 @@ impl<'a> DigestMessage<'a> {
                     return true;
                 }
             };
-            left_out(&id.node_id, unfit);
+            left_out(&id.node_id, cause);
             false
         });
     }
 
     /// Limits the exchange to the nodes `in_scope`. For all other nodes, the peer appears to know exactly what is `known` here.
-    pub(super) fn narrow(&mut self, known: &BTreeMap<ChitchatId, NodeState>, in_scope: impl Fn(&ChitchatId) -> bool) {
+    pub(super) fn limit_to_scope(
+        &mut self,
+        known: &BTreeMap<ChitchatId, NodeState>,
+        in_scope: impl Fn(&ChitchatId) -> bool,
+    ) {
         self.entries.retain(|(id, _)| in_scope(id));
         let others = known.iter().filter(|(id, _)| !in_scope(id));
         self.entries.extend(others.map(|(id, state)| (id.clone(), entry(id, state).into())));
@@ -117,14 +121,14 @@ impl<'a> DigestMessage<'a> {
     /// The message for chitchat: always a SYN-ACK.
     pub(super) fn into_message(self) -> anyhow::Result<ChitchatMessage> {
         let entries = self.entries.iter().map(|(_, entry)| &**entry);
-        ChitchatMessage::deserialize(&mut &syn_ack(entries, self.news)[..])
+        ChitchatMessage::deserialize(&mut &syn_ack(entries, self.updates)[..])
     }
 }
 
 /// The answer to a peer's SYN: a digest of what is `known` here.
 pub(super) fn answer<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>) -> Vec<u8> {
     let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
-    syn_ack(entries.iter().map(Vec::as_slice), &[NO_NEWS])
+    syn_ack(entries.iter().map(Vec::as_slice), &[NO_UPDATES])
 }
 
 /// Opens an exchange with what is `known` here.
@@ -143,8 +147,8 @@ fn entry(id: &ChitchatId, state: &NodeState) -> Vec<u8> {
     bytes
 }
 
-fn syn_ack<'a>(entries: impl Iterator<Item = &'a [u8]>, news: &[u8]) -> Vec<u8> {
-    with_digest(SYN_ACK, entries, news)
+fn syn_ack<'a>(entries: impl Iterator<Item = &'a [u8]>, updates: &[u8]) -> Vec<u8> {
+    with_digest(SYN_ACK, entries, updates)
 }
 
 /// A message of this `kind`: the head, the number of entries, the entries, and `rest`.
@@ -188,10 +192,12 @@ mod tests {
         message
     }
 
-    /// Calls `fit`, and returns the nodes that it left out, with the leading zeros of their names removed.
-    fn fitted(greeting: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, OmissionCause)> {
+    /// Calls `drop_invalid_and_excess`, and returns the nodes that it left out, with the leading zeros of their names removed.
+    fn omitted(parsed: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, OmissionCause)> {
         let mut left_out = Vec::new();
-        greeting.fit(known, |node, unfit| left_out.push((node.trim_start_matches('0').to_owned(), unfit)));
+        parsed.drop_invalid_and_excess(known, |node, cause| {
+            left_out.push((node.trim_start_matches('0').to_owned(), cause))
+        });
         left_out
     }
 
@@ -200,16 +206,16 @@ mod tests {
         for (nodes, generations) in [(0, 1), (1, 1), (100, 1), (PEERS_MAX + 1, 1), (PEERS_MAX + 1, 2)] {
             let known = known(nodes, generations);
             let answer = answer(known.iter());
-            // `+ 1`: the answer's `NO_NEWS` byte is part of what `REST_BYTES_MAX` covers.
+            // `+ 1`: the answer's `NO_UPDATES` byte is part of what `REST_BYTES_MAX` covers.
             assert!(answer.len() + REST_BYTES_MAX <= GOSSIP_BYTES_MAX + 1, "{nodes} nodes: {} bytes", answer.len());
             assert!(is_digest_message(&answer));
-            let mut greeting = DigestMessage::read(&answer).unwrap();
-            assert_eq!((greeting.entries.len(), &greeting.cluster), (known.len(), &None));
-            assert_eq!(fitted(&mut greeting, &Known::new()), []);
-            let message = greeting.into_message().unwrap();
+            let mut parsed = DigestMessage::read(&answer).unwrap();
+            assert_eq!((parsed.entries.len(), &parsed.cluster), (known.len(), &None));
+            assert_eq!(omitted(&mut parsed, &Known::new()), []);
+            let message = parsed.into_message().unwrap();
             assert!(matches!(message, ChitchatMessage::SynAck { .. }));
             // chitchat encodes the parsed message to the same bytes.
-            assert!(message.serialize_to_vec() == answer, "it says what it said");
+            assert!(message.serialize_to_vec() == answer, "the message is encoded as it was received");
         }
     }
 
@@ -218,9 +224,9 @@ mod tests {
         let known = known(3, 1);
         let syn = syn(&known, "blue");
         assert!(matches!(ChitchatMessage::deserialize(&mut &syn[..]), Ok(ChitchatMessage::Syn { .. })));
-        let greeting = DigestMessage::read(&syn).unwrap();
-        assert_eq!(greeting.cluster.as_deref(), Some("blue"));
-        assert_eq!(greeting.into_message().unwrap().serialize_to_vec(), answer(known.iter()));
+        let parsed = DigestMessage::read(&syn).unwrap();
+        assert_eq!(parsed.cluster.as_deref(), Some("blue"));
+        assert_eq!(parsed.into_message().unwrap().serialize_to_vec(), answer(known.iter()));
     }
 
     #[test]
@@ -234,9 +240,9 @@ mod tests {
 
         // The receiver is at the limit. It keeps the entry of node 7, which it knows, and leaves out the unknown node 5000.
         let bytes = syn(&Known::from([id(7, 1), id(5000, 0)].map(|id| (id, NodeState::for_test()))), "blue");
-        let mut greeting = DigestMessage::read(&bytes).unwrap();
-        assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), OmissionCause::TooMany)]);
-        assert_eq!(greeting.entries.len(), 1, "the other is known");
+        let mut parsed = DigestMessage::read(&bytes).unwrap();
+        assert_eq!(omitted(&mut parsed, &full), [("5000".to_owned(), OmissionCause::TooMany)]);
+        assert_eq!(parsed.entries.len(), 1, "the other is known");
     }
 
     #[test]
@@ -245,9 +251,9 @@ mod tests {
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         let bad = [long.as_str(), "a b", ""].map(|name| (ChitchatId::new(name, 1, address), NodeState::for_test()));
         let bytes = syn(&Known::from(bad), "blue");
-        let mut greeting = DigestMessage::read(&bytes).unwrap();
-        assert!(fitted(&mut greeting, &Known::new()).iter().all(|(_, unfit)| *unfit == OmissionCause::Name));
-        assert!(greeting.entries.is_empty());
+        let mut parsed = DigestMessage::read(&bytes).unwrap();
+        assert!(omitted(&mut parsed, &Known::new()).iter().all(|(_, cause)| *cause == OmissionCause::Name));
+        assert!(parsed.entries.is_empty());
     }
 
     proptest! {

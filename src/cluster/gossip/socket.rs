@@ -1,9 +1,9 @@
 //! Implements the socket interface of chitchat, the gossip library, on top of this program's own transport.
 //!
-//! Incoming digests (lists of the nodes that a peer knows) are checked and rewritten here before chitchat sees them; `digest.rs` says why.
-//! A *star* is how a large fleet gossips: observers talk only to voters, and only about a few nodes, the exchange's *scope* (`star.rs`).
+//! An exchange begins with a *SYN*, which carries the sender's *digest*: the list of the nodes that it knows. chitchat cannot answer a
+//! digest that is larger than a UDP datagram. So digests are answered, checked and rewritten here before chitchat sees them (`digest.rs`).
 //!
-//! An exchange begins with a *SYN*, which carries the sender's digest. Variables call a message with a digest a `greeting`.
+//! A large fleet gossips as a *star*: observers talk only to voters, and only about a few nodes, the exchange's *scope* (`star.rs`).
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use tokio::sync::{SetOnce, mpsc};
 use super::super::hello::CLUSTER_ID_BYTES_MAX;
 use super::PEERS_MAX;
 use super::digest::{self, DigestMessage, GOSSIP_BYTES_MAX, OmissionCause};
-use super::star::Star;
+use super::star::{ExchangeScope, Star};
 use crate::telemetry;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
@@ -37,7 +37,7 @@ enum Ignored {
 }
 
 /// The state that all gossip sockets of one node share. It outlives restarts of chitchat's server.
-pub(super) struct GossipLine {
+pub(super) struct GossipChannel {
     cluster_id: String,
     transport: Arc<dyn Transport>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
@@ -51,7 +51,7 @@ pub(super) struct GossipLine {
     malformed_counter: Counter,
 }
 
-impl GossipLine {
+impl GossipChannel {
     pub(super) fn new(
         cluster_id: String,
         transport: Arc<dyn Transport>,
@@ -78,9 +78,9 @@ impl GossipLine {
         *self.star.lock() = star;
     }
 
-    /// Sends a SYN over `link`, about the nodes of `scope`, or about all for `None`.
-    pub(super) fn greet(&self, link: &Link, scope: Option<&[NodeId]>, chitchat: &Chitchat) {
-        self.send_over(link.addr, digest::syn(known(chitchat, scope), &self.cluster_id));
+    /// Sends a SYN over `link`, about the nodes of `scope`.
+    pub(super) fn send_syn(&self, link: &Link, scope: &ExchangeScope, chitchat: &Chitchat) {
+        self.send_to_connection(link.addr, digest::syn(nodes_for_digest(chitchat, scope), &self.cluster_id));
     }
 
     /// Counts something that could not be read.
@@ -101,13 +101,14 @@ impl GossipLine {
         self.transport.links().into_iter().find(|link| link.node == name).map_or(to, |link| link.addr)
     }
 
-    /// Sends to an address that chitchat has named, which may be an advertised one. `send_over` takes a connection's own address.
-    fn send(&self, to: SocketAddr, message: Vec<u8>) {
+    /// Sends to an address that chitchat has named, which may be one that a node advertises instead of that of its connection.
+    fn send_to_advertised(&self, to: SocketAddr, message: Vec<u8>) {
         // In a star chitchat only answers, and that goes where the question came from.
-        self.send_over(if self.star.lock().is_some() { to } else { self.route(to) }, message);
+        let is_star = self.star.lock().is_some();
+        self.send_to_connection(if is_star { to } else { self.route(to) }, message);
     }
 
-    fn send_over(&self, to: SocketAddr, message: Vec<u8>) {
+    fn send_to_connection(&self, to: SocketAddr, message: Vec<u8>) {
         // Gossip is sent again and again, to everyone: what is lost here is of no consequence.
         if let Err(error) = self.transport.gossip(to, Bytes::from(message)) {
             tracing::trace!(%to, %error, "gossip not sent");
@@ -115,7 +116,7 @@ impl GossipLine {
     }
 
     /// Converts a received message into the form that `chitchat` is to see. `None` if it is to see nothing.
-    fn read(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
+    fn decode(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
         if bytes.len() > GOSSIP_BYTES_MAX {
             if self.should_log(Ignored::TooLarge, &from.to_string()) {
                 tracing::warn!(%from, bytes = bytes.len(), "gossip larger than {GOSSIP_BYTES_MAX} bytes, ignored");
@@ -123,12 +124,12 @@ impl GossipLine {
             self.count_malformed();
             return None;
         }
-        let read = if digest::is_digest_message(bytes) {
-            DigestMessage::read(bytes).and_then(|greeting| self.on_digest(from, greeting, chitchat))
+        let decoded = if digest::is_digest_message(bytes) {
+            DigestMessage::read(bytes).and_then(|message| self.on_digest(from, message, chitchat))
         } else {
             ChitchatMessage::deserialize(&mut &bytes[..]).map(Some)
         };
-        read.unwrap_or_else(|error| {
+        decoded.unwrap_or_else(|error| {
             tracing::debug!(%from, %error, "unreadable gossip, ignored");
             self.count_malformed();
             None
@@ -140,31 +141,38 @@ impl GossipLine {
     fn on_digest(
         &self,
         from: SocketAddr,
-        mut greeting: DigestMessage<'_>,
+        mut message: DigestMessage<'_>,
         chitchat: &Chitchat,
     ) -> anyhow::Result<Option<ChitchatMessage>> {
-        // `None` means all nodes. In a star, a sender that is no longer connected gets an empty scope.
-        let scope = self.star.lock().as_ref().and_then(|star| {
-            let link = self.transport.links().into_iter().find(|link| link.addr == from);
-            link.map_or(Some(Vec::new()), |link| star.scope(&link.node))
-        });
+        let scope = self.scope_for(from);
         // Only a SYN, the first message of an exchange, names its cluster.
-        if let Some(cluster) = &greeting.cluster {
+        if let Some(cluster) = &message.cluster {
             if *cluster != self.cluster_id {
                 self.log_other_cluster(from, cluster);
                 return Ok(None);
             }
-            self.send(from, digest::answer(known(chitchat, scope.as_deref())));
+            self.send_to_advertised(from, digest::answer(nodes_for_digest(chitchat, &scope)));
         }
         // Remove the nodes outside the scope, and those with invalid names or over the limit, so that chitchat never learns of them.
-        if let Some(scope) = &scope {
-            greeting.narrow(chitchat.node_states(), |id| is_among(id, scope));
+        if matches!(scope, ExchangeScope::Only(_)) {
+            message.limit_to_scope(chitchat.node_states(), |id| scope.includes(&id.node_id));
         }
-        greeting.fit(chitchat.node_states(), |node, unfit| match unfit {
+        message.drop_invalid_and_excess(chitchat.node_states(), |node, cause| match cause {
             OmissionCause::Name => self.count_malformed(),
             OmissionCause::TooMany => self.log_too_many(node),
         });
-        greeting.into_message().map(Some)
+        message.into_message().map(Some)
+    }
+
+    /// The nodes that an exchange with the peer at this address is about.
+    fn scope_for(&self, from: SocketAddr) -> ExchangeScope {
+        let star = self.star.lock();
+        let Some(star) = star.as_ref() else { return ExchangeScope::All };
+        match self.transport.links().into_iter().find(|link| link.addr == from) {
+            Some(link) => star.scope(&link.node),
+            // The peer has disconnected meanwhile.
+            None => ExchangeScope::Only(Vec::new()),
+        }
     }
 
     /// Whether to log this: true the first time only, and for a limited number of cases.
@@ -192,31 +200,27 @@ impl GossipLine {
     }
 }
 
-fn is_among(id: &ChitchatId, nodes: &[NodeId]) -> bool {
-    nodes.iter().any(|node| node.as_str() == &*id.node_id)
-}
-
-/// The nodes to list in a digest: those in `scope` (all for `None`) that chitchat is not about to delete.
-fn known<'a>(
+/// The nodes to list in a digest: those in `scope` that chitchat is not about to delete.
+fn nodes_for_digest<'a>(
     chitchat: &'a Chitchat,
-    scope: Option<&[NodeId]>,
+    scope: &ExchangeScope,
 ) -> impl Iterator<Item = (&'a ChitchatId, &'a NodeState)> {
-    let in_scope = move |id: &ChitchatId| scope.is_none_or(|scope| is_among(id, scope));
-    let forgotten: HashSet<_> = chitchat.scheduled_for_deletion_nodes().filter(|id| in_scope(id)).collect();
-    chitchat.node_states().iter().filter(move |(id, _)| in_scope(id) && !forgotten.contains(id))
+    let in_scope = move |id: &ChitchatId| scope.includes(&id.node_id);
+    let about_to_be_deleted: HashSet<_> = chitchat.scheduled_for_deletion_nodes().filter(|id| in_scope(id)).collect();
+    chitchat.node_states().iter().filter(move |(id, _)| in_scope(id) && !about_to_be_deleted.contains(id))
 }
 
-/// Opens a [`GossipLine`]'s socket for one run of chitchat.
+/// Opens a [`GossipChannel`]'s socket for one run of chitchat.
 pub(super) struct SocketOpener {
-    line: Arc<GossipLine>,
+    channel: Arc<GossipChannel>,
     chitchat: Arc<SetOnce<SharedChitchat>>,
 }
 
 type SharedChitchat = Arc<tokio::sync::Mutex<Chitchat>>;
 
 impl SocketOpener {
-    pub(super) fn new(line: Arc<GossipLine>) -> Self {
-        Self { line, chitchat: Arc::default() }
+    pub(super) fn new(channel: Arc<GossipChannel>) -> Self {
+        Self { channel, chitchat: Arc::default() }
     }
 
     /// Gives the socket the chitchat instance that it serves. The socket receives nothing until then.
@@ -229,12 +233,12 @@ impl SocketOpener {
 #[async_trait]
 impl chitchat::transport::Transport for SocketOpener {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
-        Ok(Box::new(GossipSocket { line: self.line.clone(), chitchat: self.chitchat.clone(), received: None }))
+        Ok(Box::new(GossipSocket { channel: self.channel.clone(), chitchat: self.chitchat.clone(), received: None }))
     }
 }
 
 struct GossipSocket {
-    line: Arc<GossipLine>,
+    channel: Arc<GossipChannel>,
     chitchat: Arc<SetOnce<SharedChitchat>>,
     /// A received message that is not decoded yet. It is kept here because chitchat may cancel its wait at any moment.
     received: Option<(SocketAddr, Bytes)>,
@@ -243,9 +247,9 @@ struct GossipSocket {
 #[async_trait]
 impl chitchat::transport::Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // In a star chitchat must not choose with whom to gossip, so its own SYNs are dropped. `greet` opens the exchanges instead.
-        if !matches!(message, ChitchatMessage::Syn { .. }) || self.line.star.lock().is_none() {
-            self.line.send(to, message.serialize_to_vec());
+        // In a star chitchat must not choose with whom to gossip, so its own SYNs are dropped. `send_syn` opens the exchanges instead.
+        if !matches!(message, ChitchatMessage::Syn { .. }) || self.channel.star.lock().is_none() {
+            self.channel.send_to_advertised(to, message.serialize_to_vec());
         }
         Ok(())
     }
@@ -254,7 +258,7 @@ impl chitchat::transport::Socket for GossipSocket {
         let chitchat = self.chitchat.wait().await;
         loop {
             if self.received.is_none() {
-                self.received = self.line.inbox.lock().await.recv().await;
+                self.received = self.channel.inbox.lock().await.recv().await;
             }
             if self.received.is_none() {
                 // The transport is closed, as it is while the node drains: nothing will come, and that is no error.
@@ -262,7 +266,7 @@ impl chitchat::transport::Socket for GossipSocket {
             }
             let chitchat = chitchat.lock().await;
             if let Some((from, bytes)) = self.received.take()
-                && let Some(message) = self.line.read(from, &bytes, &chitchat)
+                && let Some(message) = self.channel.decode(from, &bytes, &chitchat)
             {
                 return Ok((from, message));
             }

@@ -19,15 +19,33 @@ pub(super) struct Star {
     pub(super) voters: BTreeSet<NodeId>,
 }
 
+/// The nodes that an exchange of gossip is about.
+pub(super) enum ExchangeScope {
+    All,
+    Only(Vec<NodeId>),
+}
+
+impl ExchangeScope {
+    pub(super) fn includes(&self, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(nodes) => nodes.iter().any(|node| node.as_str() == name),
+        }
+    }
+}
+
 impl Star {
     /// Whether both this node and `peer` are voters.
     pub(super) fn is_among_voters(&self, peer: &NodeId) -> bool {
         self.voters.contains(&self.me) && self.voters.contains(peer)
     }
 
-    /// The nodes that an exchange with `peer` is about. None for all.
-    pub(super) fn scope(&self, peer: &NodeId) -> Option<Vec<NodeId>> {
-        (!self.is_among_voters(peer)).then(|| self.voters.iter().chain([&self.me, peer]).cloned().collect())
+    /// The nodes that an exchange with `peer` is about.
+    pub(super) fn scope(&self, peer: &NodeId) -> ExchangeScope {
+        if self.is_among_voters(peer) {
+            return ExchangeScope::All;
+        }
+        ExchangeScope::Only(self.voters.iter().chain([&self.me, peer]).cloned().collect())
     }
 
     /// The voter that this observer gossips with in the interval of this number, if any.

@@ -8,9 +8,9 @@ use super::*;
 use crate::types::NAME_BYTES_MAX;
 
 /// The number of simulated nodes: the most that fit beside the three real ones.
-const TOLD: usize = PEERS_MAX - 2;
+const FAKE_NODES: usize = PEERS_MAX - 2;
 /// How many are announced at a time, as if by nodes that know a part of the cluster.
-const TOLD_AT_ONCE: usize = 100;
+const FAKE_NODES_PER_MESSAGE: usize = 100;
 
 /// The encoded SYN of a node that knows the nodes `names`.
 fn syn(names: &[String]) -> Bytes {
@@ -32,11 +32,11 @@ fn syn(names: &[String]) -> Bytes {
 fn cards(names: &[String]) -> Bytes {
     let pairs = card(at(9), 1).pairs(false);
     let keys: Vec<_> = pairs.iter().zip(1..).map(|((key, value), version)| (*key, value.as_str(), version)).collect();
-    ack(&names.iter().flat_map(|name| news(name, at(9), &keys)).collect::<Vec<_>>())
+    ack(&names.iter().flat_map(|name| encode_node_delta(name, at(9), &keys)).collect::<Vec<_>>())
 }
 
 /// A node's settings with a slower gossip interval. The messages are large, and nodes that sent fifty a second would do nothing else.
-fn unhurried(name: &str, port: u16, seeds: &[&str]) -> Config {
+fn slow_gossip_config(name: &str, port: u16, seeds: &[&str]) -> Config {
     Config { interval: Duration::from_millis(300), ..config(name, at(port), 1, seeds) }
 }
 
@@ -46,21 +46,21 @@ fn unhurried(name: &str, port: u16, seeds: &[&str]) -> Config {
 async fn nodes_of_a_large_cluster_find_a_new_one() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
-    let a = start(&net, unhurried("a", 1, &[])).await;
-    let b = start(&net, unhurried("b", 2, &[&seed])).await;
+    let a = start(&net, slow_gossip_config("a", 1, &[])).await;
+    let b = start(&net, slow_gossip_config("b", 2, &[&seed])).await;
     all_hear_each_other(&[&a, &b]).await;
     // Names of the greatest length, which make the digests as large as possible.
-    let names: Vec<_> = (0..TOLD).map(|n| format!("{n:0>NAME_BYTES_MAX$}")).collect();
-    for some in names.chunks(TOLD_AT_ONCE) {
+    let names: Vec<_> = (0..FAKE_NODES).map(|n| format!("{n:0>NAME_BYTES_MAX$}")).collect();
+    for some in names.chunks(FAKE_NODES_PER_MESSAGE) {
         assert!(net.inject(at(2), at(1), syn(some)));
     }
 
     // A node that joins now must be found, and a change of its card must still spread.
-    let c = start(&net, unhurried("c", 3, &[&seed])).await;
+    let c = start(&net, slow_gossip_config("c", 3, &[&seed])).await;
     all_hear_each_other(&[&a, &b, &c]).await;
-    let said = GossipedState { open_shards: 7, ..card(at(3), 1) };
-    c.say(said.clone());
-    until(&b, |peers| peers.iter().any(|peer| peer.card == said)).await;
+    let published = GossipedState { open_shards: 7, ..card(at(3), 1) };
+    c.say(published.clone());
+    until(&b, |peers| peers.iter().any(|peer| peer.card == published)).await;
     assert_eq!([&a, &b, &c].map(|gossip| gossip.malformed()), [0; 3]);
 }
 
@@ -69,13 +69,13 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
 #[tokio::test(start_paused = true)]
 async fn dead_nodes_do_not_push_live_ones_over_the_limit() {
     let net = Arc::new(Net::default());
-    let a = start(&net, unhurried("a", 1, &[])).await;
+    let a = start(&net, slow_gossip_config("a", 1, &[])).await;
     let gone: Vec<_> = (0..PEERS_MAX).map(|n| format!("gone-{n}")).collect();
-    for some in gone.chunks(TOLD_AT_ONCE) {
+    for some in gone.chunks(FAKE_NODES_PER_MESSAGE) {
         assert!(net.inject(at(9), at(1), syn(some)) && net.inject(at(9), at(1), cards(some)));
     }
     until(&a, |peers| peers.len() == PEERS_MAX).await;
-    let _z = start(&net, unhurried("z", 2, &[&at(1).to_string()])).await;
+    let _z = start(&net, slow_gossip_config("z", 2, &[&at(1).to_string()])).await;
     let shown = until(&a, |peers| live(peers) == ["z"]).await;
     assert_eq!(shown.len(), PEERS_MAX);
 }

@@ -5,9 +5,11 @@
 //! to its stop. `Gossip::say` publishes a new card. An *ACK* is a message of chitchat that carries updates of cards; some tests encode
 //! damaged ones themselves.
 
+mod fake_network;
 mod large;
 mod older;
 
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,117 +20,18 @@ use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use self::fake_network::{FakeTransport, Net};
+use super::session::round_robin;
 use super::*;
 use crate::cluster::membership::fixtures::node;
 use crate::transport::memory::Network;
 use crate::transport::quic::{self, QuicTransport};
-use crate::transport::{CallError, Handshake, Inbox, Link, Refusal, SendError, tls};
+use crate::transport::{Handshake, Inbox, tls};
 use crate::types::{Ballot, Slot, StorageId};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-const INBOX_MESSAGES: usize = 256;
 /// What chitchat's messages begin with: its magic number in two bytes, and the version of its protocol.
 const HEAD: [u8; 3] = [0x53, 0xb0, 0];
-
-/// A fake network that records what is dialled and lets a test inject bytes. Two nodes are connected once one has dialled the other's
-/// address.
-#[derive(Default)]
-struct Net {
-    nodes: Mutex<HashMap<SocketAddr, Member>>,
-}
-
-struct Member {
-    node: NodeId,
-    dialled: BTreeSet<SocketAddr>,
-    inbox: mpsc::Sender<(SocketAddr, Bytes)>,
-    /// How many messages each address sent it.
-    from: HashMap<SocketAddr, usize>,
-}
-
-/// One node's `Transport` on the fake network.
-struct Port {
-    net: Arc<Net>,
-    addr: SocketAddr,
-}
-
-impl Net {
-    fn join(self: &Arc<Self>, node: &NodeId, addr: SocketAddr) -> (Arc<Port>, mpsc::Receiver<(SocketAddr, Bytes)>) {
-        let (inbox, receiver) = mpsc::channel(INBOX_MESSAGES);
-        let member = Member { node: node.clone(), dialled: BTreeSet::new(), inbox, from: HashMap::new() };
-        self.nodes.lock().insert(addr, member);
-        (Arc::new(Port { net: self.clone(), addr }), receiver)
-    }
-
-    fn leave(&self, addr: SocketAddr) {
-        self.nodes.lock().remove(&addr);
-    }
-
-    fn dialled(&self, addr: SocketAddr) -> Vec<SocketAddr> {
-        self.nodes.lock()[&addr].dialled.iter().copied().collect()
-    }
-
-    fn inject(&self, from: SocketAddr, to: SocketAddr, bytes: impl Into<Bytes>) -> bool {
-        let inbox = self.nodes.lock()[&to].inbox.clone();
-        inbox.try_send((from, bytes.into())).is_ok()
-    }
-
-    fn received(&self, from: SocketAddr, to: SocketAddr) -> usize {
-        self.nodes.lock()[&to].from.get(&from).copied().unwrap_or(0)
-    }
-}
-
-#[async_trait]
-impl Transport for Port {
-    fn local_addr(&self) -> SocketAddr {
-        self.addr
-    }
-
-    fn dial(&self, addr: SocketAddr) {
-        if let Some(me) = self.net.nodes.lock().get_mut(&self.addr) {
-            assert!(me.dialled.insert(addr), "{addr} is dialled already");
-        }
-    }
-
-    fn forget(&self, addr: SocketAddr) {
-        if let Some(me) = self.net.nodes.lock().get_mut(&self.addr) {
-            assert!(me.dialled.remove(&addr), "{addr} was not dialled");
-        }
-    }
-
-    fn send(&self, _to: &NodeId, _message: Bytes) -> Result<(), SendError> {
-        Err(SendError::NotConnected)
-    }
-
-    fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
-        if !self.links().iter().any(|link| link.addr == to) {
-            return Err(SendError::NotConnected);
-        }
-        let mut nodes = self.net.nodes.lock();
-        let member = nodes.get_mut(&to).ok_or(SendError::NotConnected)?;
-        *member.from.entry(self.addr).or_default() += 1;
-        member.inbox.try_send((self.addr, message)).map_err(|_| SendError::QueueFull)
-    }
-
-    async fn call(&self, to: &NodeId, _request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        Err(CallError::NotConnected(to.clone()))
-    }
-
-    fn links(&self) -> Vec<Link> {
-        let nodes = self.net.nodes.lock();
-        let Some(me) = nodes.get(&self.addr) else { return Vec::new() };
-        let others = nodes.iter().filter(|(addr, _)| **addr != self.addr);
-        others
-            .filter(|(addr, other)| me.dialled.contains(addr) || other.dialled.contains(&self.addr))
-            .map(|(addr, other)| Link { node: other.node.clone(), addr: *addr, round_trip: Duration::ZERO })
-            .collect()
-    }
-
-    fn refusals(&self) -> Vec<Refusal> {
-        Vec::new()
-    }
-
-    async fn close(&self) {}
-}
 
 /// The loopback address with this port.
 fn at(port: u16) -> SocketAddr {
@@ -223,10 +126,10 @@ async fn three_nodes_find_each_other_from_one_seed() {
     assert_eq!(net.dialled(at(3)), [at(1), at(2)]);
 
     // A changed card reaches both peers.
-    let said = GossipedState { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(at(2), 1) };
-    b.say(said.clone());
-    until(&a, |peers| peers.iter().any(|peer| peer.card == said)).await;
-    until(&c, |peers| peers.iter().any(|peer| peer.card == said)).await;
+    let published = GossipedState { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(at(2), 1) };
+    b.say(published.clone());
+    until(&a, |peers| peers.iter().any(|peer| peer.card == published)).await;
+    until(&c, |peers| peers.iter().any(|peer| peer.card == published)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,7 +145,7 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
     let _b = start(&net, config("b", at(2), 2, &[&seed])).await;
     let back = until(&a, |peers| live(peers) == ["b"] && peers[0].card.boot == 2).await;
     // The restarted b replaces its earlier incarnation, and is not listed twice.
-    assert_eq!(back.len(), 1, "one incarnation alone");
+    assert_eq!(back.len(), 1, "only one incarnation is listed");
 }
 
 /// Regression: a node that came back with an empty disk counted its boots from 1 again, and was taken for its earlier incarnation.
@@ -301,7 +204,7 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
     let net = Arc::new(Net::default());
     let (a, inbox) = net.join(&node("a"), at(1));
     let (b, _inbox) = net.join(&node("b"), at(2));
-    let line = GossipLine::new("blue".into(), a, inbox);
+    let line = GossipChannel::new("blue".into(), a, inbox);
     line.set_names([(at(22), node("b"))].into());
     assert_eq!(line.route(at(22)), at(22), "not connected yet");
     b.dial(at(1));
@@ -315,9 +218,9 @@ fn round_robin_reaches_every_node_once() {
     assert!(round_robin(Vec::<usize>::new(), 10, &mut turn).is_empty());
     // Each call picks up to `most` of 70 nodes, but at least one. After `turns` calls, every node was picked exactly once.
     for (most, turns) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
-        let mut told: Vec<_> = (0..turns).flat_map(|_| round_robin((0..70).collect(), most, &mut turn)).collect();
-        told.sort_unstable();
-        assert!(told.into_iter().eq(0..70), "{most} at once");
+        let mut picked: Vec<_> = (0..turns).flat_map(|_| round_robin((0..70).collect(), most, &mut turn)).collect();
+        picked.sort_unstable();
+        assert!(picked.into_iter().eq(0..70), "{most} at once");
     }
 }
 
@@ -388,7 +291,7 @@ async fn names_are_looked_up_again_as_they_change() {
     // Neither a failed lookup nor an empty result changes what is dialled.
     names.known.lock().clear();
     looked_up().await;
-    assert_eq!(dialled(), [at(3), at(4)], "a name server that is away moves nobody");
+    assert_eq!(dialled(), [at(3), at(4)], "a failed lookup keeps the dialled addresses");
     point_to(&[]);
     looked_up().await;
     assert_eq!(dialled(), [at(3), at(4)]);
@@ -442,9 +345,9 @@ async fn unreadable_gossip_does_no_harm() {
         tokio::task::yield_now().await;
     }
     // Gossip still works afterwards.
-    let said = GossipedState { open_shards: 77, ..card(at(2), 1) };
-    b.say(said.clone());
-    until(&a, |peers| live(peers) == ["b"] && peers[0].card == said).await;
+    let published = GossipedState { open_shards: 77, ..card(at(2), 1) };
+    b.say(published.clone());
+    until(&a, |peers| live(peers) == ["b"] && peers[0].card == published).await;
 }
 
 /// A *session* is one run of chitchat's server. If a message makes it panic, the node starts a new session, and cards flow in both
@@ -455,9 +358,9 @@ async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone()
 
     // This ACK claims a highest version that is below the version of its own key, which makes chitchat panic.
     assert!(net.inject(at(2), at(1), bad_ack("b", "open_shards", 1_000_009, 1_000_007)));
-    let said = GossipedState { open_shards: 78, ..card(at(1), 1) };
-    a.say(said.clone());
-    until(&b, |peers| live(peers) == ["a"] && peers[0].card == said).await;
+    let published = GossipedState { open_shards: 78, ..card(at(1), 1) };
+    a.say(published.clone());
+    until(&b, |peers| live(peers) == ["a"] && peers[0].card == published).await;
     b.say(GossipedState { lag_frames: 3, ..card(at(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.lag_frames == 3).await;
 }
@@ -480,7 +383,7 @@ async fn malformed_cards_are_ignored_until_they_are_well_formed() {
 
 /// The part of an ACK that describes a node: keys, their values and their versions. In chitchat's encoding, the tag 0 begins a node, 1 sets
 /// a key, and 2 sets the node's highest version.
-fn news(name: &str, address: SocketAddr, keys: &[(&str, &str, u64)]) -> Vec<u8> {
+fn encode_node_delta(name: &str, address: SocketAddr, keys: &[(&str, &str, u64)]) -> Vec<u8> {
     let mut ops = vec![0];
     ChitchatId::new(name, 1 << RESTART_BITS, address).serialize(&mut ops);
     [0_u64, 0].iter().for_each(|version| version.serialize(&mut ops));
@@ -503,16 +406,16 @@ fn ack(ops: &[u8]) -> Bytes {
 
 /// An ACK that sets `key` in the card of `name` to the text `bad` at `version`, and declares `max_version` as that node's highest version.
 fn bad_ack(name: &str, key: &str, version: u64, max_version: u64) -> Bytes {
-    let mut ops = news(name, at(2), &[(key, "bad", version)]);
+    let mut ops = encode_node_delta(name, at(2), &[(key, "bad", version)]);
     ops.push(2);
     max_version.serialize(&mut ops);
     ack(&ops)
 }
 
 /// A handshake that accepts every peer.
-struct Host;
+struct AcceptAll;
 
-impl Handshake for Host {
+impl Handshake for AcceptAll {
     fn hello(&self, _peer: &NodeId) -> Bytes {
         Bytes::new()
     }
@@ -526,7 +429,7 @@ impl Handshake for Host {
 async fn start_over_quic(name: &str, boot: u64, key: &Path, seeds: &[&str]) -> (Arc<Gossip>, Arc<QuicTransport>) {
     let identity = tls::Identity::KeyFile(key.to_owned());
     let quic = quic::Config::new(node(name), at(0), identity, [7; 32]);
-    let (transport, inbox) = QuicTransport::start(quic, Arc::new(Host)).unwrap();
+    let (transport, inbox) = QuicTransport::start(quic, Arc::new(AcceptAll)).unwrap();
     let config = config(name, transport.local_addr(), boot, seeds);
     let card = card(config.advertise, boot);
     (Gossip::start(config, transport.clone(), only_gossip(inbox), card).await.unwrap(), transport)
@@ -545,33 +448,35 @@ fn only_gossip(inbox: Inbox) -> mpsc::Receiver<(SocketAddr, Bytes)> {
 async fn nodes_find_each_other_over_quic_and_one_that_moved_is_found_again() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(key.path(), "a secret of more than thirty-two bytes, for everyone").unwrap();
-    let (a, a_door) = start_over_quic("a", 1, key.path(), &[]).await;
+    let (a, a_transport) = start_over_quic("a", 1, key.path(), &[]).await;
     // The one seed by name, as a pod would have it.
-    let seed = format!("localhost:{}", a_door.local_addr().port());
-    let (b, b_door) = start_over_quic("b", 1, key.path(), &[&seed]).await;
-    let (c, c_door) = start_over_quic("c", 1, key.path(), &[&seed]).await;
+    let seed = format!("localhost:{}", a_transport.local_addr().port());
+    let (b, b_transport) = start_over_quic("b", 1, key.path(), &[&seed]).await;
+    let (c, c_transport) = start_over_quic("c", 1, key.path(), &[&seed]).await;
     all_hear_each_other(&[&a, &b, &c]).await;
-    until_true(|| [&a_door, &b_door, &c_door].iter().all(|door| door.links().len() == 2)).await;
+    until_true(|| [&a_transport, &b_transport, &c_transport].iter().all(|transport| transport.links().len() == 2))
+        .await;
 
     b.leave().await;
     b.close().await;
-    b_door.close().await;
+    b_transport.close().await;
     until(&a, |peers| live(peers) == ["c"]).await;
     until(&c, |peers| live(peers) == ["a"]).await;
-    let (b, b_door) = start_over_quic("b", 2, key.path(), &[&seed]).await;
-    let moved = b_door.local_addr();
+    let (b, b_transport) = start_over_quic("b", 2, key.path(), &[&seed]).await;
+    let moved = b_transport.local_addr();
     for gossip in [&a, &c] {
         until(gossip, |peers| peers.iter().any(|peer| peer.live && peer.address == moved && peer.card.boot == 2)).await;
     }
     until(&b, |peers| live(peers) == ["a", "c"]).await;
-    until_true(|| [&a_door, &b_door, &c_door].iter().all(|door| door.links().len() == 2)).await;
+    until_true(|| [&a_transport, &b_transport, &c_transport].iter().all(|transport| transport.links().len() == 2))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
     let network = Network::new();
     let names = ["a", "b", "c"].map(node);
-    let doors = names.clone().map(|name| network.join(name, Arc::new(Host)));
+    let doors = names.clone().map(|name| network.join(name, Arc::new(AcceptAll)));
     let seed = doors[0].0.local_addr().to_string();
     let (mut gossips, mut transports) = (Vec::new(), Vec::new());
     for (name, (transport, inbox)) in names.iter().zip(doors) {
@@ -588,12 +493,12 @@ async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
     network.cut(&names[1], &names[2]);
     until(a, |peers| live(peers) == ["b"]).await;
     until(c, |peers| live(peers).is_empty()).await;
-    let said = GossipedState { open_shards: 9, ..card(transports[2].local_addr(), 1) };
-    c.say(said.clone());
+    let published = GossipedState { open_shards: 9, ..card(transports[2].local_addr(), 1) };
+    c.say(published.clone());
     network.heal(&names[0], &names[2]);
     network.heal(&names[1], &names[2]);
     for gossip in [a, b] {
-        until(gossip, |peers| peers.iter().any(|peer| peer.live && peer.card == said)).await;
+        until(gossip, |peers| peers.iter().any(|peer| peer.live && peer.card == published)).await;
     }
     until(c, |peers| live(peers) == ["a", "b"]).await;
 }

@@ -1,19 +1,21 @@
 //! Tests of gossip with a node of an earlier version, which leaves the whole exchange to chitchat, the gossip library.
 //! The current version rewrites chitchat's messages on their way in and out. Plain chitchat stands in for the older node.
 
+use chitchat::Chitchat;
+
 use super::*;
 
 /// A chitchat transport that hands out one socket, which passes messages on without rewriting them.
-struct Untouched(Mutex<Option<PlainSocket>>);
+struct PlainTransport(Mutex<Option<PlainSocket>>);
 
 /// A chitchat socket on the test network. `port` is the node's sending end.
 struct PlainSocket {
-    port: Arc<Port>,
+    port: Arc<FakeTransport>,
     inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
 }
 
 #[async_trait]
-impl chitchat::transport::Transport for Untouched {
+impl chitchat::transport::Transport for PlainTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
         Ok(Box::new(self.0.lock().take().unwrap()))
     }
@@ -59,23 +61,23 @@ async fn nodes_of_both_versions_learn_of_all_nodes() {
     };
     // `card` makes the state that a node gossips about itself. `false` means that the node is not leaving.
     let pairs = card(at(2), 1).pairs(false).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-    let untouched = Untouched(Mutex::new(Some(PlainSocket { port, inbox })));
-    let b = chitchat::spawn_chitchat(config, pairs, &untouched).await.unwrap();
+    let plain = PlainTransport(Mutex::new(Some(PlainSocket { port, inbox })));
+    let b = chitchat::spawn_chitchat(config, pairs, &plain).await.unwrap();
 
     // The current nodes learn of the older one, and of each other.
     until(&a, |peers| live(peers) == ["b", "c"]).await;
     until(&c, |peers| live(peers) == ["a", "b"]).await;
     // The other direction: c changes its state. b must come to see the new state, and all three nodes as alive.
-    let said = GossipedState { open_shards: 7, ..card(at(3), 1) };
-    c.say(said.clone());
-    let hears = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {
+    let published = GossipedState { open_shards: 7, ..card(at(3), 1) };
+    c.say(published.clone());
+    let has_seen_state = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {
         let chitchat = chitchat.lock().await;
         let of_c = chitchat.node_states().iter().find(|(id, _)| &*id.node_id == "c");
         let card = of_c.map(|(_, state)| GossipedState::read(state.key_values()));
-        card == Some(Ok(Some((said.clone(), false)))) && chitchat.live_nodes().count() == 3
+        card == Some(Ok(Some((published.clone(), false)))) && chitchat.live_nodes().count() == 3
     };
     let waiting = async {
-        while !hears(b.chitchat()).await {
+        while !has_seen_state(b.chitchat()).await {
             tokio::time::sleep(interval).await;
         }
     };
