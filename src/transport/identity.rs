@@ -28,6 +28,8 @@ pub const KEYS_MAX: usize = 8;
 /// Permissions that a file with a secret must not have: any access for others, and write access for the group. The
 /// group may read, because that is how Kubernetes hands secrets to a process that is not root.
 const FORBIDDEN_MODE: u32 = 0o027;
+/// The permissions of users who are neither the owner nor in the group.
+const OTHERS_MODE: u32 = 0o007;
 
 /// Where a node's certificate and the CA come from. All files are read again when they change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +65,7 @@ pub enum Error {
     #[error(
         "the {what} {} has mode {mode:04o}, by which {} may {}: it is a secret; `chmod 600` it, or 640 where this program \
          reads it as a member of its group",
-        path.display(), whom(*mode), does(*mode)
+        path.display(), exposed_to(*mode), exposed_access(*mode)
     )]
     Exposed {
         /// What it is for.
@@ -154,13 +156,14 @@ impl fmt::Display for Line {
 }
 
 /// For the error message: which users this file mode gives too much access.
-fn whom(mode: u32) -> &'static str {
-    if mode & 0o007 == 0 { "its group" } else { "everybody" }
+fn exposed_to(mode: u32) -> &'static str {
+    if mode & OTHERS_MODE == 0 { "its group" } else { "everybody" }
 }
 
-/// For the error message: what those users may do.
-fn does(mode: u32) -> &'static str {
-    if mode & 0o022 == 0 { "read it" } else { "change it" }
+/// For the error message: what the users that `exposed_to` names may do.
+fn exposed_access(mode: u32) -> &'static str {
+    let write_bit = if mode & OTHERS_MODE == 0 { 0o020 } else { 0o002 };
+    if mode & write_bit == 0 { "read it" } else { "change it" }
 }
 
 /// What an identity's files held at one moment; equal contents make equal configurations.
@@ -405,6 +408,7 @@ mod tests {
         for (mode, words) in [
             (0o644, "mode 0644, by which everybody may read it"),
             (0o604, "everybody may read it"),
+            (0o664, "everybody may read it"),
             (0o666, "everybody may change it"),
             (0o602, "everybody may change it"),
             (0o660, "its group may change it"),
