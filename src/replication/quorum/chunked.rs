@@ -95,7 +95,7 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
     for at in (0..whole.len()).step_by(CHUNK_BYTES) {
         let end = whole.len().min(at + CHUNK_BYTES);
         let chunk = MessageChunk { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
-        match tokio::time::timeout(CHUNK_TIMEOUT, hand_over(&chunk, to, transport)).await?? {
+        match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(&chunk, to, transport)).await?? {
             Answer::Done => {}
             // The peer may be too old to know chunks.
             _ if at == 0 => return Ok(transport.send(to, whole)?),
@@ -105,7 +105,7 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
     Ok(())
 }
 
-async fn hand_over(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
+async fn send_chunk(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
     let mut answers = transport.call(to, wire::encode(chunk)?).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }

@@ -1,5 +1,5 @@
 //! A helper task that saves the clock offset (cluster time minus date) whenever it changes. See
-//! `store/manager/time.rs`.
+//! `store/store/time.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::store::Store;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs until the driver ends.
-pub(super) async fn save(manager: Arc<Store>, mut clock_offsets: watch::Receiver<ClockOffset>) {
+pub(super) async fn save(store: Arc<Store>, mut clock_offsets: watch::Receiver<ClockOffset>) {
     while clock_offsets.changed().await.is_ok() {
-        let (manager, clock_offset) = (Arc::clone(&manager), *clock_offsets.borrow_and_update());
-        if let Ok(Err(error)) = blocking::spawn(move || manager.save_clock_offset(clock_offset)).await {
+        let (store, clock_offset) = (Arc::clone(&store), *clock_offsets.borrow_and_update());
+        if let Ok(Err(error)) = blocking::spawn(move || store.save_clock_offset(clock_offset)).await {
             tracing::warn!(%error, "the cluster's clock offset is saved later");
             tokio::time::sleep(TRY_AGAIN_AFTER).await;
             clock_offsets.mark_changed();

@@ -32,7 +32,7 @@ pub(super) struct UsedCopy {
     /// followed.
     pub(super) is_complete: bool,
     /// The shard was used since the last check for unused copies.
-    pub(super) is_used: AtomicBool,
+    pub(super) recently_used: AtomicBool,
 }
 
 /// What a peer follows.
@@ -51,22 +51,22 @@ pub(super) struct Copies {
     pub(super) expected: RwLock<Option<Membership>>,
     /// This node replicates every shard.
     replicates_all: AtomicBool,
-    /// This node is caught up: it has compared rows with enough peers that none of the shards it replicates lacks
-    /// anything.
+    /// This node is caught up now: it has compared rows with enough peers that none of the shards it replicates lacks anything.
     pub(super) is_caught_up: AtomicBool,
     /// This node has become a replica of more shards and has not caught up since, so most of their rows may still be missing.
-    /// This survives a restart, because the node header records the epoch since which the node is caught up.
-    awaits_catch_up: AtomicBool,
+    /// A node that has merely fallen behind does not set this. It survives a restart, through the epoch in the node header.
+    lacks_new_shards: AtomicBool,
     /// Held while a copy is being dropped.
-    pub(super) giving_up: tokio::sync::Mutex<()>,
+    pub(super) drop_lock: tokio::sync::Mutex<()>,
 }
 
 impl Copies {
     /// Whether the copy is complete, so that local reads may use it. Counts as a use of the shard.
     pub(super) fn is_complete(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
-            if !copy.is_used.load(Ordering::Relaxed) {
-                copy.is_used.store(true, Ordering::Relaxed);
+            // Read first, so that a shard that many threads read is not written each time.
+            if !copy.recently_used.load(Ordering::Relaxed) {
+                copy.recently_used.store(true, Ordering::Relaxed);
             }
             return copy.is_complete || self.holds_every_shard();
         }
@@ -74,13 +74,13 @@ impl Copies {
         if is_complete {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
-                used.insert(shard.clone(), UsedCopy { is_complete: true, is_used: AtomicBool::new(true) });
+                used.insert(shard.clone(), UsedCopy { is_complete: true, recently_used: AtomicBool::new(true) });
             }
         }
         is_complete
     }
 
-    /// Whether this node has a copy of the shard, or is fetching one. Does not count as a use.
+    /// Whether this node replicates every shard, or its application uses this one. Does not count as a use.
     pub(super) fn holds(&self, shard: &ShardId) -> bool {
         self.replicates_all.load(Ordering::Relaxed) || self.is_used(shard)
     }
@@ -92,10 +92,10 @@ impl Copies {
 
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
     /// vote.
-    pub(super) fn set_replicates_all(&self, holding: &ShardHolders<'_>) {
-        let membership = &holding.membership;
+    pub(super) fn set_replicates_all(&self, holders: &ShardHolders<'_>) {
+        let membership = &holders.membership;
         // A node that gets its vote from the change in progress has not compared its rows yet.
-        let is_voter = holding.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
+        let is_voter = holders.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
         self.replicates_all.store(membership.is_everywhere() && is_voter, Ordering::Relaxed);
     }
 
@@ -104,30 +104,33 @@ impl Copies {
     pub(super) fn set_caught_up(&self, is_caught_up: bool) {
         self.is_caught_up.store(is_caught_up, Ordering::Relaxed);
         if is_caught_up {
-            self.awaits_catch_up.store(false, Ordering::Relaxed);
+            self.lacks_new_shards.store(false, Ordering::Relaxed);
         }
     }
 
     /// Records that this node has become a replica of more shards. Their rows are complete only once it has caught up.
     pub(super) fn has_gained(&self) {
-        self.awaits_catch_up.store(true, Ordering::Relaxed);
+        self.lacks_new_shards.store(true, Ordering::Relaxed);
     }
 
-    /// True from [`Copies::has_gained`] until this node has caught up.
+    /// True from the time at which this node becomes a replica of more shards until it has caught up.
     pub(super) fn awaits_catch_up(&self) -> bool {
-        self.awaits_catch_up.load(Ordering::Relaxed)
+        self.lacks_new_shards.load(Ordering::Relaxed)
     }
 
     /// Waits until no copy is being dropped. If the caller has first recorded which shards this node is to hold, each of their
     /// copies is then either intact or gone, never half removed.
-    pub(super) async fn none_given_up(&self) {
-        drop(self.giving_up.lock().await);
+    pub(super) async fn wait_for_drops(&self) {
+        drop(self.drop_lock.lock().await);
     }
 
-    /// Counts as a use of the shard. Returns false if this is the first use, so that a copy has to be fetched. At the limit on used shards
-    /// it returns true, and records nothing.
-    pub(super) fn note_use(&self, shard: &ShardId) -> bool {
-        self.is_complete(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
+    /// Counts as a use of the shard. Returns true if a copy has to be fetched, which is at the first use. At the limit on used shards it
+    /// records nothing, and returns false.
+    pub(super) fn use_and_check_first(&self, shard: &ShardId) -> bool {
+        if self.is_complete(shard) || self.is_used(shard) {
+            return false;
+        }
+        self.use_from_now_on(shard)
     }
 
     /// Marks the shard as used. Returns false if the limit on used shards is reached.
@@ -135,7 +138,7 @@ impl Copies {
         let mut used = self.used.write();
         let has_capacity = used.len() < USED_MAX || used.contains_key(shard);
         if has_capacity {
-            used.entry(shard.clone()).or_default().is_used.store(true, Ordering::Relaxed);
+            used.entry(shard.clone()).or_default().recently_used.store(true, Ordering::Relaxed);
         }
         has_capacity
     }
@@ -151,27 +154,27 @@ impl Copies {
         }
     }
 
-    /// Records that a peer follows these shards. With `anew`, they replace the shards that it followed before.
-    pub(super) fn follow(&self, node: &NodeId, shards: Vec<ShardId>, anew: bool) {
+    /// Records that a peer follows these shards. With `replace`, they replace the shards that it followed before.
+    pub(super) fn follow(&self, node: &NodeId, shards: Vec<ShardId>, replace: bool) {
         let mut followed = self.followed.write();
-        let of_node = followed.entry(node.clone()).or_default();
-        if anew {
-            *of_node = Followed::default();
+        let by_node = followed.entry(node.clone()).or_default();
+        if replace {
+            *by_node = Followed::default();
         }
-        of_node.shards.extend(shards);
-        if of_node.shards.len() > FOLLOWED_MAX {
-            *of_node = Followed { shards: HashSet::new(), is_everything: true };
+        by_node.shards.extend(shards);
+        if by_node.shards.len() > FOLLOWED_MAX {
+            *by_node = Followed { shards: HashSet::new(), is_everything: true };
         }
     }
 
     pub(super) fn follows_any(&self, node: &NodeId) -> bool {
-        self.followed.read().get(node).is_some_and(|known| known.is_everything || !known.shards.is_empty())
+        self.followed.read().get(node).is_some_and(|by_node| by_node.is_everything || !by_node.shards.is_empty())
     }
 
     /// Whether the peer follows the shard.
     pub(super) fn is_followed_by(&self, node: &NodeId, shard: &ShardId) -> bool {
         let followed = self.followed.read();
-        followed.get(node).is_some_and(|known| known.is_everything || known.shards.contains(shard))
+        followed.get(node).is_some_and(|by_node| by_node.is_everything || by_node.shards.contains(shard))
     }
 
     /// Records a configuration that is about to be decided, because the shards that it assigns to this node are being
@@ -182,17 +185,22 @@ impl Copies {
 
     /// Drops the followed shards of nodes that are no longer members. On a new epoch it also drops the expected configuration:
     /// that change, or another one, has begun.
-    pub(super) fn on_membership(&self, before: &Membership, now: &Membership, is_connected: impl Fn(&NodeId) -> bool) {
+    pub(super) fn on_membership(
+        &self,
+        before: &Membership,
+        current: &Membership,
+        is_connected: impl Fn(&NodeId) -> bool,
+    ) {
         // A connected non-member is about to become a member.
-        self.followed.write().retain(|node, _| !now.members_named(node).is_empty() || is_connected(node));
-        if now.epoch() != before.epoch() {
+        self.followed.write().retain(|node, _| !current.members_named(node).is_empty() || is_connected(node));
+        if current.epoch() != before.epoch() {
             *self.expected.write() = None;
         }
     }
 
     /// Unmarks the shards that have not been used since the last call and are not watched.
-    pub(super) fn let_unused_go(&self, is_watched: impl Fn(&ShardId) -> bool) {
-        self.used.write().retain(|shard, copy| copy.is_used.swap(false, Ordering::Relaxed) || is_watched(shard));
+    pub(super) fn release_unused(&self, is_watched: impl Fn(&ShardId) -> bool) {
+        self.used.write().retain(|shard, copy| copy.recently_used.swap(false, Ordering::Relaxed) || is_watched(shard));
     }
 }
 
@@ -245,16 +253,17 @@ mod tests {
         let copies = Copies::default();
         assert!(!copies.is_complete(&shard("a")) && !copies.is_used(&shard("a")));
         copies.use_from_now_on(&shard("a"));
-        assert!(copies.is_used(&shard("a")) && !copies.is_complete(&shard("a")), "not whole yet");
+        assert!(copies.is_used(&shard("a")) && !copies.is_complete(&shard("a")), "a new copy must be incomplete");
         copies.set_complete(&shard("a"));
         assert!(copies.is_complete(&shard("a")));
-        // Each `let_unused_go` is one check, whose closure says whether the shard is watched. `is_complete` counts as a use.
-        copies.let_unused_go(|_| false);
-        assert!(copies.is_complete(&shard("a")), "a use");
-        copies.let_unused_go(|_| false);
-        copies.let_unused_go(|_| true);
-        assert!(copies.is_used(&shard("a")), "it is watched");
-        copies.let_unused_go(|_| false);
+        // Each `release_unused` is one check, whose closure says whether the shard is watched.
+        // Asking whether a copy is complete counts as a use.
+        copies.release_unused(|_| false);
+        assert!(copies.is_complete(&shard("a")), "a copy that was used must outlast a check");
+        copies.release_unused(|_| false);
+        copies.release_unused(|_| true);
+        assert!(copies.is_used(&shard("a")), "a watched copy must outlast any check");
+        copies.release_unused(|_| false);
         assert!(!copies.is_used(&shard("a")));
         // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);

@@ -35,9 +35,9 @@ pub(super) struct Driver {
     inbox: mpsc::Receiver<Input>,
     events: mpsc::Receiver<Event>,
     /// Reports of the journal's thread.
-    written: mpsc::UnboundedReceiver<WriterEvent>,
+    journal_events: mpsc::UnboundedReceiver<WriterEvent>,
     /// Publishes the status.
-    shown: watch::Sender<QuorumStatus>,
+    status_tx: watch::Sender<QuorumStatus>,
     /// Tells local reads whether this node is behind.
     lag: Lag,
     /// Tells other tasks whether this node is idle, so that they do their periodic work rarely too.
@@ -54,13 +54,13 @@ impl Driver {
         core: Core,
         inbox: mpsc::Receiver<Input>,
         events: mpsc::Receiver<Event>,
-        written: mpsc::UnboundedReceiver<WriterEvent>,
-        shown: watch::Sender<QuorumStatus>,
+        journal_events: mpsc::UnboundedReceiver<WriterEvent>,
+        status_tx: watch::Sender<QuorumStatus>,
         lag: Lag,
         idle: IdleTimer,
     ) -> Self {
-        let mut driver = Self { core, inbox, events, written, shown, lag, idle, quiet_ticks: 0, taken: 0 };
-        driver.show();
+        let mut driver = Self { core, inbox, events, journal_events, status_tx, lag, idle, quiet_ticks: 0, taken: 0 };
+        driver.publish_status();
         driver
     }
 
@@ -74,7 +74,7 @@ impl Driver {
         let mut is_idle = false;
         while !self.core.is_finished() {
             tokio::select! {
-                Some(event) = self.written.recv() => self.take_written(event),
+                Some(event) = self.journal_events.recv() => self.take_written(event),
                 Some(event) = self.events.recv() => {
                     let now = self.core.now();
                     self.core.on_event(now, event);
@@ -96,15 +96,15 @@ impl Driver {
                     }
                 }
             }
-            self.take_what_waits();
+            self.drain_ready();
             for _ in 0..YIELDS_MAX {
-                if self.core.under_way() < BUSY_UPDATES_MIN || self.has_half() {
+                if self.core.under_way() < BUSY_UPDATES_MIN || self.batch_is_full_enough() {
                     break;
                 }
                 // Let other tasks submit their inputs first, so that they share the batches: a batch costs more than
                 // its contents.
                 tokio::task::yield_now().await;
-                if !self.take_what_waits() {
+                if !self.drain_ready() {
                     break;
                 }
             }
@@ -113,7 +113,7 @@ impl Driver {
             // True if the node's readiness may have changed.
             let has_news = self.core.take_news();
             if has_news {
-                self.show();
+                self.publish_status();
             }
             if has_news || self.core.under_way() > 0 {
                 self.quiet_ticks = 0;
@@ -122,8 +122,8 @@ impl Driver {
             if self.quiet_ticks == 0 && std::mem::take(&mut is_idle) {
                 slow_tick.reset_immediately();
             }
-            if self.has_half() && !self.inbox.is_empty() {
-                // Let the transport send these batches before the waiting inputs are taken (see `has_half`).
+            if self.batch_is_full_enough() && !self.inbox.is_empty() {
+                // Let the transport send these batches before the waiting inputs are taken (see `batch_is_full_enough`).
                 tokio::task::yield_now().await;
             }
             self.taken = 0;
@@ -140,8 +140,8 @@ impl Driver {
         }
         // Stopping the journal's thread waits for the disk. With the receiver dropped, it does not wait for free space
         // on a full disk.
-        let Self { core, written, .. } = self;
-        drop(written);
+        let Self { core, journal_events, .. } = self;
+        drop(journal_events);
         let _ = crate::blocking::spawn(move || core.finish()).await;
     }
 
@@ -149,8 +149,8 @@ impl Driver {
     fn on_slow_tick(&mut self) -> Option<Duration> {
         let now = self.core.now();
         self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
-        self.show();
-        self.quiet_ticks = if self.core.may_be_idle(&self.shown.borrow()) { self.quiet_ticks + 1 } else { 0 };
+        self.publish_status();
+        self.quiet_ticks = if self.core.may_be_idle(&self.status_tx.borrow()) { self.quiet_ticks + 1 } else { 0 };
         let idle_tick = (self.quiet_ticks >= QUIET_TICKS_MIN).then(|| self.core.idle_tick());
         self.idle.tick(idle_tick);
         idle_tick
@@ -163,11 +163,11 @@ impl Driver {
     }
 
     /// Publishes the core's status.
-    fn show(&mut self) {
+    fn publish_status(&mut self) {
         let status = self.core.status();
         // Update the lag first: clients are admitted once the status says so, and their reads must know by then if the node is behind.
         self.lag.update(&status, self.core.has_to_compare());
-        self.shown.send_replace(status);
+        self.status_tx.send_replace(status);
     }
 
     fn take(&mut self, input: Input) {
@@ -178,15 +178,15 @@ impl Driver {
 
     /// Whether the next batches hold half of all pending client updates. If one batch held them all, this node and its peers
     /// would be idle in alternation instead of working in parallel.
-    fn has_half(&self) -> bool {
+    fn batch_is_full_enough(&self) -> bool {
         self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.under_way() + self.inbox.len()
     }
 
     /// Handles what has arrived in the meantime, so that it shares the next batches. Returns false if there was
     /// nothing.
-    fn take_what_waits(&mut self) -> bool {
+    fn drain_ready(&mut self) -> bool {
         let mut any = false;
-        while let Ok(event) = self.written.try_recv() {
+        while let Ok(event) = self.journal_events.try_recv() {
             any = true;
             self.take_written(event);
         }
@@ -196,7 +196,7 @@ impl Driver {
                 let now = self.core.now();
                 self.core.on_event(now, event);
             });
-            let input = if self.has_half() { None } else { self.inbox.try_recv().ok() };
+            let input = if self.batch_is_full_enough() { None } else { self.inbox.try_recv().ok() };
             if input.map(|input| self.take(input)).is_none() && event.is_err() {
                 break;
             }

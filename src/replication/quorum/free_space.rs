@@ -15,35 +15,35 @@ const SHRINK_EVERY: Duration = Duration::from_millis(500);
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
 /// Reserves a margin of the disk for deletions: a quarter of a journal segment, which is usually 8 MiB.
-pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
+pub(super) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
-    let _ = blocking::spawn(move || manager.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
+    let _ = blocking::spawn(move || store.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
 /// Measures the free space periodically, until the driver ends.
-pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
+pub(super) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
     loop {
         idle.sleep(CHECK_EVERY).await;
-        let manager = Arc::clone(&manager);
-        if blocking::spawn(move || manager.check_free_space()).await.is_err() {
+        let store = Arc::clone(&store);
+        if blocking::spawn(move || store.check_free_space()).await.is_err() {
             return;
         }
     }
 }
 
 /// Shrinks shard files until the driver ends: all of them once space gets tight, and after that those that are written.
-pub(super) async fn shrink(manager: Arc<Store>, idle: IdleTimer) {
+pub(super) async fn shrink(store: Arc<Store>, idle: IdleTimer) {
     // Whether all shards have been queued for shrinking since space got tight. It is reset once there is plenty again.
-    let mut has_listed = false;
+    let mut has_queued_all = false;
     loop {
-        let manager = Arc::clone(&manager);
+        let store = Arc::clone(&store);
         let shrunk = blocking::spawn(move || {
-            let has_listed =
-                manager.free_space() != FreeSpace::Plenty && (has_listed || manager.shrink_all_next().is_ok());
-            (has_listed, manager.shrink())
+            let has_queued_all =
+                store.free_space() != FreeSpace::Plenty && (has_queued_all || store.shrink_all_next().is_ok());
+            (has_queued_all, store.shrink())
         });
         let Ok((listed, has_more)) = shrunk.await else { return };
-        has_listed = listed;
+        has_queued_all = listed;
         if !has_more {
             idle.sleep(SHRINK_EVERY).await;
         }

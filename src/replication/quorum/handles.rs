@@ -43,7 +43,7 @@ pub(super) struct Handles {
     pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
-    /// Held by the comparison that fetches rows.
+    /// Held by the comparison that fetches rows, so that comparisons with different peers do not fetch the same rows.
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
     /// Limits how many comparisons with observers run at once.
     pub(super) observer_comparisons: Arc<Semaphore>,
@@ -99,15 +99,15 @@ impl Handles {
         Ok(answer.await.ok())
     }
 
-    /// Asks the driver to report when previously accepted records are settled. Fails with `let_go` if the driver drops the
+    /// Asks the driver to report when previously accepted records are settled. Fails with `if_dropped` if the driver drops the
     /// request.
     pub(super) async fn settled(
         &self,
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
-        let_go: HelperError,
+        if_dropped: HelperError,
     ) -> Result<(), HelperError> {
         match tokio::time::timeout(SETTLE_WITHIN, self.ask(input)).await {
-            Ok(asked) => asked?.ok_or(let_go),
+            Ok(asked) => asked?.ok_or(if_dropped),
             Err(_) => Err(HelperError::Unsettled),
         }
     }
@@ -146,7 +146,7 @@ pub(super) struct CaughtUpWith {
 }
 
 /// Maximum number of rows that a replica reports for a chunk that differs in a *scrub*, a background check of the replicas' rows.
-pub(super) const PRINTS_MAX: usize = 65_536;
+pub(super) const FINGERPRINTS_MAX: usize = 65_536;
 
 /// Timeout for accepted records to be committed. If their proposer is gone, another node completes the round after a
 /// second.
@@ -183,21 +183,21 @@ pub(super) enum HelperError {
     #[error("this node is stopping")]
     Stopping,
     #[error("this node is stopping, or too many wait already for what it has accepted; try again soon")]
-    TurnedAway,
+    RequestDropped,
     /// The driver has not refused a shard's ballots up to a given one, as it was asked to (rules 10 and 13 of docs/protocol.md).
     #[error("this node does not refuse what is asked of it: another epoch, another disk, or too much at once")]
-    NotRefused,
+    FloorNotPromised,
     #[error("too many rows were deleted while this node was behind; start it with an empty data directory")]
     TooFarBehind,
     #[error(
         "the peer has more than {} rows where few are here: start this node with an empty data directory",
-        super::handles::PRINTS_MAX
+        FINGERPRINTS_MAX
     )]
     TooManyRows,
     #[error("too few of the shard's replicas could be asked")]
     TooFewAsked,
     #[error("no other node replicates the shard; `outrigger cluster recover` has this one go on with what it has")]
-    NobodyElse,
+    NoOtherReplica,
     #[error("records accepted before are still not settled after {SETTLE_WITHIN:?}: is there a quorum?")]
     Unsettled,
 }

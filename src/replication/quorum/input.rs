@@ -1,7 +1,11 @@
-//! The messages that clients and helper tasks on this node send to the driver. `core/inputs.rs` handles them.
+//! The messages that clients and helper tasks on this node send to the driver. The driver passes each to its state, the `Core`, which
+//! handles it in `core/inputs.rs`.
 //!
-//! A *comparison* is a helper task that compares this node's rows with a peer's, and fetches the newer ones. A `usize` that names a
-//! node is its slot. `on_loss` says whether a write that loses to other nodes' rounds is retried, or returned to the caller.
+//! - A *comparison* is a helper task that compares this node's rows with a peer's, and fetches the newer ones.
+//! - A *root digest* is one hash over several shards. If two nodes' root digests keep differing, the driver starts a comparison.
+//! - A `usize` that names a node is its slot.
+//! - `on_loss` says whether a write that loses to other nodes' rounds is retried, or returned to the caller.
+//! - `reply` and `done` carry the driver's answer. The driver drops them if it cannot do what is asked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,11 +29,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 #[derive(Debug)]
 pub(super) enum Input {
     /// A single-key update that needs a quorum.
-    Propose {
-        proposal: Proposal,
-        on_loss: OnLoss,
-        reply: oneshot::Sender<Decision>,
-    },
+    Propose { proposal: Proposal, on_loss: OnLoss, reply: oneshot::Sender<Decision> },
     /// A multi-key transaction.
     Transact {
         shard: ShardId,
@@ -39,100 +39,49 @@ pub(super) enum Input {
         reply: oneshot::Sender<Decision<Transacted>>,
     },
     /// A local write: journalled and answered here, and proposed later.
-    Accept {
-        proposal: Proposal,
-        reply: oneshot::Sender<Decision>,
-    },
+    Accept { proposal: Proposal, reply: oneshot::Sender<Decision> },
     /// One of the three above, for a request that is traced.
     Traced(Box<(Input, TracedUpdate)>),
     /// A shard's file was read for tasks that waited for it.
-    ReadAhead {
-        shard: ShardId,
-        result: Result<(), store::Error>,
-    },
+    ReadAhead { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
-    Install {
-        rows: Vec<(Address, Record)>,
-        done: oneshot::Sender<()>,
-    },
+    Install { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
     /// A large message has arrived in chunks, outside the peer's normal send queue.
-    Chunked {
-        from: NodeId,
-        batch: Batch,
-    },
-    /// The comparison `task` has fetched all that `peer` had. `rows` is how many rows it fetched.
-    CaughtUp {
-        peer: usize,
-        task: tokio::task::Id,
-        rows: u64,
-    },
-    /// The comparison `task` has ended. `same` says that both nodes hold the same rows.
-    Compared {
-        peer: usize,
-        task: tokio::task::Id,
-        same: bool,
-    },
-    /// The two nodes' root digests (one hash each) of the shards that both hold.
-    CompareRoot {
-        peer: NodeId,
-        mine: Root,
-        theirs: Root,
-    },
+    Chunked { from: NodeId, batch: Batch },
+    /// First report of the comparison `task`: this node now has all that `peer` had. `rows` is how many rows it fetched.
+    CaughtUp { peer: usize, task: tokio::task::Id, rows: u64 },
+    /// Second and last report of the comparison `task`. `same` is true if the peer has missed nothing either.
+    Compared { peer: usize, task: tokio::task::Id, same: bool },
+    /// This node's and one peer's root digests of the shards that both hold, for nodes that hold different sets of shards.
+    CompareRoot { peer: NodeId, mine: Root, theirs: Root },
     /// Asks for each peer's last known epoch, by slot.
-    Epochs {
-        reply: oneshot::Sender<BTreeMap<usize, u64>>,
-    },
-    /// The gossiped root digests of this node and its peers; `None` if unknown.
-    CompareRoots {
-        mine: Option<Root>,
-        theirs: Vec<(NodeId, Option<Root>)>,
-    },
+    Epochs { reply: oneshot::Sender<BTreeMap<usize, u64>> },
+    /// The gossiped root digests of this node and its peers, each over all shards of its node. `None` if unknown.
+    CompareRoots { mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)> },
     /// Replies once the driver knows of the peer's connection, and all records chosen so far are visible.
-    AwaitPeer {
-        peer: NodeId,
-        met: oneshot::Sender<()>,
-    },
+    AwaitPeer { peer: NodeId, met: oneshot::Sender<()> },
     /// Replies once this node's undecided votes on the shard are committed.
-    Settle {
-        shard: ShardId,
-        done: oneshot::Sender<()>,
-    },
-    /// Replies once the votes that this node, in this slot, cast before this joint epoch (a change of voters) are decided.
-    Inherited {
-        epoch: u64,
-        slot: usize,
-        done: oneshot::Sender<()>,
-    },
+    Settle { shard: ShardId, done: oneshot::Sender<()> },
+    /// During a change of voters: replies once the votes that this node cast before the joint `epoch` are decided. `slot` must be its own.
+    Inherited { epoch: u64, slot: usize, done: oneshot::Sender<()> },
     /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
-    PromiseAbove {
-        ballot: Ballot,
-        done: oneshot::Sender<()>,
-    },
+    PromiseAbove { ballot: Ballot, done: oneshot::Sender<()> },
     /// Raises the protocol level if this node has never had a peer, and replies whether it did.
     RaiseIfLone(ProtocolLevel, oneshot::Sender<bool>),
     /// Asks for the slots of the connected members, this node included.
-    Connected {
-        reply: oneshot::Sender<BTreeSet<usize>>,
-    },
+    Connected { reply: oneshot::Sender<BTreeSet<usize>> },
     /// Adds their lineages to these rows, which are about to be sent to a peer.
-    Records {
-        shard: ShardId,
-        rows: Vec<(Key, store::StoredRow)>,
-        reply: oneshot::Sender<Vec<(Key, Record)>>,
-    },
+    Records { shard: ShardId, rows: Vec<(Key, store::StoredRow)>, reply: oneshot::Sender<Vec<(Key, Record)>> },
     /// A report from the task that repairs this shard's inconsistent copy.
     RepairProgress(ShardId, RepairProgress),
+    /// A step of the garbage collection of tombstones.
     Floors(Floors),
+    /// A step of the recovery from a lost file or disk.
     Lost(Lost),
     /// Asks which voters can vote now.
-    Voters {
-        reply: oneshot::Sender<Voters>,
-    },
+    Voters { reply: oneshot::Sender<Voters> },
     /// The shard files were synced, so that the journal before this batch can be dropped, or the sync failed.
-    Synced {
-        before: u64,
-        result: Result<(), store::Error>,
-    },
+    Synced { before: u64, result: Result<(), store::Error> },
     /// Stops forwarding updates to these peers, which are leaving.
     Avoid(Vec<NodeId>),
     /// Sends the messages that are queued for this peer now.
@@ -151,8 +100,10 @@ pub(super) enum RepairProgress {
     Failed,
 }
 
-/// Requests to the core during the garbage collection of tombstones (rule 10 of docs/protocol.md). Before a shard's GC
-/// floor is raised, its replicas refuse all ballots up to the new floor. That is a *refusal*.
+/// Requests during the garbage collection of tombstones (rule 10 of docs/protocol.md).
+///
+/// Before a shard's GC floor is raised, each replica promises to refuse all ballots up to the new floor. The driver keeps that promise,
+/// a *refusal*, in the journal until it learns that the floor in the shard's file is as high.
 #[derive(Debug)]
 pub(super) enum Floors {
     /// Lists the shard's replicas. `None` if one is unreachable, or if another node should run the collection.
@@ -162,22 +113,22 @@ pub(super) enum Floors {
     Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
     /// Replies if all ballots up to the floor are already refused and settled.
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
-    /// Lists the shards with a refusal that is not yet known to be covered by a GC floor.
+    /// Lists the shards for which the driver still keeps a refusal.
     Refusals { reply: oneshot::Sender<Vec<ShardId>> },
     /// Reports that the GC floor in the shard's file has been raised to `floor`.
     Raised { shard: ShardId, floor: Ballot },
 }
 
-/// Requests to the core about lost files and disks.
+/// Requests about lost files and disks.
 #[derive(Debug)]
 pub(super) enum Lost {
     /// Replies once the list of lost files is durable.
     Noted { done: oneshot::Sender<()> },
-    /// The replicas in `told` have sent all their rows of the lost shard in this epoch, and the rows are on disk.
+    /// The replicas in `sources` have sent all their rows of the lost shard in this epoch, and the rows are on disk.
     Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
     /// The operator has declared the local rows of the lost shards to be all that is left.
     TakenAsIs { done: oneshot::Sender<()> },
-    /// The journal is not where the next start would look for it.
+    /// The journal's files were deleted or moved away, so the node must stop voting.
     Journal { why: String },
     /// The operator has declared these old voters of this joint epoch lost.
     Voters { epoch: u64, slots: BTreeSet<usize> },
@@ -203,8 +154,8 @@ pub(super) struct Voters {
 impl Voters {
     /// The voters that cannot vote now.
     pub(super) fn away(&self) -> BTreeSet<usize> {
-        let is_there = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
-        self.membership.voters().map(|voter| voter.replica()).filter(|slot| !is_there(*slot)).collect()
+        let can_vote = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
+        self.membership.voters().map(|voter| voter.replica()).filter(|slot| !can_vote(*slot)).collect()
     }
 }
 

@@ -52,7 +52,7 @@ impl Heartbeat {
 pub(super) struct Lag {
     heartbeat: Arc<Heartbeat>,
     /// Until then a node that starts expects its majority. None once it has met one.
-    connects_until: Option<Duration>,
+    connecting_until: Option<Duration>,
     /// Until then a node that was paused does not trust its connections.
     suspects_until: Duration,
     /// Whether the node was a member of the cluster at the last update.
@@ -71,11 +71,11 @@ impl Lag {
     /// For a node that starts.
     pub(super) fn new(clock: Arc<dyn Clock>) -> (Self, LagWatch) {
         let (is_behind, shown) = watch::channel(true);
-        let connects_until = Some(clock.monotonic() + CONNECT_WITHIN);
+        let connecting_until = Some(clock.monotonic() + CONNECT_WITHIN);
         // The node is behind anyway until its driver runs, however long it replays its journal.
         let heartbeat = Arc::new(Heartbeat { clock, deadline: AtomicI64::new(i64::MAX) });
         let watch = LagWatch { heartbeat: heartbeat.clone(), is_behind: shown };
-        (Self { heartbeat, connects_until, suspects_until: Duration::ZERO, was_joined: false, is_behind }, watch)
+        (Self { heartbeat, connecting_until, suspects_until: Duration::ZERO, was_joined: false, is_behind }, watch)
     }
 
     /// Decides whether the node is behind, and publishes that. `has_to_compare` says that a reachable voter may have rows that this node
@@ -92,10 +92,10 @@ impl Lag {
         let has_majority = status.not_joined.is_none() && status.no_quorum.is_none();
         // An observer that was removed while it was away learns so from its majority, and has to join again.
         if std::mem::replace(&mut self.was_joined, status.not_joined.is_none()) && status.not_joined.is_some() {
-            self.connects_until = Some(now + CONNECT_WITHIN);
+            self.connecting_until = Some(now + CONNECT_WITHIN);
         }
-        self.connects_until.take_if(|until| has_majority || now >= *until);
-        let is_unsure = self.connects_until.is_some() || now < self.suspects_until;
+        self.connecting_until.take_if(|until| has_majority || now >= *until);
+        let is_unsure = self.connecting_until.is_some() || now < self.suspects_until;
         let is_behind = is_fit && (is_unsure || (has_majority && has_to_compare));
         self.is_behind.send_if_modified(|shown| {
             // Under the channel's lock, so that no reader sees the new deadline with the old verdict.

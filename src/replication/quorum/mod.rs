@@ -9,9 +9,11 @@
 //! ```
 //!
 //! `core` makes every state change and never waits; `driver` does all the waiting. Background tasks, the *helpers*, run beside the driver.
-//! Each module in this list uses only those below it:
+//! This file has `QuorumReplicator`, the handle through which the rest of the node reaches both. Each module in this list uses only those
+//! below it:
 //!
 //! ```text
+//!   startup        starts the driver and the helpers
 //!   serve          answers peers' calls to any of these
 //!   voters         loads and changes the set of voters
 //!   garbage        collects old tombstones, expired values and orphaned pages
@@ -19,6 +21,7 @@
 //!   clock_offset   saves the offset of the cluster's time from the date
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
+//!   peer_client    makes calls to a peer
 //!   core           the driver's state: rounds, journal, each peer's queue
 //!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
@@ -39,8 +42,10 @@ mod handshake;
 mod idle;
 mod input;
 mod lag;
+mod peer_client;
 mod scrub;
 mod serve;
+mod startup;
 mod status;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -53,38 +58,31 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 
-use self::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
+use self::catch_up::{on_demand, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
-use self::core::{Appender, Core, Time};
-use self::driver::Driver;
-use self::garbage::{collect, expire};
-use self::handles::{Handles, Subscribers};
+use self::garbage::collect;
+use self::handles::Subscribers;
 pub use self::handshake::NodeHandshake;
 use self::idle::IdleTimer;
 use self::input::Input;
-use self::lag::{Lag, LagWatch};
+use self::lag::LagWatch;
+pub use self::startup::Foundations;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
 pub(crate) use self::voters::reconcile::Reconciler;
-use self::voters::{changes, protocol_level, registrar, scan};
-use super::journal::{Journal, JournalWriter, Recovered};
-use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
-use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
+use self::voters::{changes, protocol_level};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
-use crate::cluster::placement::Electorate;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
 use crate::replication::register::OnLoss;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transacted, Transaction};
-use crate::store::{Rejection, Store, Subscriber};
-use crate::transport::{Call, Event, Transport};
-use crate::types::{Ballot, NodeId, ShardId, Slot};
+use crate::store::{Rejection, Subscriber};
+use crate::types::{NodeId, ShardId, Slot};
 
 // The former name of `NodeHandshake`, kept because it was released.
 #[doc(hidden)]
@@ -92,27 +90,6 @@ pub use self::handshake::NodeHandshake as Greeter;
 
 /// Capacity of the driver's inbox: proposals and other inputs.
 const INPUTS_MAX: usize = 16_384;
-
-/// The components that the driver is started with.
-pub struct Foundations {
-    pub clock: Arc<dyn Clock>,
-    /// The handshake handler, shared with the transport.
-    pub greeter: Arc<NodeHandshake>,
-    /// The shards: rows are looked up in them, and the driver installs itself as their replicator.
-    pub manager: Arc<Store>,
-    /// The connections to the peers.
-    pub transport: Arc<dyn Transport>,
-    /// Connects, disconnects and protocol messages from the transport.
-    pub events: mpsc::Receiver<Event>,
-    /// Calls from peers, mostly to catch up.
-    pub calls: mpsc::Receiver<Call>,
-    /// The open journal.
-    pub journal: Journal,
-    /// The state that was recovered from the journal.
-    pub recovered: Recovered,
-    /// The configuration to begin with.
-    pub installed: Installed,
-}
 
 /// Agreement among the voters of the configuration.
 pub struct QuorumReplicator {
@@ -126,167 +103,27 @@ pub struct QuorumReplicator {
     /// The shards whose files have failed here, and that are being restored from other replicas.
     lost: watch::Receiver<BTreeSet<ShardId>>,
     /// Requests to catch up with a majority. This and the other senders below lead to helper tasks.
-    levels: mpsc::Sender<on_demand::CatchUpOrder>,
+    catch_up_tx: mpsc::Sender<on_demand::CatchUpRequest>,
     /// Requests to change the voters.
-    orders: mpsc::Sender<changes::VoterOrder>,
+    voter_change_tx: mpsc::Sender<changes::VoterRequest>,
     handshake: Arc<NodeHandshake>,
     /// Requests to raise the protocol level.
-    raises: mpsc::Sender<protocol_level::RaiseOrder>,
+    protocol_raise_tx: mpsc::Sender<protocol_level::RaiseRequest>,
     /// Requests to deregister this observer.
-    leaves: mpsc::Sender<oneshot::Sender<()>>,
+    leave_tx: mpsc::Sender<oneshot::Sender<()>>,
     /// Which shards this node holds.
     copies: Arc<Copies>,
     /// Requests to fetch a shard that this node has begun to use.
-    first_copies: mpsc::Sender<used_shards::CopyOrder>,
-    scrubs: mpsc::Sender<scrub::ScrubOrder>,
-    scrubbed: watch::Receiver<ScrubStatus>,
-    scrub_changed: Arc<scrub::Changed>,
-    early_collections: Arc<collect::EarlyOrders>,
+    first_copy_tx: mpsc::Sender<used_shards::CopyRequest>,
+    scrub_tx: mpsc::Sender<scrub::ScrubRequest>,
+    scrub_status: watch::Receiver<ScrubStatus>,
+    altered_files: Arc<scrub::AlteredFileCount>,
+    early_gc_requests: Arc<collect::EarlyRequests>,
+    /// The timer with which an idle node does its periodic work rarely.
     pub(crate) idle: IdleTimer,
 }
 
-/// The helpers' ends of the channels of a [`QuorumReplicator`].
-struct HelperChannels {
-    wanted: mpsc::Receiver<on_demand::CatchUpOrder>,
-    ordered: mpsc::Receiver<changes::VoterOrder>,
-    raise_orders: mpsc::Receiver<protocol_level::RaiseOrder>,
-    leave_orders: mpsc::Receiver<oneshot::Sender<()>>,
-    wanted_copies: mpsc::Receiver<used_shards::CopyOrder>,
-    scrub_orders: mpsc::Receiver<scrub::ScrubOrder>,
-    scrub_shown: watch::Sender<ScrubStatus>,
-}
-
 impl QuorumReplicator {
-    /// Starts the driver on an open journal. Records that the journal knows to be chosen are applied. Undecided votes
-    /// are settled as soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass every ballot that
-    /// may have been promised before the restart (rule 2 of docs/protocol.md).
-    pub async fn start(config: QuorumConfig, on: Foundations) -> Result<Arc<Self>, StartError> {
-        let Foundations { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed } =
-            on;
-        // 1. The clock, which must pass every ballot that may have been promised.
-        let ceiling = recovered.restored.ceiling;
-        let (clock_offset, clock_offsets) =
-            watch::channel(crate::blocking::timed(|| manager.saved_clock_offset()).await);
-        let (system, clock) = (clock.clone(), SteadyClock::new(clock, *clock_offsets.borrow()));
-        let time = Time::new(system, clock_offset, config.max_skew);
-        manager.expire_by(clock.clone());
-        let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
-        tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
-
-        // 2. The files. Lost shard files must be detected before the first vote.
-        manager.keep_roster().await?;
-        free_space::keep_margin(manager.clone(), journal.segment_bytes()).await;
-        let (writer_events, written) = mpsc::unbounded_channel();
-        let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
-
-        // 3. The channels. The store subscribes before anything is committed.
-        let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
-        let (shown, status) = watch::channel(QuorumStatus::default());
-        let (lag, lag_watch) = Lag::new(clock.clone());
-        let handles = Handles::new(clock, handshake, manager, transport, inputs, installed.membership.clone());
-        let (this, channels) = Self::new(&handles, status, lag_watch, config.scrub);
-        handles.manager.with_replicator(this.clone());
-        used_shards::begin(&handles).await;
-
-        // 4. What the journal held.
-        let Recovered { restored, chosen, outbox, damage } = recovered;
-        let (acceptor, proposer) = registers(&config, &handles, restored.clone());
-        let open = acceptor.all_pending().collect();
-        let mut core =
-            Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Appender::new(writer), time);
-        core.recover(chosen, open);
-        for shard in inconsistent::inconsistent_at_start(&restored, &handles.manager).await {
-            core.recover_inconsistent(handles.clock.now(), &shard);
-        }
-        restore(&mut core, &handles.manager, outbox).await;
-
-        // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
-        let helpers = this.spawn_helpers(&config, handles, channels, calls, clock_offsets);
-        // A node whose journal is damaged must not vote.
-        core.fence_at_start(damage);
-        let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
-        tokio::spawn(async move {
-            driver.run().await;
-            // The helpers end with the driver.
-            drop(helpers);
-        });
-        Ok(this)
-    }
-
-    fn new(
-        handles: &Handles,
-        status: watch::Receiver<QuorumStatus>,
-        lag: LagWatch,
-        scrub: ScrubConfig,
-    ) -> (Arc<Self>, HelperChannels) {
-        let (levels, wanted) = mpsc::channel(on_demand::WANTED_MAX);
-        let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
-        let (raises, raise_orders) = mpsc::channel(protocol_level::ORDERS_MAX);
-        let (leaves, leave_orders) = mpsc::channel(1);
-        let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
-        let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
-        let scrub_shown = watch::Sender::new(ScrubStatus::every(scrub.every));
-        let this = Arc::new(Self {
-            inputs: handles.inputs.clone(),
-            subscribers: handles.subscribers.clone(),
-            status,
-            lag,
-            membership: handles.membership.subscribe(),
-            progress: handles.progress.subscribe(),
-            lost: handles.lost.subscribe(),
-            levels,
-            orders,
-            handshake: handles.handshake.clone(),
-            raises,
-            leaves,
-            copies: handles.copies.clone(),
-            first_copies,
-            scrubs,
-            scrubbed: scrub_shown.subscribe(),
-            scrub_changed: Arc::default(),
-            early_collections: Arc::default(),
-            idle: handles.idle.clone(),
-        });
-        (this, HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown })
-    }
-
-    fn spawn_helpers(
-        &self,
-        config: &QuorumConfig,
-        handles: Handles,
-        channels: HelperChannels,
-        calls: mpsc::Receiver<Call>,
-        clock_offsets: watch::Receiver<ClockOffset>,
-    ) -> JoinSet<()> {
-        let HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown } =
-            channels;
-        let mut helpers = JoinSet::new();
-        let (registrar, member_orders) = mpsc::channel(registrar::ORDERS_MAX);
-        helpers.spawn(serve::serve(calls, handles.clone(), registrar));
-        helpers.spawn(registrar::serve(member_orders, handles.clone()));
-        helpers.spawn(registrar::deregister_vanished(handles.clone()));
-        helpers.spawn(registrar::leave(leave_orders, handles.clone()));
-        helpers.spawn(on_demand::serve(wanted, handles.clone()));
-        helpers.spawn(scan::follow(handles.clone()));
-        helpers.spawn(changes::serve(ordered, handles.clone()));
-        helpers.spawn(protocol_level::serve(raise_orders, handles.clone()));
-        helpers.spawn(used_shards::serve(wanted_copies, handles.clone()));
-        helpers.spawn(used_shards::follow(handles.clone(), self.first_copies.clone(), config.unused_drop_after));
-        helpers.spawn(roots::ask(handles.clone()));
-        helpers.spawn(self.lag.clone().send_heartbeats());
-        helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_orders, scrub_shown, self.scrub_changed.clone()));
-        helpers.spawn(expire::delete_expired(handles.clone()));
-        helpers.spawn(garbage::expiry_backlog::keep_up(handles.clone()));
-        helpers.spawn(garbage::orphans::sweep_orphans(handles.clone()));
-        helpers.spawn(lost::regain_lost(handles.clone()));
-        helpers.spawn(clock_offset::save(handles.manager.clone(), clock_offsets));
-        helpers.spawn(free_space::look(handles.manager.clone(), handles.idle.clone()));
-        helpers.spawn(free_space::shrink(handles.manager.clone(), handles.idle.clone()));
-        helpers.spawn(collect::collect_early(handles.clone(), self.early_collections.clone()));
-        helpers.spawn(collect::collect(handles, config.tombstone_grace));
-        helpers
-    }
-
     /// Stops taking updates, from clients or forwarded by peers, and waits until those in flight have ended. Until
     /// [`Replicator::close`] the node still votes, and explicitly refuses forwarded updates: a peer that got no answer
     /// would not know the outcome of its update.
@@ -301,7 +138,7 @@ impl QuorumReplicator {
     /// Removes this node from the member list if it is an observer. Call it after [`QuorumReplicator::retire`].
     pub(crate) async fn unregister(&self) {
         let (done, left) = oneshot::channel();
-        if self.leaves.try_send(done).is_ok() {
+        if self.leave_tx.try_send(done).is_ok() {
             // The sender is dropped when the attempt ends, whether or not it succeeded.
             let _ = left.await;
         }
@@ -316,12 +153,13 @@ impl QuorumReplicator {
 
     /// Marks the shard as used and prefetches a copy: a client that got a result for a row may read the row here later.
     fn note_use(&self, shard: &ShardId) {
-        if !self.copies.note_use(shard) {
-            used_shards::prefetch(&self.first_copies, shard);
+        let is_first_use = self.copies.use_and_check_first(shard);
+        if is_first_use {
+            used_shards::prefetch(&self.first_copy_tx, shard);
         }
     }
 
-    async fn hand_in_transaction(
+    async fn submit_transaction(
         &self,
         shard: &ShardId,
         transaction: Transaction,
@@ -336,11 +174,11 @@ impl QuorumReplicator {
         }
         self.note_use(shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, on_loss, reply }, decision).await
+        self.submit(Input::Transact { shard: shard.clone(), transaction, timeout, on_loss, reply }, decision).await
     }
 
     /// Sends the input to the driver and waits for the decision.
-    async fn hand_in<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
+    async fn submit<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
         let (input, span) = input.traced();
         let decision = match self.inputs.try_send(input) {
             Ok(()) => decision.await.unwrap_or(Decision::Timeout),
@@ -351,27 +189,29 @@ impl QuorumReplicator {
                 Decision::Reject(Rejection::Busy("this node is shutting down".to_owned()))
             }
         };
-        span.into_iter().for_each(|mut span| traced::note_decision(&mut span, &decision));
+        if let Some(mut span) = span {
+            traced::note_decision(&mut span, &decision);
+        }
         decision
     }
 
     /// Queues a scrub of one shard, or of all shards of this node. It runs after the scrubs that were requested
     /// earlier.
     pub fn scrub(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
-        let order = shard.map_or(scrub::ScrubOrder::Everything, scrub::ScrubOrder::One);
+        let request = shard.map_or(scrub::ScrubRequest::Everything, scrub::ScrubRequest::One);
         let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
-        self.scrubs.try_send(order).map_err(busy)
+        self.scrub_tx.try_send(request).map_err(busy)
     }
 
     /// Subscribes to the scrub status.
     #[must_use]
     pub fn scrub_status(&self) -> watch::Receiver<ScrubStatus> {
-        self.scrubbed.clone()
+        self.scrub_status.clone()
     }
 
     /// A message about those findings of the last scrub that `ScrubStatus` has no field for.
     pub(crate) fn scrub_note(&self) -> Option<String> {
-        self.scrub_changed.note()
+        self.altered_files.warning()
     }
 
     /// A message that says on how many shards this node does not vote because their files failed. `None` if it votes on
@@ -389,11 +229,17 @@ impl QuorumReplicator {
         self.status.borrow().clone()
     }
 
-    /// Passes the root digests of this node and its peers to the driver (`None` if unknown). Call it about once a second.
-    /// If a difference between the roots persists, rows are compared again.
-    pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
+    /// Passes the gossiped *root digests*, each one hash over all rows of a node, to the driver (`None` if unknown). Call it about once a
+    /// second. If two roots keep differing, those nodes compare their rows again.
+    pub(crate) fn compare_root_digests(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
         // If the inbox is full, the next call will do.
         let _ = self.inputs.try_send(Input::CompareRoots { mine, theirs });
+    }
+
+    /// The released name of `compare_root_digests`.
+    #[doc(hidden)]
+    pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
+        self.compare_root_digests(mine, theirs);
     }
 
     /// Subscribes to the installed configuration.
@@ -405,7 +251,7 @@ impl QuorumReplicator {
     /// Starts a change of voters. Returns once it has started, or if there is nothing to change.
     /// [`QuorumReplicator::change_status`] reports its progress. An error says why nothing was changed.
     pub async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
-        self.order(|reply| changes::VoterOrder::Change(change, reply)).await
+        self.request_voter_change(|reply| changes::VoterRequest::Change(change, reply)).await
     }
 
     /// Stops voting until the next start: the journal's files are gone.
@@ -417,17 +263,17 @@ impl QuorumReplicator {
     /// Continues without the disks and files that are permanently lost. If they make up a majority of the voters, this node decides
     /// alone. Data that only they had is lost: [`QuorumReplicator::change_status`] says what may be affected.
     pub async fn recover(&self) -> Result<(), ChangeError> {
-        self.order(changes::VoterOrder::Recover).await
+        self.request_voter_change(changes::VoterRequest::Recover).await
     }
 
-    async fn order(
+    async fn request_voter_change(
         &self,
-        order: impl FnOnce(oneshot::Sender<Result<(), ChangeError>>) -> changes::VoterOrder,
+        make_request: impl FnOnce(oneshot::Sender<Result<(), ChangeError>>) -> changes::VoterRequest,
     ) -> Result<(), ChangeError> {
         let unavailable = |why: &str| ChangeError::Unavailable(why.to_owned());
         let (reply, answer) = oneshot::channel();
-        self.orders
-            .try_send(order(reply))
+        self.voter_change_tx
+            .try_send(make_request(reply))
             .map_err(|_| unavailable("this node has other changes to see to; try again"))?;
         answer.await.unwrap_or_else(|_| Err(unavailable("this node is shutting down")))
     }
@@ -450,13 +296,13 @@ impl Replicator for QuorumReplicator {
     async fn propose(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Propose { proposal, on_loss: OnLoss::Retry, reply }, decision).await
+        self.submit(Input::Propose { proposal, on_loss: OnLoss::Retry, reply }, decision).await
     }
 
     async fn propose_or_return(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Propose { proposal, on_loss: OnLoss::Return, reply }, decision).await
+        self.submit(Input::Propose { proposal, on_loss: OnLoss::Return, reply }, decision).await
     }
 
     async fn transact(
@@ -465,7 +311,7 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
-        self.hand_in_transaction(shard, transaction, timeout, OnLoss::Retry).await
+        self.submit_transaction(shard, transaction, timeout, OnLoss::Retry).await
     }
 
     async fn transact_or_return(
@@ -474,13 +320,13 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
-        self.hand_in_transaction(shard, transaction, timeout, OnLoss::Return).await
+        self.submit_transaction(shard, transaction, timeout, OnLoss::Return).await
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Accept { proposal, reply }, decision).await
+        self.submit(Input::Accept { proposal, reply }, decision).await
     }
 
     fn protocol_level(&self) -> ProtocolLevel {
@@ -488,9 +334,10 @@ impl Replicator for QuorumReplicator {
     }
 
     async fn raise_protocol(&self, level: ProtocolLevel) -> Result<(), Rejection> {
-        protocol_level::order(&self.raises, level).await
+        protocol_level::request_raise(&self.protocol_raise_tx, level).await
     }
 
+    /// The *outbox* holds local writes until a quorum can take them.
     fn has_outbox(&self) -> bool {
         true
     }
@@ -517,6 +364,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn flush_to(&self, peer: &NodeId) {
+        // This is done for observers only. The commits for a voter leave with its next batch.
         if !self.membership.borrow().has_vote(peer) {
             // If the inbox is full, the queued messages leave with the next batch.
             let _ = self.inputs.try_send(Input::FlushTo(peer.clone()));
@@ -529,7 +377,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn collect_early(&self, shard: &ShardId, grace: Duration) {
-        self.early_collections.order(shard, grace);
+        self.early_gc_requests.request(shard, grace);
     }
 
     fn is_behind(&self) -> bool {
@@ -545,7 +393,7 @@ impl Replicator for QuorumReplicator {
     }
 
     async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
-        used_shards::fetch(&self.first_copies, shard).await
+        used_shards::fetch(&self.first_copy_tx, shard).await
     }
 
     fn want_copy(&self, shard: &ShardId) {
@@ -554,11 +402,11 @@ impl Replicator for QuorumReplicator {
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
         self.note_use(shard);
-        on_demand::ask(&self.levels, |reply| on_demand::CatchUpOrder::Rows(shard.clone(), reply)).await
+        on_demand::request(&self.catch_up_tx, |reply| on_demand::CatchUpRequest::Rows(shard.clone(), reply)).await
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
-        on_demand::ask(&self.levels, on_demand::CatchUpOrder::Shards).await
+        on_demand::request(&self.catch_up_tx, on_demand::CatchUpRequest::Shards).await
     }
 
     async fn close(&self) {
@@ -567,40 +415,5 @@ impl Replicator for QuorumReplicator {
             // An error means that the driver had already ended.
             let _ = closed.await;
         }
-    }
-}
-
-/// Creates this node's acceptor and proposer from the state that the journal held.
-fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
-    // A non-member proposes nothing, so its slot number does not matter.
-    let slot = handles.handshake.slot().unwrap_or_default();
-    let electorate = Electorate::of(&handles.membership.borrow());
-    let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
-    proposing.value_bytes_max = config.value_bytes_max;
-    // A direct round skips the Prepare, and takes its ballot from the key's last one. Limit that ballot's age: one older than the
-    // tombstones' grace period may be refused by every replica (rules 5 and 10 of docs/protocol.md).
-    proposing.direct_age_max = proposing.direct_age_max.min(config.tombstone_grace / 2);
-    let proposer = Proposer::new(proposing, HybridClock::new(slot, config.max_skew, restored.ceiling));
-    let accepting =
-        AcceptorConfig { ceiling_lead: config.ceiling_lead, max_skew: config.max_skew, ..AcceptorConfig::default() };
-    (Acceptor::new(accepting, restored), proposer)
-}
-
-/// Makes the outbox's local writes visible again after a restart, unless the key's stored row is at least as new.
-async fn restore(core: &mut Core, manager: &Store, outbox: Vec<(Address, LocalWrite)>) {
-    for (address, write) in outbox {
-        let stored = match manager.get(&address.shard).await {
-            Ok(shard) => shard.stored(&address.key),
-            Err(error) => Err(error),
-        };
-        // If the row cannot be read, the write is made visible anyway: nothing else of this shard will be readable.
-        let version = stored.map_or_else(
-            |error| {
-                tracing::warn!(shard = %address.shard, %error, "a local write is kept without reading its row");
-                Ballot::ZERO
-            },
-            |row| row.map_or(Ballot::ZERO, |row| row.upd),
-        );
-        core.restore(&address, write, version);
     }
 }

@@ -137,7 +137,7 @@ impl TracedUpdate {
     }
 
     /// Ends the span of the current step, and starts that of the next.
-    fn go_on_to(&mut self, step: &'static str) {
+    fn begin_step(&mut self, step: &'static str) {
         self.tally = None;
         self.step = self.parent.child(step);
     }
@@ -178,12 +178,12 @@ impl TracedRounds {
         }
         match home {
             Some(home) => {
-                update.go_on_to("forward");
+                update.begin_step("forward");
                 update.step.set_text(REPLICA, home.to_string());
             }
             // The update waits for no round.
-            None if update.keys.is_empty() => update.go_on_to("wait for journal"),
-            None => update.go_on_to("wait for round"),
+            None if update.keys.is_empty() => update.begin_step("wait for journal"),
+            None => update.begin_step("wait for round"),
         }
         self.updates.push((id, update));
     }
@@ -192,17 +192,17 @@ impl TracedRounds {
     pub(super) fn on_question(
         &mut self,
         now: Duration,
-        question: RoundMessage<'_>,
+        request: RoundMessage<'_>,
         electors: &Arc<Electors>,
         replicas: impl Fn() -> Vec<AskedReplica>,
     ) {
-        let RoundMessage { shard, key: Some(key), ballot, phase: Ok(phase) } = question else { return };
+        let RoundMessage { shard, key: Some(key), ballot, phase: Ok(phase) } = request else { return };
         for (_, update) in self.updates.iter_mut().filter(|(_, one)| one.keys.contains(key) && one.shard == *shard) {
             // A question is repeated while its answers are missing.
             if update.tally.as_ref().is_some_and(|tally| (tally.ballot, tally.phase) == (ballot, phase)) {
                 continue;
             }
-            update.go_on_to(phase.name());
+            update.begin_step(phase.name());
             update.step.set_text(OUTCOME, "no majority");
             update.tally = Some(PhaseTally { ballot, phase, electors: Arc::clone(electors), agreed: BTreeSet::new() });
             if self.votes.len() >= ROUNDS_MAX {
@@ -259,7 +259,7 @@ impl TracedRounds {
     pub(super) fn on_chosen(&mut self, is_chosen: impl Fn(OpId) -> bool) {
         for (_, update) in self.updates.iter_mut().filter(|(id, _)| is_chosen(*id)) {
             update.keys.clear();
-            update.go_on_to("commit");
+            update.begin_step("commit");
         }
     }
 

@@ -1,13 +1,17 @@
 //! Repairs an inconsistent copy, which may hold only part of a transaction (rule 17 of docs/protocol.md), and finds such copies
 //! after a crash.
 //!
-//! A copy is inconsistent while it has a *gap*: a chosen record has arrived that is, or may skip, part of a bundle which the copy does not
-//! have in full. A fetch from a majority closes the gaps that were open when it began.
+//! A copy becomes inconsistent in one of two ways, and each case is called a *gap*:
+//!
+//! - It has received one record of a bundle without the others.
+//! - It has received a later record of a key, and may have missed a bundle in between.
+//!
+//! A fetch from a majority closes all gaps that existed when the fetch began.
 
 use std::collections::BTreeSet;
 
 use super::on_demand;
-use super::rows::{PeerComparison, fetches_ended};
+use super::rows::{RowFetcher, wait_for_fetches};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::RepairProgress;
@@ -18,30 +22,31 @@ use crate::types::ShardId;
 /// Fetches the shard from a majority, and reports the start and the outcome to the driver.
 pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Handles) {
     // The send fails only during shutdown.
-    let tell = async |step| drop(handles.inputs.send(Input::RepairProgress(shard.clone(), step)).await);
+    let report = async |step| drop(handles.inputs.send(Input::RepairProgress(shard.clone(), step)).await);
     // Wait for the fetches in progress. Their rows would open new gaps, and require yet another fetch.
-    fetches_ended(&handles, Some(&shard)).await;
-    // The driver learns of the start before any row is fetched, because the fetch below begins with a later request to the driver.
-    tell(RepairProgress::Begins).await;
+    wait_for_fetches(&handles, Some(&shard)).await;
+    // The fetch below begins with another input to the driver, whose inbox is in order. So the driver sees this report first.
+    report(RepairProgress::Begins).await;
     if !handles.holding().is_mine(&shard) {
-        // This node gets no commits for the shard. The copy is about to be dropped, or to be replicated here.
-        return tell(if handles.manager.exists(&shard) { RepairProgress::Failed } else { RepairProgress::Done }).await;
+        // This node gets no commits for the shard, so a fetch would not keep the copy consistent. The gaps last as long as the file.
+        let has_file = handles.manager.exists(&shard);
+        return report(if has_file { RepairProgress::Failed } else { RepairProgress::Done }).await;
     }
     // With a lock of its own, the fetch does not queue behind full comparisons.
-    let peers = match on_demand::rows(&shard, &handles.with_own_fetch_lock()).await {
+    let peers = match on_demand::fetch_shard(&shard, &handles.with_own_fetch_lock()).await {
         Ok(peers) => peers,
         Err(why) => {
             tracing::debug!(%shard, %why, "an inconsistent copy is repaired later");
-            return tell(RepairProgress::Failed).await;
+            return report(RepairProgress::Failed).await;
         }
     };
-    tell(RepairProgress::Done).await;
+    report(RepairProgress::Done).await;
     let Some(peer) = peers.first() else {
-        return tracing::warn!(%shard, "this copy counts as it is, as there is no other; after `cluster recover` it may hold a part of a transaction");
+        return tracing::warn!(%shard, "no other replica exists, so this copy is taken as consistent; after `cluster recover` it may hold a part of a transaction");
     };
     // A transaction raises the ballot of a row that it only reads, but keeps its version. The fetch above compares versions, and so
     // misses such rows. Fetch them too, or each would open another gap at its next write.
-    if let Err(error) = PeerComparison::new(peer, &handles).fetch_raised(&shard).await {
+    if let Err(error) = RowFetcher::new(peer, &handles).fetch_higher_ballots(&shard).await {
         tracing::debug!(%shard, %peer, %error, "ballots were not compared");
     }
 }
@@ -50,11 +55,11 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
 /// journal recorded the bundle as settled.
 pub(in crate::replication::quorum) async fn inconsistent_at_start(
     restored: &Restored,
-    manager: &Store,
+    store: &Store,
 ) -> BTreeSet<ShardId> {
     let mut inconsistent = restored.inconsistent();
     for (bundle, _) in &restored.bundles {
-        if !inconsistent.contains(&bundle.shard) && holds_a_part(bundle, manager).await.unwrap_or(true) {
+        if !inconsistent.contains(&bundle.shard) && is_partly_applied(bundle, store).await.unwrap_or(true) {
             inconsistent.insert(bundle.shard.clone());
         }
     }
@@ -62,11 +67,18 @@ pub(in crate::replication::quorum) async fn inconsistent_at_start(
 }
 
 /// Whether the shard has reached the bundle's ballot on some of its keys, but not on all.
-async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, HelperError> {
-    let Some(open) = manager.find(&bundle.shard).await? else { return Ok(false) };
-    let (keys, name): (Vec<_>, _) = (bundle.keys().cloned().collect(), bundle.id);
-    let held = move || keys.iter().map(|key| Ok(open.known(key)?.ballot() >= name)).collect();
-    let held: BTreeSet<bool> = blocking(held).await?;
-    // The set has both `true` and `false` only if the keys differ.
-    Ok(held.len() > 1)
+async fn is_partly_applied(bundle: &Bundle, store: &Store) -> Result<bool, HelperError> {
+    let Some(shard) = store.find(&bundle.shard).await? else { return Ok(false) };
+    let keys: Vec<_> = bundle.keys().cloned().collect();
+    let bundle_ballot = bundle.id;
+    blocking(move || {
+        let mut applied = 0;
+        for key in &keys {
+            if shard.known(key)?.ballot() >= bundle_ballot {
+                applied += 1;
+            }
+        }
+        Ok(0 < applied && applied < keys.len())
+    })
+    .await
 }

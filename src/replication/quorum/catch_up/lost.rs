@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rows::PeerComparison;
+use super::rows::RowFetcher;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{Lost, Voters};
@@ -20,21 +20,21 @@ use crate::types::ShardId;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Restores the lost shards one after the other. Ends with the driver.
-pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
+pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles) {
     let mut lost = handles.lost.subscribe();
     // The shards whose failure has been logged as a warning. Their further failures are logged only at debug level.
-    let mut told_of = BTreeSet::new();
+    let mut warned = BTreeSet::new();
     loop {
         let shards = lost.borrow_and_update().clone();
-        told_of.retain(|shard| shards.contains(shard));
+        warned.retain(|shard| shards.contains(shard));
         for shard in &shards {
-            match regain(shard, &handles).await {
+            match restore(shard, &handles).await {
                 Ok(()) => tracing::info!(%shard, "what the lost file of this shard held is here again"),
                 Err(HelperError::Stopping) => return,
-                Err(error) if told_of.insert(shard.clone()) => {
+                Err(error) if warned.insert(shard.clone()) => {
                     tracing::warn!(%shard, %error, "what the lost file of this shard held cannot be had now; it is asked for again");
                 }
-                Err(error) => tracing::debug!(%shard, %error, "nor now"),
+                Err(error) => tracing::debug!(%shard, %error, "restoring the lost shard failed again"),
             }
         }
         let is_done = lost.borrow().is_empty();
@@ -48,7 +48,7 @@ pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
 }
 
 /// One attempt to restore a shard, in the steps of the diagram above. `handles.ask` sends an input to the driver and awaits its reply.
-async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
+async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     // The loss must be durable before the journal may drop what was in the file.
     handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(HelperError::Stopping)?;
     let voters = handles.ask(|reply| Input::Voters { reply }).await?;
@@ -57,32 +57,32 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     let replicas = quorums.replicas();
     if replicas.iter().all(|slot| me == Some(*slot)) {
         // Keep the file as it is: there is no other replica.
-        return Err(HelperError::NobodyElse);
+        return Err(HelperError::NoOtherReplica);
     }
-    let (manager, of) = (handles.manager.clone(), shard.clone());
+    let (store, id) = (handles.manager.clone(), shard.clone());
     // Set the unusable file aside, so that a new one is started.
-    blocking(move || manager.renew(&of)).await?;
+    blocking(move || store.renew(&id)).await?;
     // The slots of the replicas that have sent all their rows, and the last error.
-    let (mut told, mut why) = (BTreeSet::new(), None);
+    let (mut sources, mut last_error) = (BTreeSet::new(), None);
     // Ask all reachable replicas, because their files may lack rows too.
     for (slot, peer) in peers.into_iter().filter(|(slot, _)| replicas.contains(slot)) {
         match fetch(&peer, shard, handles).await {
-            Ok(()) => drop(told.insert(slot)),
-            Err(error) => why = Some(error),
+            Ok(()) => drop(sources.insert(slot)),
+            Err(error) => last_error = Some(error),
         }
     }
-    if !quorums.is_met(|slot| told.contains(&slot)) {
-        return Err(why.unwrap_or(HelperError::TooFewAsked));
+    if !quorums.is_met(|slot| sources.contains(&slot)) {
+        return Err(last_error.unwrap_or(HelperError::TooFewAsked));
     }
-    let regained = |done| Input::Lost(Lost::Regained { shard: shard.clone(), epoch, told, done });
+    let regained = |done| Input::Lost(Lost::Regained { shard: shard.clone(), epoch, told: sources, done });
     handles.ask(regained).await?.ok_or(HelperError::TooFewAsked)
 }
 
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
-    let mut with = PeerComparison::new(peer, handles);
-    with.catch_up_shard(shard).await?;
+    let mut fetcher = RowFetcher::new(peer, handles);
+    fetcher.catch_up_shard(shard).await?;
     // A record that was chosen again keeps its version, so the comparison above misses its higher ballot. Fetch those ballots too, because
     // they outrank the votes in between.
-    with.fetch_raised(shard).await
+    fetcher.fetch_higher_ballots(shard).await
 }

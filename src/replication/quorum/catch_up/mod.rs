@@ -2,16 +2,19 @@
 //!
 //! - `rows` compares with one peer and fetches the newer rows.
 //! - `on_demand` does that with a majority.
-//! - `used_shards` fetches the shards that the application uses.
+//! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
 //! - `lost` refetches shards whose file failed.
 //! - `inconsistent` repairs copies that hold only part of a transaction.
 //! - `roots` checks whether two nodes that hold different sets of shards differ in those that both hold.
+//! - `digest_check` corrects this node's digest of a shard that keeps differing.
 //!
-//! `../serve.rs` answers all of them.
+//! `../serve.rs` answers their requests on the peer.
 
+pub(super) mod digest_check;
 pub(super) mod inconsistent;
 pub(super) mod lost;
 pub(super) mod on_demand;
 pub(super) mod roots;
 pub(super) mod rows;
+mod unused_shards;
 pub(super) mod used_shards;

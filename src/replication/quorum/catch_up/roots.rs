@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::rows::PeerComparison;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::digest::{Root, Summary};
 use crate::types::{NodeId, ShardId};
 
@@ -23,62 +23,64 @@ const ROUNDS_APART_MAX: usize = 5;
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The root of the shards that both this node and the peer hold, as far as this node knows.
-pub(in crate::replication::quorum) async fn shared(handles: &Handles, peer: &NodeId) -> Result<Root, HelperError> {
-    Ok(of_both(&summaries(handles).await?, handles, peer))
+pub(in crate::replication::quorum) async fn common_root(handles: &Handles, peer: &NodeId) -> Result<Root, HelperError> {
+    Ok(common_root_of(&summaries(handles).await?, handles, peer))
 }
 
 async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
-    let manager = handles.manager.clone();
-    blocking(move || manager.summaries()).await
+    let store = handles.manager.clone();
+    blocking(move || store.summaries()).await
 }
 
 /// The root of those `shards` that the peer holds too.
-fn of_both(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId) -> Root {
-    let holding = handles.holding();
-    shards.iter().filter(|(shard, _)| holding.is_mine(shard) && holding.is_of(peer, shard)).collect()
+fn common_root_of(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId) -> Root {
+    let holders = handles.holding();
+    shards.iter().filter(|(shard, _)| holders.is_mine(shard) && holders.is_of(peer, shard)).collect()
 }
 
 /// Periodically asks the peers whose gossiped root cannot be compared with this node's. Ends with the driver.
-pub(in crate::replication::quorum) async fn ask(handles: Handles) {
+pub(in crate::replication::quorum) async fn compare_periodically(handles: Handles) {
     // From a random round on, so that observers which have started together do not ask together.
     for round in usize::from(rand::random::<u8>()).. {
         handles.idle.sleep(ASK_EVERY).await;
-        let uneven = due(&handles, round);
-        if uneven.is_empty() {
+        let peers = peers_due(&handles, round);
+        if peers.is_empty() {
             continue;
         }
         match summaries(&handles).await {
-            Ok(shards) => drop(join_all(uneven.iter().map(|peer| ask_one(&handles, &shards, peer))).await),
+            Ok(shards) => drop(join_all(peers.iter().map(|peer| compare_with(&handles, &shards, peer))).await),
             Err(error) => tracing::debug!(%error, "what is held here could not be summed up"),
         }
     }
 }
 
 /// The peers to ask in this round. The cost of a round hardly grows with the fleet.
-fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
-    let holding = handles.holding();
-    let links = handles.transport.links().into_iter().map(|link| link.node);
-    // A peer is *even* if both it and this node hold every shard. Their gossiped roots can then be compared, so it is not asked.
-    let uneven: BTreeSet<NodeId> = links.filter(|peer| !holding.is_even(peer)).collect();
-    let (voters, observers): (Vec<_>, Vec<_>) = uneven.into_iter().partition(|peer| holding.membership.has_vote(peer));
-    // A period is the number of rounds between two requests to the same peer. It grows with the number of observers, both for asking an
-    // observer and for an observer that asks voters.
-    let period = holding.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
-    let is_voter = holding.me.is_some_and(|me| holding.membership.is_voter(me));
-    let period_of_voters = if is_voter { 1 } else { period.min(ROUNDS_APART_MAX * voters.len()) };
-    // Each peer is asked once per period, evenly spaced.
-    let spread = |peers: Vec<NodeId>, period: usize| {
-        let count = peers.len();
-        let is_due = move |(place, _): &(usize, NodeId)| place * period / count == round % period;
-        peers.into_iter().enumerate().filter(is_due).map(|(_, peer)| peer)
-    };
-    spread(voters, period_of_voters).chain(spread(observers, period)).collect()
+fn peers_due(handles: &Handles, round: usize) -> Vec<NodeId> {
+    let holders = handles.holding();
+    let connected = handles.transport.links().into_iter().map(|link| link.node);
+    // If both nodes hold all shards, their gossiped roots can be compared, so there is no need to ask.
+    let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.is_even(peer)).collect();
+    let (voters, observers): (Vec<_>, Vec<_>) = to_ask.into_iter().partition(|peer| holders.membership.has_vote(peer));
+    // A period is the number of rounds between two requests to the same peer.
+    let observer_period = holders.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
+    // A voter asks the other voters in every round. An observer asks them less often, the more observers there are.
+    let is_voter = holders.me.is_some_and(|me| holders.membership.is_voter(me));
+    let voter_period = if is_voter { 1 } else { observer_period.min(ROUNDS_APART_MAX * voters.len()) };
+    share_of_round(voters, voter_period, round).chain(share_of_round(observers, observer_period, round)).collect()
+}
+
+/// Spreads the peers evenly over `period` rounds, and returns those of this round. For example, four peers with a period of two: the
+/// first two are asked in rounds 0, 2, 4, and the other two in rounds 1, 3, 5.
+fn share_of_round(peers: Vec<NodeId>, period: usize, round: usize) -> impl Iterator<Item = NodeId> {
+    let count = peers.len();
+    let round_of = move |index: usize| index * period / count;
+    peers.into_iter().enumerate().filter(move |(index, _)| round_of(*index) == round % period).map(|(_, peer)| peer)
 }
 
 /// Asks the peer for its root of the shards that both hold, and passes both roots to the driver, which decides whether to compare rows.
-async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {
-    let mine = of_both(shards, handles, peer);
-    match tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(peer, handles).root()).await {
+async fn compare_with(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {
+    let mine = common_root_of(shards, handles, peer);
+    match tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
             // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::CompareRoot { peer: peer.clone(), mine, theirs }).await;

@@ -1,41 +1,39 @@
-//! The requests that this node's background tasks make of one peer (`PeerComparison`). `serve.rs` answers them.
+//! Compares this node's rows with one peer's, and fetches those that are newer there.
 //!
-//! Most of the file compares rows and fetches those that this node has missed. Each node does so for itself, on connecting and when
-//! gossiped digests keep differing. A comparison narrows down in steps: each shard's *summary* (one checksum), a differing shard's
-//! *digest* (a checksum for each bucket of keys), the *pairs* (key and version) of differing buckets, and last the newer rows, which go
-//! through the journal like any chosen record. Only the first pass fetches. Later passes find out whether the peer has missed rows too.
+//! Each node does so for itself, on connecting and when gossiped digests keep differing. A comparison narrows down in four steps:
 //!
-//! The other requests serve garbage collection, changes of voters, and the scrub (the periodic check of rows against other replicas).
-//! At the end of the file is the check of this node's own digest, for shards that keep differing although there is nothing to fetch.
+//! 1. the *summary* of each shard, which is one checksum;
+//! 2. the *digest* of a shard that differs, which is a checksum for each bucket of keys;
+//! 3. the *pairs*, key and version, of the buckets that differ;
+//! 4. the newer rows. The driver *installs* them: they go through the journal like any chosen record.
+//!
+//! Only the first *pass* over the shards fetches rows. Later passes stop after step 2, and find out whether the peer has missed rows too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::Serialize;
-use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
+use metrics::Counter;
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
-use metrics::{Counter, counter};
-
+use super::digest_check::check_suspect_digests;
 use crate::clock::Clock as _;
-use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::garbage::floors;
-use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError, PRINTS_MAX, SHARDS_MAX, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Address, Record};
-use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions};
-use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
+use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions as split_into_requests};
+use crate::replication::wire::{Answer, Request};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, Versions};
-use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
+use crate::store::digest::{Buckets, Digest};
 use crate::store::update::Op;
-use crate::store::{self, Seen, Shard, is_forgotten, is_missed};
+use crate::store::{self, Shard, is_forgotten, is_missed};
 use crate::telemetry;
-use crate::transport::CallError;
-use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// How long after a failed comparison the next is tried.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two passes of one comparison, so that commits in flight can arrive.
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
@@ -47,7 +45,7 @@ const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// What the version of one row takes in memory during a comparison.
 const VERSION_BYTES: usize = 16;
 /// The most local rows that `adopt_floor` removes because the peer has deleted and garbage-collected them. With more, it fails.
-const FORGOTTEN_MAX: usize = 1 << 20;
+const DELETED_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
 
@@ -62,12 +60,12 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     // An observer seldom has anything new. It gets a separate fetch lock, so that a fleet of them cannot delay comparisons with voters.
     let is_observer = !handles.membership.borrow().has_vote(&node);
     let handles = if is_observer { handles.with_own_fetch_lock() } else { handles };
-    let ended = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
+    let count_outcome = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
     loop {
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
-        let mut with = PeerComparison::new(&node, &handles);
-        let compared = with.compare(async |rows| {
+        let mut fetcher = RowFetcher::new(&node, &handles);
+        let compared = fetcher.compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
             // The send fails only during shutdown.
@@ -75,156 +73,109 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
         });
         match compared.await {
             Ok(same) => {
-                ended(if same { "same" } else { "different" });
+                count_outcome(if same { "same" } else { "different" });
                 let _ = handles.inputs.send(Input::Compared { peer, task, same }).await;
                 return;
             }
             Err(error) => {
-                ended("failed");
+                count_outcome("failed");
                 tracing::warn!(peer = %node, %error, "comparing rows failed; it is tried again");
             }
         }
         drop(permit);
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// A client for requests to one peer, with the state of the rows that are being fetched from it.
-pub(in crate::replication::quorum) struct PeerComparison<'a> {
-    node: &'a NodeId,
+/// Fetches rows from one peer.
+pub(in crate::replication::quorum) struct RowFetcher<'a> {
+    peer: PeerClient<'a>,
     handles: &'a Handles,
-    /// Rows fetched.
-    rows: u64,
-    /// The fetched chunks that are not durable yet.
+    fetched_rows: u64,
+    /// One receiver for each fetched chunk that is not durable yet.
     installing: VecDeque<oneshot::Receiver<()>>,
-    /// Metrics: the bytes of the peer's answers, and the number of its rows that were compared.
-    bytes: Counter,
-    compared: Counter,
+    /// The metric that counts how many of the peer's rows were compared.
+    compared_rows: Counter,
 }
 
-impl<'a> PeerComparison<'a> {
+impl<'a> RowFetcher<'a> {
     pub(in crate::replication::quorum) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
-        let (bytes, compared) = (telemetry::COMPARED_BYTES, telemetry::COMPARED_ROWS);
-        let (bytes, compared) = (metrics::counter!(bytes), metrics::counter!(compared));
-        Self { node, handles, rows: 0, installing: VecDeque::new(), bytes, compared }
+        Self {
+            peer: PeerClient::new(node, handles),
+            handles,
+            fetched_rows: 0,
+            installing: VecDeque::new(),
+            compared_rows: metrics::counter!(telemetry::COMPARED_ROWS),
+        }
     }
 
     /// Returns true if both nodes turn out to hold the same rows. Calls `on_caught_up` with the number of fetched rows once
     /// this node has everything that the peer had at the start.
     async fn compare(&mut self, on_caught_up: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         // Subscribe first to the shards that this node uses but does not replicate, so that no commit after the comparison is missed.
-        self.follow(&self.handles.followed(), true).await?;
+        self.peer.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
         // Only shards that both nodes hold are compared.
         let differing = {
-            let holding = self.handles.holding();
-            self.differing_shards(|shard| holding.is_mine(shard) && holding.is_of(self.node, shard)).await?
+            let holders = self.handles.holding();
+            self.differing_shards(|shard| holders.is_mine(shard) && holders.is_of(self.peer.node, shard)).await?
         };
         let mut next = self.run_pass(&mut comparison, differing).await?;
-        on_caught_up(self.rows).await;
+        on_caught_up(self.fetched_rows).await;
         while next == Next::Again {
             tokio::time::sleep(RECHECK_PAUSE).await;
             let shards = comparison.shards();
             next = self.run_pass(&mut comparison, shards).await?;
         }
-        // Shards that still differ may have a wrong digest here, which `suspect` checks.
+        // Shards that still differ may have a wrong digest here.
         if next == Next::Different {
-            suspect(self.handles, comparison.shards()).await;
+            check_suspect_digests(self.handles, comparison.shards()).await;
         }
         Ok(next == Next::Same)
     }
 
-    /// For the scrub: the peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to `sum`.
-    pub(in crate::replication::quorum) async fn fingerprints(
-        &self,
-        shard: &ShardId,
-        (after, upto): (Option<&Key>, Option<&Key>),
-        sum: Fingerprint,
-    ) -> Result<ReplicaAnswer, HelperError> {
-        let (after, upto) = (after.cloned(), upto.cloned());
-        let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
-        let mut reported = ReplicaAnswer::default();
-        while let Some(answer) = answers.next().await? {
-            match answer {
-                Answer::SamePrints(floor) => reported = ReplicaAnswer { floor, rows: None },
-                Answer::Prints(floor, listed_rows) => {
-                    let rows = reported.rows.get_or_insert_default();
-                    rows.extend(listed_rows.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
-                    // The bound allows as many tombstones as live rows.
-                    if rows.len() > 2 * PRINTS_MAX {
-                        return Err(HelperError::TooManyRows);
-                    }
-                    reported.floor = floor;
-                }
-                _ => return Err(HelperError::Incomplete),
-            }
-        }
-        Ok(reported)
-    }
-
-    /// The peer's rows of these keys, as far as it has them.
-    pub(in crate::replication::quorum) async fn rows_of(
-        &self,
-        shard: &ShardId,
-        keys: Vec<Key>,
-    ) -> Result<Vec<(Key, Record)>, HelperError> {
-        let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
-        while let Some(answer) = answers.next().await? {
-            let Answer::Rows(some) = answer else { return Err(HelperError::Incomplete) };
-            rows.extend(some);
-        }
-        Ok(rows)
-    }
-
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
     pub(super) async fn catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        self.send_acked(&Request::Settle(shard.clone())).await?;
+        self.peer.send_acked(&Request::Settle(shard.clone())).await?;
         let _lock = self.lock_fetches().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
     /// For a change of voters. The peer is the old voter in `slot`, and `epoch` is the joint epoch. Fetches all rows of the selected shards
     /// that the peer had stored or voted for when it installed that epoch. Returns the highest ballot that it may have promised.
-    pub(in crate::replication::quorum) async fn scan(
+    pub(in crate::replication::quorum) async fn fetch_from_old_voter(
         &mut self,
         epoch: u64,
         slot: usize,
         is_selected: impl Fn(&ShardId) -> bool,
     ) -> Result<Ballot, HelperError> {
-        self.await_old_votes(epoch, slot).await?;
+        self.peer.await_old_votes(epoch, slot).await?;
         self.fetch_all(&is_selected).await?;
-        // Fetch higher ballots of equal versions too: else an undecided vote here, between the two ballots, would outrank the chosen row.
-        for shard in self.shards().await?.into_keys().filter(is_selected) {
-            self.fetch_raised(&shard).await?;
+        // Suppose that a row has ballot 5 here, and was chosen again at ballot 9 with the same version. An undecided vote at ballot 7
+        // would wrongly outrank the local row. So fetch the higher ballots too.
+        for shard in self.peer.shards().await?.into_keys().filter(is_selected) {
+            self.fetch_higher_ballots(&shard).await?;
         }
         // Check that the peer still has the same disk: a replacement would have had nothing to send.
-        self.await_old_votes(epoch, slot).await
-    }
-
-    /// Waits until the peer's votes from before the joint epoch are decided. Returns the highest ballot that it may have promised.
-    async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
-        match self.ask_once(&Request::Inherited { epoch, slot }).await? {
-            Answer::Ceiling(ceiling) => Ok(ceiling),
-            _ => Err(HelperError::Incomplete),
-        }
+        self.peer.await_old_votes(epoch, slot).await
     }
 
     /// Fetches the rows that were chosen again at a higher ballot but kept their version. Digests do not show that difference.
-    pub(super) async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        let mut answers = self.ask(&Request::Raised(shard.clone())).await?;
+    pub(super) async fn fetch_higher_ballots(&mut self, shard: &ShardId) -> Result<(), HelperError> {
+        let mut answers = self.peer.ask(&Request::Raised(shard.clone())).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
-            let open = self.handles.manager.get(shard).await?;
-            let below = move || {
-                let mut below = Vec::new();
+            let copy = self.handles.manager.get(shard).await?;
+            let find_outdated = move || {
+                let mut outdated = Vec::new();
                 for (key, ballot) in pairs {
-                    if open.stored(&key)?.is_none_or(|row| row.ballot < ballot) {
-                        below.push(key);
+                    if copy.stored(&key)?.is_none_or(|row| row.ballot < ballot) {
+                        outdated.push(key);
                     }
                 }
-                Ok(below)
+                Ok(outdated)
             };
-            for keys in portions(blocking(below).await?) {
+            for keys in split_into_requests(blocking(find_outdated).await?) {
                 self.fetch(shard, keys).await?;
             }
         }
@@ -240,98 +191,11 @@ impl<'a> PeerComparison<'a> {
         self.run_pass(&mut Comparison::default(), shards).await.map(drop)
     }
 
-    /// The voters with which the peer has compared its rows in a joint epoch.
-    pub(in crate::replication::quorum) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
-        match self.ask_once(&Request::Scanned).await? {
-            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, with }),
-            _ => Err(HelperError::Incomplete),
-        }
-    }
-
-    /// Asks the peer to announce commits in these shards from now on. With `anew`, they replace the shards followed before.
-    pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
-        let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
-        self.send_acked(&Request::Follow { shards: first.to_vec(), anew }).await?;
-        for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
-            self.send_acked(&Request::Follow { shards, anew: false }).await?;
-        }
-        Ok(())
-    }
-
-    /// The peer's *root*: one hash over all shards that both nodes hold.
-    pub(super) async fn root(&self) -> Result<Root, HelperError> {
-        match self.ask_once(&Request::Root).await? {
-            Answer::Root(root) => Ok(Root(root)),
-            _ => Err(HelperError::Incomplete),
-        }
-    }
-
-    /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
-    pub(in crate::replication::quorum) async fn wait_caught_up(&self, next: &Membership) -> Result<(), HelperError> {
-        self.send_acked(&Request::Level(Value::from(next.encode()))).await
-    }
-
-    /// Asks the peer to enter this node, with this disk, into the configuration as a member.
-    pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
-        self.send_acked(&Request::Register(disk)).await
-    }
-
-    /// The id of the disk that `node` has in its connection to the peer. `None` if the two are not connected.
-    pub(in crate::replication::quorum) async fn disk_of(
-        &self,
-        node: &NodeId,
-    ) -> Result<Option<StorageId>, HelperError> {
-        match self.ask_once(&Request::DiskOf(node.clone())).await? {
-            Answer::Disk(disk) => Ok(disk),
-            _ => Err(HelperError::Incomplete),
-        }
-    }
-
-    /// The shards that the peer stores, once all that was chosen before is visible there.
-    pub(in crate::replication::quorum) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
-        let mut theirs = BTreeMap::new();
-        let mut answers = self.ask(&Request::Shards).await?;
-        while let Some(answer) = answers.next().await? {
-            let Answer::Shards(some) = answer else { return Err(HelperError::Incomplete) };
-            theirs.extend(some);
-            if theirs.len() > SHARDS_MAX {
-                return Err(HelperError::TooManyShards);
-            }
-        }
-        Ok(theirs)
-    }
-
-    /// Step 1 of a garbage collection (`garbage/collect.rs`): has the peer refuse all ballots up to the new GC floor.
-    pub(in crate::replication::quorum) async fn refuse(&self, collection: &Collection) -> Result<Refused, HelperError> {
-        match self.ask_once(&Request::Refuse(collection.clone())).await? {
-            Answer::Refused(refused) => Ok(refused),
-            _ => Err(HelperError::Incomplete),
-        }
-    }
-
-    /// Step 2: the digest of the peer's rows up to the new GC floor, without the tombstones up to `above`, which some replica has dropped.
-    pub(in crate::replication::quorum) async fn old_rows_digest(
-        &self,
-        collection: &Collection,
-        above: Ballot,
-    ) -> Result<Digest, HelperError> {
-        self.ask_digest(&Request::Old(collection.clone(), above)).await
-    }
-
-    /// Step 3: asks the peer to raise its GC floor and drop the tombstones, provided that it still has the disk that refused in step 1.
-    pub(in crate::replication::quorum) async fn forget(
-        &self,
-        collection: &Collection,
-        storage_id: StorageId,
-    ) -> Result<(), HelperError> {
-        self.send_acked(&Request::Forget(collection.clone(), storage_id)).await
-    }
-
     /// The selected shards whose summaries differ between the two nodes, or whose GC floor is higher on the peer.
     async fn differing_shards(&self, is_selected: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
-        let mut theirs = self.shards().await?;
-        let manager = self.handles.manager.clone();
-        let mut mine = blocking(move || manager.summaries()).await?;
+        let mut theirs = self.peer.shards().await?;
+        let store = self.handles.manager.clone();
+        let mut mine = blocking(move || store.summaries()).await?;
         theirs.retain(|shard, _| is_selected(shard));
         mine.retain(|shard, _| is_selected(shard));
         Ok(Comparison::begin(&mine, &theirs))
@@ -339,31 +203,35 @@ impl<'a> PeerComparison<'a> {
 
     /// Runs one pass of the comparison over these shards. Returns whether the nodes are the same, differ, or need another pass.
     async fn run_pass(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
-        let mut looked = Ok(());
+        let mut first_error = Ok(());
         for shard in shards {
             let _lock = self.lock_fetches().await;
             match self.fetch_newer(comparison, &shard).await {
                 // A problem with one file, on either node, must not keep other shards from catching up.
                 Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotInstalled)) => {
                     self.installing.clear();
-                    looked = looked.and(Err(error));
+                    first_error = first_error.and(Err(error));
                 }
                 fetched => fetched?,
             }
         }
-        looked.map(|()| comparison.end_look())
+        first_error?;
+        // `Comparison` calls a pass a look.
+        Ok(comparison.end_look())
     }
 
     /// Compares one shard's digests. The first pass fetches the peer's newer rows; later ones only check what still differs.
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
         // A later pass reads the local digest both before and after it asks for the peer's, to see which buckets change meanwhile.
-        let before = if comparison.is_first_look() { None } else { Some(own_digest(self.handles, shard).await?) };
-        let theirs = self.ask_digest(&Request::Digest(shard.clone())).await?;
+        let is_first_pass = comparison.is_first_look();
+        let before = if is_first_pass { None } else { Some(own_digest(self.handles, shard).await?) };
+        let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
         let buckets = comparison.buckets(shard, &mine, &theirs);
         if let Some(before) = before {
             // Skip the buckets that changed here meanwhile: they are being written, so their difference proves nothing.
-            comparison.pass_over(shard, &before.differing(&mine));
+            let changed_meanwhile = before.differing(&mine);
+            comparison.pass_over(shard, &changed_meanwhile);
             return Ok(());
         }
         // The peer has a higher GC floor: it has dropped tombstones, so some deletions cannot be fetched as rows.
@@ -372,17 +240,17 @@ impl<'a> PeerComparison<'a> {
             return Ok(());
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
-        fetches_ended(self.handles, Some(shard)).await;
-        let _fetching = Fetching::begin(&self.handles.fetches, shard);
+        wait_for_fetches(self.handles, Some(shard)).await;
+        let _fetching = FetchGuard::begin(&self.handles.fetches, shard);
         // Open the shard only now, so that merely asking for a shard that no node stores does not create it.
-        let open = self.handles.manager.get(shard).await?;
+        let copy = self.handles.manager.get(shard).await?;
         if !buckets.is_empty() {
-            self.fetch_missed(&open, shard, buckets.clone()).await?;
+            self.fetch_missed(&copy, shard, buckets.clone()).await?;
         }
         // Wait until every fetched chunk is durable. Only then may the floor be adopted.
         self.wait_installed(0).await?;
         if has_lower_floor {
-            self.adopt_floor(open, theirs.floor(), buckets).await?;
+            self.adopt_floor(copy, theirs.floor(), buckets).await?;
         }
         Ok(())
     }
@@ -391,29 +259,33 @@ impl<'a> PeerComparison<'a> {
     /// have been fetched. A local row up to the floor that the peer lacks (it lies in one of these buckets) was deleted
     /// while this node was away, and is removed. This gives a new replica the floor before it votes, updates a replica that
     /// missed a collection, and keeps a stale copy from resurrecting rows.
-    async fn adopt_floor(&mut self, open: Arc<Shard>, floor: Ballot, buckets: Buckets) -> Result<(), HelperError> {
-        let (mut forgotten, mut left) = (Vec::new(), buckets);
-        // `theirs` drops whole buckets if their versions exceed its memory bound. The buckets that it dropped are `left` for the next
-        // round.
-        while !left.is_empty() {
-            // Collect the peer's keys and versions in the remaining buckets.
-            let mut theirs = Versions::out_of(left.clone());
-            let mut answers = self.ask(&Request::Pairs(open.id().clone(), left.clone())).await?;
-            while let Some(answer) = answers.next().await? {
-                let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
-                theirs.add(&pairs, self.versions_max());
-            }
-            theirs.sort();
-            let listed = theirs.buckets.clone();
-            let own = open.clone();
-            forgotten.extend(blocking(move || deleted_since(&own, &theirs, floor)).await?);
-            if listed.is_empty() || forgotten.len() > FORGOTTEN_MAX {
+    async fn adopt_floor(&mut self, copy: Arc<Shard>, floor: Ballot, buckets: Buckets) -> Result<(), HelperError> {
+        let (mut deleted_keys, mut remaining) = (Vec::new(), buckets);
+        while !remaining.is_empty() {
+            // The peer's versions may not fit into memory at once. The buckets that do not fit remain for the next iteration.
+            let theirs = self.peer_versions(copy.id(), &remaining).await?;
+            let covered = theirs.buckets.clone();
+            let shared_copy = copy.clone();
+            deleted_keys.extend(blocking(move || deleted_since(&shared_copy, &theirs, floor)).await?);
+            // If not even one bucket fits, the loop would never end.
+            if covered.is_empty() || deleted_keys.len() > DELETED_KEYS_MAX {
                 return Err(HelperError::TooFarBehind);
             }
-            // Remove the buckets that are done.
-            left = left.and(&listed.not());
+            remaining = remaining.and(&covered.not());
         }
-        floors::adopt(self.handles, open, floor, forgotten).await
+        floors::adopt(self.handles, copy, floor, deleted_keys).await
+    }
+
+    /// The peer's keys and versions in as many of these buckets as fit into memory.
+    async fn peer_versions(&self, shard: &ShardId, buckets: &Buckets) -> Result<Versions, HelperError> {
+        let mut versions = Versions::out_of(buckets.clone());
+        let mut answers = self.peer.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
+        while let Some(answer) = answers.next().await? {
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
+            versions.add(&pairs, self.versions_max());
+        }
+        versions.sort();
+        Ok(versions)
     }
 
     /// Takes the fetch lock, because other comparisons may be fetching the same rows. `None` after a timeout: the caller goes on without.
@@ -422,26 +294,26 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
-    async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
-        let mut answers = self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
-        let (own, versions_max) = (open.clone(), self.versions_max());
-        let versions = Arc::new(blocking(move || own.versions(&buckets, versions_max)).await?);
+    async fn fetch_missed(&mut self, copy: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
+        let mut answers = self.peer.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
+        let (shared_copy, versions_max) = (copy.clone(), self.versions_max());
+        let versions = Arc::new(blocking(move || shared_copy.versions(&buckets, versions_max)).await?);
         let mut wanted = Vec::new();
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
-            self.compared.increment(pairs.len() as u64);
-            let (open, versions) = (open.clone(), versions.clone());
-            wanted.extend(blocking(move || missed(&open, &versions, pairs)).await?);
+            self.compared_rows.increment(pairs.len() as u64);
+            let (copy, versions) = (copy.clone(), versions.clone());
+            wanted.extend(blocking(move || missed_keys(&copy, &versions, pairs)).await?);
             // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
             if wanted.len() > KEYS_PER_REQUEST_MAX {
-                let mut full_chunks = portions(wanted);
+                let mut full_chunks = split_into_requests(wanted);
                 wanted = full_chunks.pop().unwrap_or_default();
                 for keys in full_chunks {
                     self.fetch(shard, keys).await?;
                 }
             }
         }
-        for keys in portions(wanted) {
+        for keys in split_into_requests(wanted) {
             self.fetch(shard, keys).await?;
         }
         Ok(())
@@ -454,10 +326,10 @@ impl<'a> PeerComparison<'a> {
 
     /// Fetches the peer's rows of these keys, and passes them to the driver. They may not be durable yet on return.
     async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
-        let mut answers = self.ask(&Request::Rows(shard.clone(), keys)).await?;
+        let mut answers = self.peer.ask(&Request::Rows(shard.clone(), keys)).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Rows(rows) = answer else { return Err(HelperError::Incomplete) };
-            self.rows += rows.len() as u64;
+            self.fetched_rows += rows.len() as u64;
             self.install(shard, rows).await?;
         }
         Ok(())
@@ -478,38 +350,13 @@ impl<'a> PeerComparison<'a> {
     }
 
     /// Waits until at most this many chunks that were passed to the driver are not durable yet.
-    async fn wait_installed(&mut self, parts_max: usize) -> Result<(), HelperError> {
-        while self.installing.len() > parts_max
+    async fn wait_installed(&mut self, chunks_max: usize) -> Result<(), HelperError> {
+        while self.installing.len() > chunks_max
             && let Some(durable) = self.installing.pop_front()
         {
             durable.await.map_err(|_| HelperError::NotInstalled)?;
         }
         Ok(())
-    }
-
-    async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
-        match self.ask_once(request).await? {
-            Answer::Digest(digest) => Ok(digest),
-            _ => Err(HelperError::Incomplete),
-        }
-    }
-
-    /// Sends a request whose only answer is an acknowledgement.
-    pub(in crate::replication::quorum) async fn send_acked(&self, news: &impl Serialize) -> Result<(), HelperError> {
-        self.ask(news).await?.end().await
-    }
-
-    /// Sends a request whose answer has exactly one part.
-    async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
-        let mut answers = self.ask(request).await?;
-        let answer = answers.next().await?.ok_or(HelperError::Incomplete)?;
-        answers.end().await?;
-        Ok(answer)
-    }
-
-    async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
-        let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
-        Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
     }
 }
 
@@ -519,20 +366,20 @@ pub(in crate::replication::quorum) async fn own_digest(
     shard: &ShardId,
 ) -> Result<Digest, HelperError> {
     match handles.manager.find(shard).await? {
-        Some(open) => blocking(move || open.digest()).await,
+        Some(copy) => blocking(move || copy.digest()).await,
         None => Ok(Digest::new(Ballot::ZERO)),
     }
 }
 
 /// The keys among the peer's `pairs` whose row is newer there. A key whose bucket did not fit into `versions` is looked up in the shard.
-fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<Vec<Key>, store::Error> {
+fn missed_keys(copy: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<Vec<Key>, store::Error> {
     let mut missed = Vec::new();
     for (key, theirs) in pairs {
         let mine = match versions.of(&key) {
             Some(known) => known,
-            None => open.stored(&key)?.map(|row| row.upd),
+            None => copy.stored(&key)?.map(|row| row.upd),
         };
-        if is_missed(theirs, mine, open.gc_floor()) {
+        if is_missed(theirs, mine, copy.gc_floor()) {
             missed.push(key);
         }
     }
@@ -540,13 +387,13 @@ fn missed(open: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Resul
 }
 
 /// The live local keys, in the buckets that `theirs` covers, that the peer has since deleted and garbage-collected.
-fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<Key>, store::Error> {
+fn deleted_since(copy: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<Key>, store::Error> {
     let (mut position, mut deleted) = (ScanPosition::Start, Vec::new());
     while position != ScanPosition::End {
-        for (key, _) in open.next_pairs(&theirs.buckets, &mut position, PAIRS_PER_SCAN_MAX)? {
+        for (key, _) in copy.next_pairs(&theirs.buckets, &mut position, PAIRS_PER_SCAN_MAX)? {
             // The outer `None` means that the key's bucket is not covered. An inner `None` means that the peer has no row of the key.
             let Some(theirs) = theirs.of(&key) else { continue };
-            let live = open.stored(&key)?.filter(|row| row.op != Op::Del);
+            let live = copy.stored(&key)?.filter(|row| row.op != Op::Del);
             if live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor)) {
                 deleted.push(key);
             }
@@ -556,88 +403,32 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
 }
 
 /// Waits until no rows of this shard (or of any shard) are being fetched, at most for the timeout of the fetch lock.
-pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles, of: Option<&ShardId>) {
+pub(in crate::replication::quorum) async fn wait_for_fetches(handles: &Handles, shard: Option<&ShardId>) {
     let mut fetches = handles.fetches.subscribe();
-    let have_ended = |shards: &Vec<ShardId>| of.map_or(shards.is_empty(), |of| !shards.contains(of));
+    let have_ended = |fetching: &Vec<ShardId>| shard.map_or(fetching.is_empty(), |shard| !fetching.contains(shard));
     let _ = tokio::time::timeout(FETCH_LOCK_TIMEOUT, fetches.wait_for(have_ended)).await;
 }
 
 /// A guard that marks a shard as being fetched.
-struct Fetching(watch::Sender<Vec<ShardId>>, ShardId);
+struct FetchGuard {
+    fetches: watch::Sender<Vec<ShardId>>,
+    shard: ShardId,
+}
 
-impl Fetching {
+impl FetchGuard {
     fn begin(fetches: &watch::Sender<Vec<ShardId>>, shard: &ShardId) -> Self {
         fetches.send_modify(|shards| shards.push(shard.clone()));
-        Self(fetches.clone(), shard.clone())
+        Self { fetches: fetches.clone(), shard: shard.clone() }
     }
 }
 
-impl Drop for Fetching {
+impl Drop for FetchGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|shards| drop(shards.extract_if(.., |shard| *shard == self.1).next()));
+        // The list has one entry for each fetch, so remove only one.
+        self.fetches.send_modify(|shards| {
+            if let Some(index) = shards.iter().position(|shard| *shard == self.shard) {
+                shards.remove(index);
+            }
+        });
     }
-}
-
-/// The parts of the peer's answer to one request. `bytes` is the metric that counts their size.
-struct PeerAnswers {
-    parts: mpsc::Receiver<Result<Bytes, CallError>>,
-    bytes: Counter,
-}
-
-impl PeerAnswers {
-    /// Waits for the answer's end marker, and fails if another part comes first.
-    async fn end(mut self) -> Result<(), HelperError> {
-        self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
-    }
-
-    /// The next part of the answer, or `None` after its end marker. A missing end marker is an error.
-    async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
-        let part = self.parts.recv().await.ok_or(HelperError::Incomplete)??;
-        self.bytes.increment(part.len() as u64);
-        match wire::decode(&part)? {
-            Answer::Done => Ok(None),
-            Answer::Failed(reason) => Err(HelperError::Peer(reason)),
-            answer => Ok(Some(answer)),
-        }
-    }
-}
-
-/// A replica's answer about one key range of a scrub: its GC floor, and its rows' versions and fingerprints.
-#[derive(Debug, Default)]
-pub(in crate::replication::quorum) struct ReplicaAnswer {
-    pub(in crate::replication::quorum) floor: Ballot,
-    /// `None` if its rows are the same as this node's.
-    pub(in crate::replication::quorum) rows: Option<BTreeMap<Key, Seen>>,
-}
-
-/// Notes shards that still differ after a comparison. The cause may be a wrong digest on this node. `handles.suspects` decides which of
-/// them are due for a check, and their digests are verified against their rows.
-pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
-    let now = handles.clock.monotonic();
-    let due = handles.suspects.lock().differ(now, shards);
-    for shard in due {
-        let verified = match handles.manager.find(&shard).await {
-            Ok(Some(open)) => verify(&open).await,
-            Ok(None) => continue,
-            Err(error) => Err(error.into()),
-        };
-        if let Err(error) = verified {
-            tracing::debug!(%shard, %error, "a digest could not be verified");
-        }
-    }
-}
-
-/// Verifies a shard's digest against its rows. Returns true if it was wrong.
-pub(in crate::replication::quorum) async fn verify(open: &Arc<Shard>) -> Result<bool, HelperError> {
-    let own = open.clone();
-    let wrong = blocking(move || own.verify_digest()).await?;
-    if !wrong.is_empty() {
-        counter!(telemetry::SCRUB_FOUND, "kind" => "digest").increment(1);
-        tracing::error!(
-            shard = %open.id(), buckets = wrong.len(),
-            "rows of this shard were added, deleted or given other versions in its file by another program, or the disk; \
-             its digest is corrected, and the other replicas are asked"
-        );
-    }
-    Ok(!wrong.is_empty())
 }

@@ -27,11 +27,11 @@ use tokio::sync::Notify;
 
 use super::floors;
 use crate::clock::{Clock as _, nanos};
-use crate::replication::collection::{Agreement, LOOKS_MAX, Schedule};
-use crate::replication::quorum::catch_up::rows::PeerComparison;
+use crate::replication::collection::{Agreement, LOOKS_MAX as PASSES_MAX, Schedule};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
-use crate::replication::wire::Collection;
+use crate::replication::quorum::peer_client::PeerClient;
+use crate::replication::wire::Collection as GcRound;
 use crate::store;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId, ShardId};
@@ -59,11 +59,11 @@ enum Collected {
 
 /// Garbage-collects tombstones that are older than `grace`, until the driver ends.
 pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Duration) {
-    let every = (grace / CHECKS_PER_GRACE).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
+    let check_interval = (grace / CHECKS_PER_GRACE).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
     let mut collector = Collector {
         schedule: Schedule::new(grace),
-        held: gauge!(telemetry::TOMBSTONES),
-        age: gauge!(telemetry::TOMBSTONE_AGE),
+        count_gauge: gauge!(telemetry::TOMBSTONES),
+        age_gauge: gauge!(telemetry::TOMBSTONE_AGE),
         handles,
     };
     // A restart brings back step 1's refusals from the journal. Those that a shard's GC floor covers by now are not needed.
@@ -71,18 +71,18 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         tracing::debug!(%error, "refusals that may not be needed any more are kept");
     }
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(check_interval).await;
         collector.count().await;
         let now = collector.handles.clock.now();
-        // A ballot normally shows its age. If ballots are ahead of the clock, the schedule estimates ages from these samples of the
-        // ceiling.
-        collector.schedule.note(now, collector.handles.handshake.figures().ceiling);
+        // A tombstone's ballot is a timestamp, and so normally gives its age. That fails if ballots are in the future, after clocks were
+        // wrong. For that case, record the ceiling now: all ballots below it are at least as old as this sample.
+        collector.schedule.note(now, collector.handles.handshake.durable_ceiling());
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             collect_shard(&collector.handles, &shard, floor).await;
             // Whatever the outcome, skip the shard for a few checks: an attempt makes every replica read all its rows.
-            let until = collector.handles.clock.monotonic() + every * SKIPPED_CHECKS;
-            collector.schedule.put_off(&shard, until);
+            let skip_until = collector.handles.clock.monotonic() + check_interval * SKIPPED_CHECKS;
+            collector.schedule.put_off(&shard, skip_until);
         }
     }
 }
@@ -90,32 +90,36 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
 /// Requests to collect a shard's tombstones before the usual grace period is over, each with its own period. Shards that are caches use
 /// this.
 #[derive(Debug, Default)]
-pub(in crate::replication::quorum) struct EarlyOrders {
+pub(in crate::replication::quorum) struct EarlyRequests {
     /// The grace period that was last requested for each shard.
     graces: Mutex<BTreeMap<ShardId, Duration>>,
     /// Wakes `collect_early`.
-    ordered: Notify,
+    requested: Notify,
 }
 
-impl EarlyOrders {
-    pub(in crate::replication::quorum) fn order(&self, shard: &ShardId, grace: Duration) {
+impl EarlyRequests {
+    pub(in crate::replication::quorum) fn request(&self, shard: &ShardId, grace: Duration) {
         self.graces.lock().insert(shard.clone(), grace);
-        self.ordered.notify_one();
+        self.requested.notify_one();
     }
 }
 
 /// Serves the requests for early collection, until the driver ends.
-pub(in crate::replication::quorum) async fn collect_early(handles: Handles, orders: Arc<EarlyOrders>) {
+pub(in crate::replication::quorum) async fn collect_early(handles: Handles, requests: Arc<EarlyRequests>) {
     loop {
-        orders.ordered.notified().await;
-        let graces = std::mem::take(&mut *orders.graces.lock());
+        requests.requested.notified().await;
+        let graces = std::mem::take(&mut *requests.graces.lock());
         for (shard, grace) in graces {
-            // A ballot is a timestamp, so this is the ballot of `grace` ago. `overwritten` turns it into one that no round can have, so
-            // that no proposer mistakes the floor for its own write.
-            let floor = Ballot(handles.clock.now().wall.saturating_sub(nanos(grace))).overwritten();
+            let floor = gc_floor_at(handles.clock.now().wall.saturating_sub(nanos(grace)));
             collect_shard(&handles, &shard, floor).await;
         }
     }
+}
+
+/// The GC floor for a time, in nanoseconds. Ballots are timestamps. A floor gets a form that no round's ballot has, so that no proposer
+/// mistakes the floor for its own write.
+fn gc_floor_at(time: i64) -> Ballot {
+    Ballot(time).overwritten()
 }
 
 /// The state of the periodic task.
@@ -124,32 +128,32 @@ struct Collector {
     /// Each shard's tombstone count and oldest tombstone, from which it follows when the shard is due.
     schedule: Schedule,
     /// The number of tombstones on this node.
-    held: Gauge,
+    count_gauge: Gauge,
     /// The age of the oldest tombstone, in seconds.
-    age: Gauge,
+    age_gauge: Gauge,
 }
 
 impl Collector {
     /// Counts this node's tombstones and updates the metrics.
     async fn count(&mut self) {
-        // The summaries of the shards that hold tombstones. `sum.dead` in a summary is the checksum of those tombstones.
-        let remembering = self.handles.manager.remembering();
-        // `keep` drops all other shards from the schedule, and returns shards whose checksum has changed since they were last counted.
-        for shard in self.schedule.keep(&remembering) {
-            let sum = remembering.get(&shard).map_or(0, |summary| summary.sum.dead);
+        let with_tombstones = self.handles.manager.remembering();
+        // The schedule forgets all other shards, and returns those whose tombstones have changed since they were last counted.
+        let to_recount = self.schedule.keep(&with_tombstones);
+        for shard in to_recount {
+            let tombstone_checksum = with_tombstones.get(&shard).map_or(0, |summary| summary.sum.dead);
             let counted = match self.handles.manager.find(&shard).await {
-                Ok(Some(open)) => blocking(move || open.tombstones()).await,
+                Ok(Some(copy)) => blocking(move || copy.tombstones()).await,
                 Ok(None) => continue,
                 Err(error) => Err(error.into()),
             };
             match counted {
-                Ok(tombstones) => self.schedule.count(shard, sum, tombstones),
+                Ok(tombstones) => self.schedule.count(shard, tombstone_checksum, tombstones),
                 Err(HelperError::Store(store::Error::Closed) | HelperError::Stopping) => {}
                 Err(error) => tracing::debug!(%shard, %error, "deletions could not be counted"),
             }
         }
-        self.held.set(self.schedule.total() as f64);
-        self.age.set(self.schedule.age(self.handles.clock.now()).as_secs_f64());
+        self.count_gauge.set(self.schedule.total() as f64);
+        self.age_gauge.set(self.schedule.age(self.handles.clock.now()).as_secs_f64());
     }
 }
 
@@ -157,9 +161,9 @@ impl Collector {
 async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
     let collected = match floors::replicas(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {
-            let collection = Collection { shard: shard.clone(), floor, epoch };
-            let forgotten = tokio::time::timeout(COLLECT_WITHIN, forget(handles, &collection, &peers)).await;
-            forgotten.unwrap_or(Ok(Collected::Waiting))
+            let gc_round = GcRound { shard: shard.clone(), floor, epoch };
+            let ended = tokio::time::timeout(COLLECT_WITHIN, run_steps(handles, &gc_round, &peers)).await;
+            ended.unwrap_or(Ok(Collected::Waiting))
         }
         // Another node is the shard's home, a replica is unreachable, the voters are changing, or this node has stopped voting.
         Ok(None) => return,
@@ -179,36 +183,48 @@ async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
 }
 
 /// Runs the three steps of a collection (see the top of the file), on this node and on the other replicas, `peers`.
-async fn forget(handles: &Handles, collection: &Collection, peers: &[NodeId]) -> Result<Collected, HelperError> {
-    // A client for requests to each peer.
-    let with = || peers.iter().map(|peer| PeerComparison::new(peer, handles));
+async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> Result<Collected, HelperError> {
+    let peers: Vec<_> = peers.iter().map(|peer| PeerClient::new(peer, handles)).collect();
     // Step 1: all replicas refuse old ballots. Each answers with its current GC floor and the id of its disk.
-    let mine = floors::refuse(handles, collection).await?;
-    let theirs = try_join_all(with().map(async |with| with.refuse(collection).await)).await?;
-    // The highest GC floor that any replica has already. That replica has dropped the tombstones up to it, so the digests omit them.
-    let above = theirs.iter().map(|refused| refused.floor).fold(mine.floor, Ballot::max);
-    if above >= collection.floor {
+    let mine = floors::refuse_old_ballots(handles, gc_round).await?;
+    let theirs = try_join_all(peers.iter().map(|peer| peer.refuse_old_ballots(gc_round))).await?;
+    let highest_floor = theirs.iter().map(|refused| refused.floor).fold(mine.floor, Ballot::max);
+    if highest_floor >= gc_round.floor {
         return Ok(Collected::Waiting);
     }
-    // Step 2: compare digests. New writes replace old rows at a different moment on each replica, so all buckets (a digest has one sum for
-    // each bucket of keys) seldom agree at once. `agreement` remembers the buckets that have agreed in any pass, and returns true once that
-    // is all of them.
-    let mut agreement = Agreement::default();
-    let mut passes = 0;
-    while {
-        let mut digests = try_join_all(with().map(async |with| with.old_rows_digest(collection, above).await)).await?;
-        digests.push(floors::old_rows_digest(handles, collection, above).await?);
-        !agreement.look(&digests)
-    } {
-        passes += 1;
-        if passes == LOOKS_MAX {
-            return Ok(Collected::Different);
-        }
-        tokio::time::sleep(RECHECK_PAUSE).await;
+    // Step 2.
+    if !old_rows_agree(handles, gc_round, &peers, highest_floor).await? {
+        return Ok(Collected::Different);
     }
     // Step 3: raise the floors. A replica whose disk was replaced since step 1 declines, because the new disk was not compared.
-    floors::forget(handles, collection, mine.storage_id).await?;
-    let each = with().zip(&theirs).map(async |(with, refused)| with.forget(collection, refused.storage_id).await);
-    try_join_all(each).await?;
+    floors::raise_gc_floor(handles, gc_round, mine.storage_id).await?;
+    try_join_all(peers.iter().zip(&theirs).map(|(peer, refused)| peer.raise_gc_floor(gc_round, refused.storage_id)))
+        .await?;
     Ok(Collected::Done)
+}
+
+/// Compares the replicas' digests of their old rows, in up to `PASSES_MAX` passes. The digests leave out the tombstones up to
+/// `highest_floor`, because some replica has dropped those already.
+///
+/// A digest has one checksum for each bucket of keys. New writes replace old rows at a different moment on each replica, so all buckets
+/// seldom agree at once. It is enough that each bucket has agreed in some pass.
+async fn old_rows_agree(
+    handles: &Handles,
+    gc_round: &GcRound,
+    peers: &[PeerClient<'_>],
+    highest_floor: Ballot,
+) -> Result<bool, HelperError> {
+    let mut agreement = Agreement::default();
+    for pass in 0..PASSES_MAX {
+        if pass > 0 {
+            tokio::time::sleep(RECHECK_PAUSE).await;
+        }
+        let mut digests = try_join_all(peers.iter().map(|peer| peer.old_rows_digest(gc_round, highest_floor))).await?;
+        digests.push(floors::old_rows_digest(handles, gc_round, highest_floor).await?);
+        let every_bucket_has_agreed = agreement.look(&digests);
+        if every_bucket_has_agreed {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

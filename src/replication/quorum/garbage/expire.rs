@@ -2,18 +2,18 @@
 //!
 //! Each key is deleted by its home. Safety does not depend on that: if two nodes delete a key at once, the second finds nothing.
 //!
-//! Like any round, a transaction deletes those of its keys that have expired. So an empty transaction on a *group* of keys does the
-//! work, at half the cost of one round per key. A *turn* is one time slice of this work on one shard.
+//! Every round deletes those of its keys that have expired. So a no-op transaction on a *group* of keys does the work, at half the cost
+//! of one round per key. A *turn* is one time slice of this work on one shard.
 //!
 //! ```text
 //!   shards that are due ──► first turn: few values? ── yes ──► deleted at once
 //!                                 │ no
-//!                                 └──► backlog: one group in each turn, then a rest
+//!                                 └──► backlog: one group in each turn, then a pause
 //! ```
 //!
-//! First turns and backlogs each have a round-robin queue, a [`RoundRobin`], so no first turn waits for a backlog. After each group of a
-//! backlog, the task sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows
-//! deletions under load. It does not sleep if disk space is tight.
+//! First turns and backlogs each have a round-robin queue, so no first turn waits for a backlog. After each group of a backlog, the task
+//! sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows deletions under load. It
+//! does not sleep if disk space is tight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -44,9 +44,9 @@ const FIRST_TURNS_MAX: usize = 4;
 /// The most groups that a first turn deletes.
 const FIRST_GROUPS_MAX: usize = 3;
 /// After a deletion, a first turn sleeps as long as the deletion took, but at most this long.
-const FIRST_REST_MAX: Duration = Duration::from_millis(50);
+const FIRST_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// How many backlogs keep their list of keys between turns. The others are scanned again in each turn.
-const KEPT_MAX: usize = 8;
+const CACHED_SCANS_MAX: usize = 8;
 /// How many values one scan of a backlog returns, if its list can be kept.
 pub(super) const SCANNED_MAX: usize = 5_000;
 /// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
@@ -58,11 +58,11 @@ const BYTES_MAX: usize = 256 << 10;
 const DELETE_WITHIN: Duration = Duration::from_secs(5);
 /// After a deletion the task sleeps this many times as long as it took. A million values are then gone in about an
 /// hour.
-const REST: f64 = 64.0;
-const REST_MAX: Duration = Duration::from_secs(5);
+const PAUSE_FACTOR: f64 = 64.0;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The sleeps shrink with the age of the expired values, and reach zero at this age, which means that the backlog keeps
 /// growing.
-const LATE: Duration = Duration::from_secs(2 * 3600);
+const NO_PAUSE_AGE: Duration = Duration::from_secs(2 * 3600);
 
 /// The expired keys that a scan of a shard found for this node to delete.
 #[derive(Default)]
@@ -76,105 +76,154 @@ pub(super) struct ExpiredKeys {
     has_more: bool,
 }
 
+/// What a shard's first turn has done.
+enum FirstTurn {
+    Deleted,
+    /// It found no values for this node to delete, or too many for a first turn.
+    OnlyScanned(ExpiredKeys),
+}
+
+/// The shards that wait for a turn.
+struct TurnQueues {
+    first_turns: RoundRobin,
+    backlogs: RoundRobin,
+    /// The shards that are in either queue, or in a turn.
+    active: BTreeSet<ShardId>,
+    /// The keys that remain of a backlog's last scan, for its next turn.
+    cached_scans: BTreeMap<ShardId, ExpiredKeys>,
+}
+
+impl TurnQueues {
+    fn new() -> Self {
+        Self {
+            // An org's newest shard gets every second turn, so that it need not wait behind a long queue.
+            first_turns: RoundRobin::from_both_ends(FIRST_TURNS_MAX),
+            backlogs: RoundRobin::in_order(),
+            active: BTreeSet::new(),
+            cached_scans: BTreeMap::new(),
+        }
+    }
+
+    /// Queues a shard that has expired values for its first turn, unless it is active already.
+    fn add(&mut self, shard: ShardId) {
+        if self.active.insert(shard.clone()) {
+            self.first_turns.enqueue(shard);
+        }
+    }
+
+    fn end_first_turn(&mut self, shard: ShardId, result: Result<FirstTurn, HelperError>) {
+        let remaining = result.map(|turn| match turn {
+            FirstTurn::Deleted => ExpiredKeys::default(),
+            FirstTurn::OnlyScanned(found) => {
+                self.first_turns.note_cheap_turn(&shard.org);
+                found
+            }
+        });
+        self.first_turns.end_turn(&shard);
+        self.requeue(shard, remaining);
+    }
+
+    fn end_backlog_turn(&mut self, shard: ShardId, remaining: Result<ExpiredKeys, HelperError>) {
+        self.backlogs.end_turn(&shard);
+        self.requeue(shard, remaining);
+    }
+
+    /// Queues the shard as a backlog if its turn has left expired values. Otherwise, or after an error, it waits until it is due again.
+    fn requeue(&mut self, shard: ShardId, remaining: Result<ExpiredKeys, HelperError>) {
+        let remaining = remaining.unwrap_or_else(|error| {
+            tracing::debug!(%shard, %error, "expired values are deleted later");
+            ExpiredKeys::default()
+        });
+        if remaining.groups.is_empty() && !remaining.has_more {
+            self.active.remove(&shard);
+            return;
+        }
+        if !remaining.groups.is_empty() && self.can_cache_scan() {
+            self.cached_scans.insert(shard.clone(), remaining);
+        }
+        self.backlogs.enqueue(shard);
+    }
+
+    fn can_cache_scan(&self) -> bool {
+        self.cached_scans.len() < CACHED_SCANS_MAX
+    }
+}
+
 /// Deletes what has expired, until the driver ends.
 pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     let handles = &handles;
-    // `due` queues shards for their first turn, and `backlogs` for later turns, one at a time. `begin` returns a shard whose turn may
-    // start, and `end` finishes that turn.
-    let (mut due, mut backlogs) = (RoundRobin::from_both_ends(FIRST_TURNS_MAX), RoundRobin::in_order());
-    let (mut first_turns, mut backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
-    // The shards that are queued or in a turn, and the scan results that are kept for a backlog's next turn.
-    let (mut in_round_robin, mut kept) = (BTreeSet::new(), BTreeMap::new());
-    let mut looks = tokio::time::interval(CHECK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    looks.reset();
+    let mut queues = TurnQueues::new();
+    let (mut running_first_turns, mut running_backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut check_timer = tokio::time::interval(CHECK_EVERY);
+    check_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    check_timer.reset();
     loop {
-        while let Some(shard) = due.begin() {
-            first_turns.push(async move { (first_turn(handles, &shard).await, shard) });
+        while let Some(shard) = queues.first_turns.begin_turn() {
+            running_first_turns.push(async move { (first_turn(handles, &shard).await, shard) });
         }
-        while let Some(shard) = backlogs.begin() {
-            let found = kept.remove(&shard);
-            let limit = if kept.len() < KEPT_MAX { SCANNED_MAX } else { 2 * BACKLOG_MIN };
-            backlog_turns.push(async move { (backlog_turn(handles, &shard, found, limit).await, shard) });
+        while let Some(shard) = queues.backlogs.begin_turn() {
+            let cached = queues.cached_scans.remove(&shard);
+            // A long scan pays only if its result can be kept for the next turns.
+            let limit = if queues.can_cache_scan() { SCANNED_MAX } else { 2 * BACKLOG_MIN };
+            running_backlog_turns.push(async move { (backlog_turn(handles, &shard, cached, limit).await, shard) });
         }
-        // Queue the shards that have become due, or wait for a turn to end. `left` is what that turn found and did not delete. A first turn
-        // that only scanned was cheap, and `discount` tells the queue so.
-        let (left, shard) = tokio::select! {
+        tokio::select! {
             biased;
-            _ = looks.tick() => {
-                let shards = handles.manager.shards_with_expired().into_iter();
-                shards.filter(|shard| in_round_robin.insert(shard.clone())).for_each(|shard| due.join(shard));
-                continue;
+            _ = check_timer.tick() => {
+                handles.manager.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
             }
-            Some(ended) = backlog_turns.next() => ended,
-            Some((left, shard)) = first_turns.next() => {
-                if matches!(left, Ok(Some(_))) {
-                    due.discount(&shard.org);
-                }
-                (left.map(Option::unwrap_or_default), shard)
-            }
-        };
-        due.end(&shard);
-        backlogs.end(&shard);
-        let left = left.inspect_err(|error| tracing::debug!(%shard, %error, "expired values are deleted later"));
-        let left = left.unwrap_or_default();
-        if left.groups.is_empty() && !left.has_more {
-            in_round_robin.remove(&shard);
-            continue;
+            Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
+            Some((result, shard)) = running_first_turns.next() => queues.end_first_turn(shard, result),
         }
-        if !left.groups.is_empty() && kept.len() < KEPT_MAX {
-            kept.insert(shard.clone(), left);
-        }
-        backlogs.join(shard);
     }
 }
 
-/// Deletes a shard's expired values if there are only a few. If it deletes nothing, it returns what its scan found.
-async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<ExpiredKeys>, HelperError> {
-    let found = look(handles, shard, BACKLOG_MIN).await?;
-    if found.has_more || !(1..=FIRST_GROUPS_MAX).contains(&found.groups.len()) {
-        return Ok(Some(found));
+/// Deletes a shard's expired values if there are only a few.
+async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, HelperError> {
+    let found = scan_expired(handles, shard, BACKLOG_MIN).await?;
+    if found.groups.is_empty() || found.has_more || found.groups.len() > FIRST_GROUPS_MAX {
+        return Ok(FirstTurn::OnlyScanned(found));
     }
     for keys in found.groups {
         let Some(took) = delete(handles, shard, keys).await? else { break };
-        pause(handles, took.min(FIRST_REST_MAX)).await;
+        sleep_unless_disk_is_tight(handles, took.min(FIRST_PAUSE_MAX)).await;
     }
-    Ok(None)
+    Ok(FirstTurn::Deleted)
 }
 
-/// Deletes one group from what was `found` before, or from a new scan. A shard that makes no progress gets no turn until it is due
-/// again.
+/// Deletes one group from the `cached` scan, or from a new one, and returns the remaining keys. If it makes no progress it returns none,
+/// so that the shard gets no turn until it is due again.
 async fn backlog_turn(
     handles: &Handles,
     shard: &ShardId,
-    found: Option<ExpiredKeys>,
+    cached: Option<ExpiredKeys>,
     limit: usize,
 ) -> Result<ExpiredKeys, HelperError> {
-    let mut found = match found {
+    let mut found = match cached {
         Some(found) => found,
-        None => look(handles, shard, limit).await?,
+        None => scan_expired(handles, shard, limit).await?,
     };
     let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
     let Some(took) = delete(handles, shard, keys).await? else { return Ok(ExpiredKeys::default()) };
-    pause(handles, rest(took, count, found.age)).await;
+    sleep_unless_disk_is_tight(handles, pause_after_deletion(took, count, found.age)).await;
     Ok(found)
 }
 
 /// Scans for up to `limit` expired values, and keeps those whose home is this node.
-pub(super) async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
-    let Some(open) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
-    let mut expired = blocking(move || open.expired(limit)).await?;
+pub(super) async fn scan_expired(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
+    let Some(copy) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
+    let mut expired = blocking(move || copy.expired(limit)).await?;
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.manager.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
-    let (here, membership) = (connected(handles).await, handles.handshake.membership());
+    let (connected_slots, membership) = (connected(handles).await, handles.handshake.membership());
     expired.retain(|value| {
-        let home = membership.home(shard, &value.key, |member| here.contains(&member.replica()));
+        let home = membership.home(shard, &value.key, |member| connected_slots.contains(&member.replica()));
         home.is_some_and(|home| home.node == handles.handshake.node())
     });
     let bytes = expired.iter().map(|value| value.bytes).sum();
-    Ok(ExpiredKeys { groups: groups(expired).into(), bytes, age, has_more })
+    Ok(ExpiredKeys { groups: split_into_groups(expired).into(), bytes, age, has_more })
 }
 
 /// Deletes the expired ones among these keys. Returns how long that took, or `None` if the transaction was not
@@ -185,7 +234,7 @@ pub(super) async fn delete(
     keys: Vec<Key>,
 ) -> Result<Option<Duration>, HelperError> {
     let (began, count) = (handles.clock.monotonic(), keys.len());
-    let (shard, transaction) = (shard.clone(), nothing_on(keys));
+    let (shard, transaction) = (shard.clone(), no_op_write(keys));
     let deletion =
         |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), on_loss: OnLoss::Retry, reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
@@ -195,41 +244,43 @@ pub(super) async fn delete(
 }
 
 /// Sleeps, unless disk space is tight.
-async fn pause(handles: &Handles, rest: Duration) {
+async fn sleep_unless_disk_is_tight(handles: &Handles, duration: Duration) {
     if handles.manager.free_space() == FreeSpace::Plenty {
-        tokio::time::sleep(rest).await;
+        tokio::time::sleep(duration).await;
     }
 }
 
 /// How long to sleep after a deletion, given its duration, its number of keys, and how long ago the first one expired.
-fn rest(took: Duration, keys: usize, age: Duration) -> Duration {
-    let share = keys as f64 / KEYS_MAX as f64;
-    // Falls from 1 for values that have just expired to 0 at the age `LATE`.
-    let patience = 1.0 - age.div_duration_f64(LATE).min(1.0);
-    took.mul_f64(REST * share * patience).min(REST_MAX)
+fn pause_after_deletion(took: Duration, keys: usize, age: Duration) -> Duration {
+    let share_of_full_group = keys as f64 / KEYS_MAX as f64;
+    // Falls from 1 for values that have just expired to 0 at the age `NO_PAUSE_AGE`.
+    let age_factor = 1.0 - age.div_duration_f64(NO_PAUSE_AGE).min(1.0);
+    took.mul_f64(PAUSE_FACTOR * share_of_full_group * age_factor).min(PAUSE_MAX)
 }
 
-/// A transaction on these keys that changes nothing itself: it deletes the first key only if all are absent. That deletion makes it a
-/// write, which starts with a Prepare. A read would send the Prepare only after it had seen that values have expired.
-fn nothing_on(keys: Vec<Key>) -> Transaction {
+/// A no-op write on these keys, whose round deletes the expired ones.
+///
+/// It says "if all keys are absent, delete the first", which never changes anything. A read would do too, but takes longer: it sends its
+/// Prepare only after it has seen that values have expired.
+fn no_op_write(keys: Vec<Key>) -> Transaction {
     let then = keys.first().map(|key| (key.clone(), Change::Del)).into_iter().collect();
     let when = keys.into_iter().map(|key| (key, Condition::Absent)).collect();
     Transaction { when, then, ..Transaction::default() }
 }
 
 /// Splits expired values into groups that are deleted together.
-fn groups(expired: Vec<Expired>) -> Vec<Vec<Key>> {
+fn split_into_groups(expired: Vec<Expired>) -> Vec<Vec<Key>> {
     let mut groups: Vec<Vec<Key>> = Vec::new();
-    let mut room = 0;
+    let mut bytes_left = 0;
     for Expired { key, bytes, .. } in expired {
         match groups.last_mut() {
-            Some(group) if group.len() < KEYS_MAX && bytes <= room => {
+            Some(group) if group.len() < KEYS_MAX && bytes <= bytes_left => {
                 group.push(key);
-                room -= bytes;
+                bytes_left -= bytes;
             }
             _ => {
                 groups.push(vec![key]);
-                room = BYTES_MAX.saturating_sub(bytes);
+                bytes_left = BYTES_MAX.saturating_sub(bytes);
             }
         }
     }
@@ -242,12 +293,12 @@ mod tests {
     use crate::types::Expiry;
 
     #[test]
-    fn rests_are_shorter_the_longer_ago_values_expired() {
-        let rest = |took, keys, age| rest(Duration::from_millis(took), keys, age);
-        assert_eq!(rest(10, KEYS_MAX, Duration::ZERO), Duration::from_millis(640));
-        assert_eq!(rest(10, KEYS_MAX / 2, LATE / 2), Duration::from_millis(160));
-        assert_eq!(rest(10, KEYS_MAX, LATE * 2), Duration::ZERO);
-        assert_eq!(rest(60_000, KEYS_MAX, Duration::ZERO), REST_MAX);
+    fn pauses_are_shorter_the_longer_ago_values_expired() {
+        let pause_after_deletion = |took, keys, age| pause_after_deletion(Duration::from_millis(took), keys, age);
+        assert_eq!(pause_after_deletion(10, KEYS_MAX, Duration::ZERO), Duration::from_millis(640));
+        assert_eq!(pause_after_deletion(10, KEYS_MAX / 2, NO_PAUSE_AGE / 2), Duration::from_millis(160));
+        assert_eq!(pause_after_deletion(10, KEYS_MAX, NO_PAUSE_AGE * 2), Duration::ZERO);
+        assert_eq!(pause_after_deletion(60_000, KEYS_MAX, Duration::ZERO), PAUSE_MAX);
     }
 
     #[test]
@@ -259,7 +310,7 @@ mod tests {
                 bytes,
                 expires: Expiry(0),
             });
-            groups(expired.collect()).iter().map(Vec::len).collect::<Vec<_>>()
+            split_into_groups(expired.collect()).iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert!(sizes(&[]).is_empty());
         assert_eq!(sizes(&[10; 250]), [100, 100, 50]);

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
-use super::expire::{CHECK_EVERY, ExpiredKeys, SCANNED_MAX, delete, look};
-use super::pacing::follow_deletions;
+use super::expire::{CHECK_EVERY, ExpiredKeys, SCANNED_MAX, delete, scan_expired};
+use super::pacing::{DeletedRows, credit_remote_deletions};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::store::ROW_OVERHEAD_BYTES;
+use crate::store::{ROW_OVERHEAD_BYTES, Throttle};
 use crate::types::ShardId;
 
 /// The threshold for a backlog, in expired values or in their bytes.
@@ -27,18 +27,17 @@ const SHARDS_MAX: usize = 4;
 const DELETIONS_MAX: usize = 4;
 
 /// Finds the shards whose backlog is growing, and works on a few at once. Ends with the driver.
-pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
-    // `due` has the shards that wait for their turn, and `begun` those that are being worked on. `looks` times the search for more.
-    let (handles, mut due, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
-    let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(CHECK_EVERY));
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    looks.reset();
+pub(in crate::replication::quorum) async fn drain_backlogs(handles: Handles) {
+    let (handles, mut waiting, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
+    let (mut in_progress, mut check_timer) = (BTreeSet::new(), tokio::time::interval(CHECK_EVERY));
+    check_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    check_timer.reset();
     loop {
         while running.len() < SHARDS_MAX
-            && let Some(shard) = due.pop_first()
+            && let Some(shard) = waiting.pop_first()
         {
-            begun.insert(ShardId::clone(&shard));
-            running.push(async move { (work_off(handles, &shard).await, shard) });
+            in_progress.insert(ShardId::clone(&shard));
+            running.push(async move { (drain_backlog(handles, &shard).await, shard) });
         }
         tokio::select! {
             biased;
@@ -46,55 +45,69 @@ pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
                 if let Err(error) = ended {
                     tracing::debug!(%shard, %error, "expired values are deleted later");
                 }
-                begun.remove(&shard);
+                in_progress.remove(&shard);
             }
-            _ = looks.tick() => {
+            _ = check_timer.tick() => {
                 let shards = handles.manager.shards_with_expired().into_iter();
-                due.extend(shards.filter(|shard| !begun.contains(shard) && is_added_to(handles, shard)));
+                waiting.extend(shards.filter(|shard| !in_progress.contains(shard) && is_growing(handles, shard)));
             }
         }
     }
 }
 
-/// Whether the shard has recently got a value with a time to live. `manager` is the store.
-fn is_added_to(handles: &Handles, shard: &ShardId) -> bool {
+/// Whether the shard has recently got a value with a time to live. A shard that is not in memory has not.
+fn is_growing(handles: &Handles, shard: &ShardId) -> bool {
     handles.manager.resident(shard).is_some_and(|shard| shard.has_got_expiring_within(ADDED_WITHIN))
 }
 
 /// Deletes the shard's expired values without pausing, while it has a backlog and gets more.
-async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
+async fn drain_backlog(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     let mut throttle = None;
-    while is_added_to(handles, shard) {
-        // Closed files are not opened for this: a shard that is being written is open.
-        let Some(open) = handles.manager.cached(shard) else { break };
-        let copy = Arc::clone(&open);
-        let (values, bytes) = blocking(move || copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
-        let bytes_each = bytes / values.max(1) + ROW_OVERHEAD_BYTES;
-        // The backlog, in multiples of the threshold. From two on, writers are throttled.
-        match (values / BACKLOG_VALUES).max(bytes / BACKLOG_BYTES) {
+    while is_growing(handles, shard) {
+        // Go on only while the shard's file is open. It is while the shard is being written.
+        let Some(copy) = handles.manager.cached(shard) else { break };
+        let shared_copy = Arc::clone(&copy);
+        let (backlog_values, backlog_bytes) = blocking(move || shared_copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
+        let times_threshold = (backlog_values / BACKLOG_VALUES).max(backlog_bytes / BACKLOG_BYTES);
+        match times_threshold {
             0 => break,
             1 => throttle = None,
             _ => drop(throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard))),
         }
-        // Scan for the expired keys whose home is this node. Each of the `groups` is deleted in one transaction.
-        let ExpiredKeys { groups, bytes, .. } = look(handles, shard, SCANNED_MAX).await?;
-        let keys: usize = groups.iter().map(Vec::len).sum();
-        let Some(mean_bytes) = bytes.checked_div(keys) else {
-            // Other nodes are the homes of all these keys. Grant credit for their deletions for a moment (`false`: of keys, not pages).
+        let own_keys = scan_expired(handles, shard, SCANNED_MAX).await?;
+        if own_keys.groups.is_empty() {
+            // Other nodes are the homes of all expired keys, and delete them. Let this node's writers follow their pace.
             let Some(throttle) = &throttle else { break };
-            follow_deletions(&open, throttle, false, bytes_each).await;
-            continue;
-        };
-        let throttle = throttle.as_ref();
-        let deletion = |keys: Vec<_>| async move {
-            let freed = keys.len() as u64 * (mean_bytes as u64 + ROW_OVERHEAD_BYTES);
-            // `None` means that the transaction was not accepted.
-            delete(handles, shard, keys).await?.ok_or(HelperError::TooFewAsked)?;
-            // Grant less than was freed, so that the backlog shrinks.
-            throttle.iter().for_each(|throttle| throttle.grant(freed * 3 / 4));
-            Ok::<_, HelperError>(())
-        };
-        stream::iter(groups).map(deletion).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
+            let bytes_per_row = backlog_bytes / backlog_values.max(1) + ROW_OVERHEAD_BYTES;
+            credit_remote_deletions(&copy, throttle, DeletedRows::Keys, bytes_per_row).await;
+        } else {
+            delete_and_grant_credit(handles, shard, own_keys, throttle.as_ref()).await?;
+        }
     }
     Ok(())
+}
+
+/// Deletes each group of keys in one transaction, a few at once, and grants credit for each. Stops at the first that fails.
+async fn delete_and_grant_credit(
+    handles: &Handles,
+    shard: &ShardId,
+    expired: ExpiredKeys,
+    throttle: Option<&Throttle>,
+) -> Result<(), HelperError> {
+    let key_count: usize = expired.groups.iter().map(Vec::len).sum();
+    let bytes_per_row = (expired.bytes / key_count.max(1)) as u64 + ROW_OVERHEAD_BYTES;
+    let delete_group = |keys: Vec<_>| async move {
+        let freed = keys.len() as u64 * bytes_per_row;
+        let was_accepted = delete(handles, shard, keys).await?.is_some();
+        if !was_accepted {
+            // The usual cause is that there is no quorum.
+            return Err(HelperError::TooFewAsked);
+        }
+        if let Some(throttle) = throttle {
+            // Grant less than was freed, so that the backlog shrinks.
+            throttle.grant(freed * 3 / 4);
+        }
+        Ok(())
+    };
+    stream::iter(expired.groups).map(delete_group).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await
 }

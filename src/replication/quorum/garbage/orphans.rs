@@ -1,12 +1,13 @@
 //! Deletes, in the background, the pages of large collections that were deleted, replaced or trimmed. So each of those writes costs
 //! only one row.
 //!
-//! A *generation* is one paged collection from its creation to its end. Its *anchor* is a row that names the key that owns it. The anchor
-//! is an *orphan* once that key no longer holds the generation. Trimming leaves a similar row, a *note*, for each subtree that it cuts off.
+//! - A *generation* is one paged collection from its creation to its end.
+//! - Its *anchor* is a row that names the key that owns it. The anchor is an *orphan* once that key no longer holds the generation.
+//! - A *note* is a similar row, which trimming leaves for each subtree of pages that it cuts off.
+//! - A *sweep* deletes one anchor or note and its pages. It runs on that row's home.
 //!
-//! A *sweep* deletes one anchor or note and its pages, and runs on that row's home. A generation that has left its key never comes back,
-//! so a sweep may stop anywhere and be repeated by any node. Pages are deleted from the leaves up and the anchor last, so the rest can
-//! always be found. A sweep only deletes, which works on a full disk too.
+//! A generation that has left its key never comes back, so a sweep may stop anywhere and be repeated by any node. Pages are deleted from
+//! the leaves up and the anchor last, so the rest can always be found. A sweep only deletes, which works on a full disk too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use metrics::counter;
 
-use super::pacing::follow_deletions;
+use super::pacing::{DeletedRows, credit_remote_deletions};
 use super::sweep_plan::{SweepOutcome, SweepPlan};
 use crate::clock::Clock as _;
-use crate::collections::paged::{Generation, ROOT_PAGES, children_of, life_of};
+use crate::collections::paged::{Generation, ROOT_PAGES, children_of, life_of as generation_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::register::OnLoss;
@@ -53,8 +54,11 @@ const PAGE_BYTES_USUAL: u64 = 4 * 1024;
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 /// After a deletion the task sleeps this many times as long as it took, unless there are many anchors or little disk
 /// space.
-const REST: u32 = 2;
-const REST_MAX: Duration = Duration::from_millis(100);
+const DELETION_PAUSE_FACTOR: u32 = 2;
+const DELETION_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Stands for no bound on the height of a page's children.
+const ANY_HEIGHT: u8 = u8::MAX;
 
 /// Why a sweep has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -68,90 +72,94 @@ enum SweepError {
 /// Sweeps until the driver ends.
 pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
     let now = || handles.clock.monotonic();
-    let (mut plan, mut planned) = (SweepPlan::new(), now());
+    let (mut plan, mut planned_at) = (SweepPlan::new(), now());
     loop {
-        if now() >= planned + CHECK_EVERY {
-            planned = now();
-            plan.update(planned, handles.manager.take_shards_to_sweep());
+        if now() >= planned_at + CHECK_EVERY {
+            planned_at = now();
+            plan.update(planned_at, handles.manager.take_shards_to_sweep());
         }
         let Some(shard) = plan.begin() else {
             handles.idle.sleep(CHECK_EVERY).await;
             continue;
         };
-        let turn = turn(&handles, &shard).await.unwrap_or_else(|error| {
+        let outcome = sweep_shard(&handles, &shard).await.unwrap_or_else(|error| {
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
             SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) }
         });
-        plan.end(now(), shard, turn);
-        if !turn.has_left_some() && handles.manager.free_space() == FreeSpace::Plenty {
-            tokio::time::sleep((turn.scan_took * SCAN_PAUSE_FACTOR).min(SCAN_PAUSE_MAX)).await;
+        plan.end(now(), shard, outcome);
+        if !outcome.has_backlog() && handles.manager.free_space() == FreeSpace::Plenty {
+            tokio::time::sleep((outcome.scan_took * SCAN_PAUSE_FACTOR).min(SCAN_PAUSE_MAX)).await;
         }
     }
 }
 
 /// Runs one time slice for a shard: scans for orphaned anchors, and sweeps those whose home is this node.
-async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
+async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let without_scan = |again_after| Ok(SweepOutcome { scan_took: Duration::ZERO, again_after });
     if !handles.manager.exists(shard) {
         return without_scan(None);
     }
     let membership = handles.handshake.membership();
-    // Only a replica can be a home, and so sweep. Any other node throttles its writers, and checks again later: it may become a replica.
+    // Only a replica can be a home, and so sweep. Any other node only throttles its writers.
     if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
-        return slow_writers(handles, shard).await;
+        return throttle_writers(handles, shard).await;
     }
-    let Some(open) = handles.manager.find(shard).await? else { return without_scan(None) };
-    let (here, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
+    let Some(copy) = handles.manager.find(shard).await? else { return without_scan(None) };
+    let (connected_slots, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
     let is_home = {
         let shard = shard.clone();
         move |key: &Key| {
-            membership.home(&shard, key, |member| here.contains(&member.replica())).is_some_and(|home| home.node == me)
+            membership
+                .home(&shard, key, |member| connected_slots.contains(&member.replica()))
+                .is_some_and(|home| home.node == me)
         }
     };
-    let copy = Arc::clone(&open);
-    // `has_others`: there are also orphans whose home is another node.
-    let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
+    let shared_copy = Arc::clone(&copy);
+    let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.orphans(ANCHORS_MAX, is_home)).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.manager.throttles().begin(shard));
-    let (throttle, open) = (throttle.as_ref(), &open);
+    let (throttle, copy) = (throttle.as_ref(), &copy);
     let sweep = |Item { key, value, upd }| {
-        let sweep = Sweep { handles, open, throttle, anchor: (key, upd), owner: None };
+        let sweep = Sweep { handles, copy, throttle, anchor: (key, upd), owner: None };
         sweep.run(value.unwrap_or_default())
     };
     // One failed sweep does not stop the others. Many failures mean that there is no quorum.
     let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
     let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
-    // After a failure, or if only other nodes have work left, come back later. With a backlog, or if time ran out, come back at once.
-    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
-        Ok([error, ..]) => {
-            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            Some(RECHECK_AFTER)
-        }
-        Ok([]) if throttle.is_none() => has_others.then_some(RECHECK_AFTER),
-        Ok([]) | Err(_) => Some(Duration::ZERO),
+    let has_backlog = throttle.is_some();
+    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await {
+        // The time slice is over, and work is left.
+        Err(_) => Some(Duration::ZERO),
+        Ok(failures) => match failures.first() {
+            Some(error) => {
+                tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+                Some(RECHECK_AFTER)
+            }
+            None if has_backlog => Some(Duration::ZERO),
+            None => other_homes_have_orphans.then_some(RECHECK_AFTER),
+        },
     };
     Ok(SweepOutcome { scan_took, again_after })
 }
 
 /// Throttles writers on a node that is not a replica. Its copy shows the backlog of all homes.
-async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
+async fn throttle_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
-    let mut turn = SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) };
-    while let Some(open) = handles.manager.cached(shard) {
-        let (copy, looked) = (Arc::clone(&open), handles.clock.monotonic());
-        let (orphans, _) = blocking(move || copy.orphans(ANCHORS_MAX, |_| true)).await?;
-        turn.scan_took = handles.clock.monotonic().saturating_sub(looked);
+    let mut outcome = SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) };
+    while let Some(copy) = handles.manager.cached(shard) {
+        let (shared_copy, scan_began) = (Arc::clone(&copy), handles.clock.monotonic());
+        let (orphans, _) = blocking(move || shared_copy.orphans(ANCHORS_MAX, |_| true)).await?;
+        outcome.scan_took = handles.clock.monotonic().saturating_sub(scan_began);
         if orphans.len() < BACKLOG_MIN {
             break;
         }
-        if looked >= began + TIME_SLICE_MAX {
-            return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..turn });
+        if scan_began >= began + TIME_SLICE_MAX {
+            return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..outcome });
         }
         let throttle = throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard));
-        // For a moment, let writers go on at the pace at which deletions of pages (`true`) arrive from the replicas.
-        follow_deletions(&open, throttle, true, PAGE_BYTES_USUAL).await;
+        credit_remote_deletions(&copy, throttle, DeletedRows::Pages, PAGE_BYTES_USUAL).await;
     }
-    Ok(turn)
+    Ok(outcome)
 }
 
 /// The sweep of one anchor, or of one note about pages that were trimmed off.
@@ -160,7 +168,7 @@ async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome
 /// deletion but still shows the collection counts as inconsistent (rule 17 of docs/protocol.md), and is not backed up.
 struct Sweep<'a> {
     handles: &'a Handles,
-    open: &'a Arc<Shard>,
+    copy: &'a Arc<Shard>,
     /// Set if the shard has a backlog.
     throttle: Option<&'a Throttle>,
     /// The anchor's key and version.
@@ -174,24 +182,23 @@ impl Sweep<'_> {
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
         match Generation::of_anchor(&anchor) {
-            // A note about a trimmed subtree. Its value is the version of the subtree's top page.
+            // A note about a trimmed subtree. Its value is the stamp of the subtree's top page (see `delete_subtree`).
             Some((generation, Some(page))) => {
-                self.pages(generation, page, u8::MAX, Some(value.as_bytes().to_vec())).await?;
+                self.delete_subtree(generation, page, ANY_HEIGHT, Some(value.as_bytes().to_vec())).await?;
             }
             // The anchor of a whole generation.
             Some((generation, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
                 // The order matters: the anchor must name this owner both before and after the owner is read. A
                 // `RENAME` rewrites the anchor.
-                // `life_of` is the generation that a value holds, if it is the head of a paged collection.
                 let is_owned =
-                    self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(generation));
+                    self.read(owner.clone()).await?.is_some_and(|row| generation_of(&row.value) == Some(generation));
                 if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
                     return Ok(());
                 }
                 self.owner = Some(owner);
                 for root in ROOT_PAGES {
-                    self.pages(generation, root, u8::MAX, None).await?;
+                    self.delete_subtree(generation, root, ANY_HEIGHT, None).await?;
                 }
                 self.delete_remaining(generation).await?;
             }
@@ -200,9 +207,11 @@ impl Sweep<'_> {
         self.delete(vec![anchor]).await
     }
 
-    /// Deletes a page and all pages below it. With a `stamp` (a page version), a page of another version is left alone: the generation is
-    /// still live, and has reused that page. `height_max` bounds the height of the children; `u8::MAX` at the top means no bound.
-    fn pages(
+    /// Deletes a page and all pages below it. `height_max` bounds the height of its children.
+    ///
+    /// A page's bytes begin with its *stamp*, which identifies that version of the page. If a `stamp` is given, a page with another one
+    /// is left alone: the generation is still live, and has reused that page's number.
+    fn delete_subtree(
         &mut self,
         generation: Generation,
         page: u64,
@@ -210,15 +219,16 @@ impl Sweep<'_> {
         stamp: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<(), SweepError>> {
         Box::pin(async move {
-            let found = self.read(generation.page_key(page)).await?.map(|row| row.value.into_bytes());
-            let Some(found) = found.filter(|found| stamp.as_ref().is_none_or(|stamp| found.starts_with(stamp))) else {
+            let Some(row) = self.read(generation.page_key(page)).await? else { return Ok(()) };
+            let page_bytes = row.value.into_bytes();
+            if stamp.as_ref().is_some_and(|stamp| !page_bytes.starts_with(stamp)) {
                 return Ok(());
-            };
+            }
             let (mut group, mut bytes) = (Vec::new(), 0_u64);
-            for child in children_of(&found, height_max) {
+            for child in children_of(&page_bytes, height_max) {
                 if child.height > 0 {
-                    self.pages(generation, child.page, child.height, stamp.as_ref().map(|_| child.stamp.to_vec()))
-                        .await?;
+                    let child_stamp = stamp.is_some().then(|| child.stamp.to_vec());
+                    self.delete_subtree(generation, child.page, child.height, child_stamp).await?;
                     continue;
                 }
                 group.push(generation.page_key(child.page));
@@ -237,8 +247,8 @@ impl Sweep<'_> {
     /// page.
     async fn delete_remaining(&mut self, generation: Generation) -> Result<(), SweepError> {
         loop {
-            let copy = Arc::clone(self.open);
-            let pages = blocking(move || copy.some_pages_of(generation)).await?;
+            let shared_copy = Arc::clone(self.copy);
+            let pages = blocking(move || shared_copy.some_pages_of(generation)).await?;
             if pages.is_empty() {
                 return Ok(());
             }
@@ -252,30 +262,35 @@ impl Sweep<'_> {
     /// bytes or, without a backlog, pauses.
     async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
         let (began, (anchor, version)) = (self.handles.clock.monotonic(), self.anchor.clone());
-        let pages = keys.iter().filter(|key| **key != anchor).count();
+        let page_count = keys.iter().filter(|key| **key != anchor).count();
         // The owner's key is only read, which makes it part of the transaction.
         let owner = self.owner.clone().map(|owner| (owner, Change::Read));
         let then = keys.into_iter().map(|key| (key, Change::Del)).chain(owner).collect();
         let transaction =
             Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
-        let (shard, timeout) = (self.open.id().clone(), Some(STEP_WITHIN));
-        let outcomes = match self
-            .handles
-            .ask(|reply| Input::Transact { shard, transaction, timeout, on_loss: OnLoss::Retry, reply })
-            .await?
-        {
+        let (shard, timeout) = (self.copy.id().clone(), Some(STEP_WITHIN));
+        let request = |reply| Input::Transact { shard, transaction, timeout, on_loss: OnLoss::Retry, reply };
+        let outcomes = match self.handles.ask(request).await? {
             Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
             _ => return Err(SweepError::Undecided),
         };
-        let deleted = outcomes.iter().take(pages).filter(|outcome| outcome.verdict == Verdict::Written).count();
-        self.owner.take_if(|_| deleted > 0);
+        // The outcomes are in the order of `then`, in which the pages come first.
+        let deleted = outcomes.iter().take(page_count).filter(|outcome| outcome.verdict == Verdict::Written).count();
+        if deleted > 0 {
+            self.owner = None;
+        }
         counter!(telemetry::SWEPT_PAGES).increment(deleted as u64);
-        let freed = outcomes.iter().take(pages).filter_map(|outcome| outcome.before.as_ref());
+        let freed = outcomes.iter().take(page_count).filter_map(|outcome| outcome.before.as_ref());
         let freed: u64 = freed.map(|row| row.value.as_bytes().len() as u64).sum();
         // Grant half of what was freed, so that the backlog shrinks.
-        self.throttle.iter().for_each(|throttle| throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES));
+        if let Some(throttle) = self.throttle {
+            throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES);
+        }
         if self.throttle.is_none() && self.handles.manager.free_space() == FreeSpace::Plenty {
-            tokio::time::sleep((self.handles.clock.monotonic().saturating_sub(began) * REST).min(REST_MAX)).await;
+            tokio::time::sleep(
+                (self.handles.clock.monotonic().saturating_sub(began) * DELETION_PAUSE_FACTOR).min(DELETION_PAUSE_MAX),
+            )
+            .await;
         }
         Ok(())
     }
@@ -283,7 +298,7 @@ impl Sweep<'_> {
     /// A quorum read of one key.
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
-            Proposal { shard: self.open.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };
+            Proposal { shard: self.copy.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };
         match self.handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),

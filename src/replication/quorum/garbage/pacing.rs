@@ -9,9 +9,16 @@ const GRANT_EVERY: Duration = Duration::from_millis(20);
 /// After this many grants the backlog is measured again.
 const GRANTS: usize = 10;
 
-/// For a moment, grants credit for each deletion that this copy hears of, as if it freed `bytes_each`.
-/// It counts deletions of pages if `of_pages`, and of ordinary keys otherwise.
-pub(super) async fn follow_deletions(copy: &Shard, throttle: &Throttle, of_pages: bool, bytes_each: u64) {
+/// The kind of rows whose deletions are counted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeletedRows {
+    Pages,
+    Keys,
+}
+
+/// For a moment, grants throttled writers credit for each deletion that arrives from other nodes, as if it freed `bytes_each`.
+pub(super) async fn credit_remote_deletions(copy: &Shard, throttle: &Throttle, rows: DeletedRows, bytes_each: u64) {
+    let of_pages = rows == DeletedRows::Pages;
     let mut seen = copy.deletions(of_pages);
     for _ in 0..GRANTS {
         tokio::time::sleep(GRANT_EVERY).await;

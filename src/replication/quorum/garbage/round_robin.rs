@@ -11,7 +11,7 @@ pub(super) struct RoundRobin {
     /// The orgs that have a shard waiting, the next one first.
     orgs: VecDeque<Org>,
     /// Each org's queue of waiting shards.
-    lines: BTreeMap<Org, OrgQueue>,
+    queues: BTreeMap<Org, OrgQueue>,
     /// The shards whose turn has begun and not ended.
     running: Vec<ShardId>,
     running_max: usize,
@@ -23,7 +23,7 @@ pub(super) struct RoundRobin {
 struct OrgQueue {
     shards: VecDeque<ShardId>,
     /// The org's next turn goes to its newest shard.
-    is_last_next: bool,
+    pops_back_next: bool,
 }
 
 impl RoundRobin {
@@ -39,27 +39,27 @@ impl RoundRobin {
     }
 
     /// Queues the shard for one turn.
-    pub(super) fn join(&mut self, shard: ShardId) {
-        let line = self.lines.entry(shard.org.clone()).or_default();
-        if line.shards.is_empty() {
+    pub(super) fn enqueue(&mut self, shard: ShardId) {
+        let queue = self.queues.entry(shard.org.clone()).or_default();
+        if queue.shards.is_empty() {
             self.orgs.push_back(shard.org.clone());
         }
-        line.shards.push_back(shard);
+        queue.shards.push_back(shard);
     }
 
     /// The shard whose turn begins now, if any may.
-    pub(super) fn begin(&mut self) -> Option<ShardId> {
+    pub(super) fn begin_turn(&mut self) -> Option<ShardId> {
         if self.running.len() >= self.running_max {
             return None;
         }
         let has_capacity =
             |org: &Org| 2 * self.running.iter().filter(|shard| shard.org == *org).count() < self.running_max;
         let org = self.orgs.remove(self.orgs.iter().position(has_capacity)?)?;
-        let line = self.lines.get_mut(&org)?;
-        let shard = if line.is_last_next { line.shards.pop_back() } else { line.shards.pop_front() }?;
-        line.is_last_next ^= self.serves_both_ends;
-        if line.shards.is_empty() {
-            self.lines.remove(&org);
+        let queue = self.queues.get_mut(&org)?;
+        let shard = if queue.pops_back_next { queue.shards.pop_back() } else { queue.shards.pop_front() }?;
+        queue.pops_back_next ^= self.serves_both_ends;
+        if queue.shards.is_empty() {
+            self.queues.remove(&org);
         } else {
             self.orgs.push_back(org);
         }
@@ -69,13 +69,13 @@ impl RoundRobin {
 
     /// Records that a turn of `org` cost almost nothing. If both ends are served, the org's next turn then goes to its newest shard, even
     /// if the front of its queue was due.
-    pub(super) fn discount(&mut self, org: &Org) {
-        if let Some(line) = self.lines.get_mut(org) {
-            line.is_last_next = self.serves_both_ends;
+    pub(super) fn note_cheap_turn(&mut self, org: &Org) {
+        if let Some(queue) = self.queues.get_mut(org) {
+            queue.pops_back_next = self.serves_both_ends;
         }
     }
 
-    pub(super) fn end(&mut self, shard: &ShardId) {
+    pub(super) fn end_turn(&mut self, shard: &ShardId) {
         self.running.retain(|running| running != shard);
     }
 }
@@ -85,15 +85,15 @@ mod tests {
     use super::*;
 
     /// Queues four shards of org `a` and one of org `b`, and returns the shards in the order in which their turns begin. With
-    /// `do_they_end`, each turn ends at once. Otherwise none ever ends.
-    fn turns(mut round_robin: RoundRobin, do_they_end: bool) -> Vec<String> {
+    /// `turns_end`, each turn ends at once. Otherwise none ever ends.
+    fn turns(mut round_robin: RoundRobin, turns_end: bool) -> Vec<String> {
         for (org, namespace) in [("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("b", "1")] {
-            round_robin.join(ShardId::parse(org, namespace).unwrap());
+            round_robin.enqueue(ShardId::parse(org, namespace).unwrap());
         }
         let mut turns = Vec::new();
-        while let Some(shard) = round_robin.begin() {
-            if do_they_end {
-                round_robin.end(&shard);
+        while let Some(shard) = round_robin.begin_turn() {
+            if turns_end {
+                round_robin.end_turn(&shard);
             }
             turns.push(shard.to_string());
         }

@@ -22,10 +22,10 @@ pub struct Installed {
 
 impl Installed {
     /// Reads the configuration from the shard file, or from the journal's chosen records if those are newer. If neither has one, uses
-    /// `first`, the membership that the configuration file names.
-    pub async fn read(manager: &Store, recovered: &Recovered, first: Membership) -> Result<Self, StartError> {
+    /// `initial`, the membership that the configuration file names.
+    pub async fn read(store: &Store, recovered: &Recovered, initial: Membership) -> Result<Self, StartError> {
         let Address { shard, key } = configuration_address();
-        let stored = match manager.find(&shard).await? {
+        let stored = match store.find(&shard).await? {
             Some(open) => open.stored(&key)?,
             None => None,
         };
@@ -33,7 +33,7 @@ impl Installed {
         let replayed =
             replayed.map(|(_, record)| StoredRow { op: record.op.clone(), upd: record.upd, ballot: record.ballot });
         let Some(row) = replayed.chain(stored).max_by_key(|row| row.ballot) else {
-            return Ok(Self { membership: first, row: None });
+            return Ok(Self { membership: initial, row: None });
         };
         let value = row.op.value().map(|value| Membership::decode(value.as_bytes()));
         match value.unwrap_or(Err(InvalidMembership::NoVoters)) {

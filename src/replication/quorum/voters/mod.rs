@@ -2,7 +2,9 @@
 //!
 //! - `installed`: the configuration that a node starts with.
 //! - `register`: reads and writes the configuration.
-//! - `changes`: adds, removes and replaces voters.
+//! - `joining`: founds a cluster, or makes a node a member.
+//! - `changes`: adds, removes and replaces voters on request. `progress` reports how far a change is.
+//! - `maintenance`: finishes changes and replaces lost disks, without a request.
 //! - `scan`: the comparison of rows that every change waits for.
 //! - `recovery`: continues if too much is lost for a normal change.
 //! - `protocol_level` and `registrar`: the protocol level and the observers, which the same register holds.
@@ -10,6 +12,9 @@
 
 pub(super) mod changes;
 pub(super) mod installed;
+pub(super) mod joining;
+mod maintenance;
+mod progress;
 pub(super) mod protocol_level;
 pub(super) mod reconcile;
 pub(super) mod recovery;

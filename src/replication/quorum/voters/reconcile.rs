@@ -1,10 +1,8 @@
 //! Keeps the voters equal to the pods of a `StatefulSet` by requesting ordinary changes of voters. `cluster/wanted.rs` decides
 //! which.
 //!
-//! The number of replicas is read again before each change, and all nodes read the same object. So no node acts on a setting
-//! that a rollout has yet to replace, and a node that cannot read the object requests nothing.
-//!
-//! In this file, *replicas* is the `StatefulSet`'s number of pods, and a *round* is one pass of the loop, not a Paxos round.
+//! The *pod count* is the `StatefulSet`'s `replicas`. It is read from the Kubernetes API before each change, not from the pod's own
+//! configuration, which is outdated during a rollout. So all nodes act on the same number, and a node that cannot read it requests nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,14 +16,14 @@ use crate::replication::quorum::QuorumReplicator;
 use crate::telemetry;
 use crate::types::{NodeId, Slot};
 
-/// The pause between two rounds: at rest, and while a change is due or the node stops.
+/// The pause between two passes of the loop: at rest, and while a change is due or the node stops.
 const PAUSE: Duration = Duration::from_secs(3);
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 /// Any voter may request a removal. So that they do not all ask at once, each waits this long for every voter that ranks before it.
-const PRECEDENCE: Duration = Duration::from_secs(2);
+const STAGGER: Duration = Duration::from_secs(2);
 /// How long a pod whose vote was removed by an operator or a hook waits before it asks again. It may be about to stop.
 const REMOVED_PAUSE: Duration = Duration::from_secs(20);
-/// After this many failed reads in a row, a stopping voter uses the number of replicas that it read last.
+/// After this many failed reads in a row, a stopping voter uses the pod count that it read last.
 const FAILED_READS_MAX: usize = 4;
 
 /// How far this node's shutdown has come: whether it has asked to stop, and whether it may.
@@ -43,11 +41,11 @@ pub(crate) struct Reconciler {
     scaling: parking_lot::Mutex<Scaling>,
 }
 
-/// What one round leaves to the next.
+/// What one pass of the loop leaves to the next.
 #[derive(Default)]
-struct RoundMemory {
-    /// The number of replicas, as last read.
-    replicas: usize,
+struct LoopState {
+    /// The pod count, as last read.
+    pod_count: usize,
     failed_reads: usize,
     /// The change that is due, and for how long it has been.
     due: Option<(VoterChange, Duration)>,
@@ -55,6 +53,50 @@ struct RoundMemory {
     has_voted: bool,
     /// This node has requested its own vote, which may arrive at any moment.
     awaits_vote: bool,
+}
+
+impl LoopState {
+    fn record_read(&mut self, pod_count: &Result<usize, String>) {
+        match pod_count {
+            Ok(count) => (self.pod_count, self.failed_reads) = (*count, 0),
+            Err(_) => self.failed_reads = self.failed_reads.saturating_add(1),
+        }
+    }
+
+    fn record_own_vote(&mut self, replicator: &QuorumReplicator, is_voter: bool) {
+        if is_voter && replicator.status().ready().is_ok() {
+            self.has_voted = true;
+        }
+        // The wait for a vote ends once it has arrived, or the change that would bring it has failed.
+        if is_voter || replicator.change_status().is_none_or(|change| change.failed) {
+            self.awaits_vote = false;
+        }
+    }
+
+    /// Requests `change` once it has been due for long enough. `rank` is the number of voters that may request it before this node.
+    async fn request_when_due(
+        &mut self,
+        replicator: &QuorumReplicator,
+        change: VoterChange,
+        rank: usize,
+        is_voter: bool,
+    ) {
+        let waited = match self.due.take() {
+            Some((due, waited)) if due == change => waited,
+            _ => Duration::ZERO,
+        };
+        let vote_was_removed = self.has_voted && !is_voter;
+        let required_wait =
+            if vote_was_removed { REMOVED_PAUSE } else { STAGGER * u32::try_from(rank).unwrap_or(u32::MAX) };
+        if waited >= required_wait {
+            match replicator.change(change.clone()).await {
+                // A node without a vote only ever requests its own.
+                Ok(()) => self.awaits_vote = !is_voter,
+                Err(error) => tracing::debug!(%change, %error, "following the StatefulSet; it is tried again"),
+            }
+        }
+        self.due = Some((change, waited + BUSY_PAUSE));
+    }
 }
 
 impl Reconciler {
@@ -77,84 +119,77 @@ impl Reconciler {
     }
 
     /// Runs until the node may depart.
-    pub(crate) async fn run<F>(&self, replicator: &QuorumReplicator, read_replicas: impl Fn() -> F)
+    pub(crate) async fn run<F>(&self, replicator: &QuorumReplicator, read_pod_count: impl Fn() -> F)
     where
         F: Future<Output = Result<usize, String>>,
     {
-        let (mut memory, mut departure) = (RoundMemory::default(), self.departure.subscribe());
+        let (mut state, mut departure) = (LoopState::default(), self.departure.subscribe());
         let mut installed = replicator.membership();
         loop {
             // Check the signal before the read, so that the read sees the scale-down that caused it.
             let is_stopping = *departure.borrow_and_update() != Departure::NotAsked;
-            let read = read_replicas().await;
+            let pod_count = read_pod_count().await;
             let epoch = installed.borrow().epoch();
-            let must_stay = self.round(replicator, &mut memory, read, is_stopping).await;
+            let must_stay = self.reconcile_once(replicator, &mut state, pod_count, is_stopping).await;
             if is_stopping && !must_stay {
                 self.departure.send_replace(Departure::Allowed);
                 return;
             }
-            let is_busy = is_stopping || memory.due.is_some();
+            let is_busy = is_stopping || state.due.is_some();
             tokio::select! {
                 () = tokio::time::sleep(if is_busy { BUSY_PAUSE } else { PAUSE }) => {}
                 _ = departure.changed() => {}
-                true = async { installed.wait_for(|now| now.epoch() != epoch).await.is_ok() } => {}
+                // A new epoch may call for the next change.
+                true = async { installed.wait_for(|current| current.epoch() != epoch).await.is_ok() } => {}
             }
         }
     }
 
-    /// Requests the change that is due. Returns true if this node must not stop yet.
-    async fn round(
+    /// One pass of the loop, with the pod count that was just read. Returns true if this node must not stop yet.
+    async fn reconcile_once(
         &self,
         replicator: &QuorumReplicator,
-        memory: &mut RoundMemory,
-        read: Result<usize, String>,
+        state: &mut LoopState,
+        pod_count: Result<usize, String>,
         is_stopping: bool,
     ) -> bool {
-        let (membership, slot) = (replicator.handshake.membership(), replicator.handshake.slot().map(Slot::replica));
+        let membership = replicator.handshake.membership();
+        let own_slot = replicator.handshake.slot().map(Slot::replica);
         // A peer whose disk has lost promises (`forgot`) cannot vote, so it does not count as connected.
         let peers = replicator.status().peers.into_iter().filter(|peer| peer.live && !peer.forgot);
-        let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(slot).collect();
-        memory.replicas = *read.as_ref().unwrap_or(&memory.replicas);
-        memory.failed_reads = if read.is_ok() { 0 } else { memory.failed_reads.saturating_add(1) };
+        let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(own_slot).collect();
+        state.record_read(&pod_count);
         let wanted =
-            WantedVoters { set: &self.set, replicas: memory.replicas, membership: &membership, connected: &connected };
-        self.show(&read, &wanted);
-        let Some(me) = slot.and_then(|slot| membership.member(slot)) else { return false };
-        let votes = membership.is_voter(me.replica());
-        memory.has_voted |= votes && replicator.status().ready().is_ok();
-        memory.awaits_vote &= !votes && replicator.change_status().is_some_and(|change| !change.failed);
+            WantedVoters { set: &self.set, replicas: state.pod_count, membership: &membership, connected: &connected };
+        self.publish_status(&pod_count, &wanted);
 
-        let due_before = memory.due.take();
+        let Some(me) = own_slot.and_then(|slot| membership.member(slot)) else { return false };
+        let is_voter = membership.is_voter(me.replica());
+        state.record_own_vote(replicator, is_voter);
         // A stopping node does not ask for a vote of its own.
-        let may_order = read.is_ok() && (votes || !is_stopping);
-        if let Some((change, precedence)) = wanted.next_change(me).filter(|_| may_order) {
-            let waited = due_before.filter(|(due, _)| *due == change).map_or(Duration::ZERO, |(_, time)| time);
-            let turn = PRECEDENCE * u32::try_from(precedence).unwrap_or(u32::MAX);
-            if waited >= if memory.has_voted && !votes { REMOVED_PAUSE } else { turn } {
-                match replicator.change(change.clone()).await {
-                    Ok(()) => memory.awaits_vote = !votes,
-                    Err(error) => tracing::debug!(%change, %error, "following the StatefulSet; it is tried again"),
-                }
-            }
-            memory.due = Some((change, waited + BUSY_PAUSE));
+        let may_request = pod_count.is_ok() && (is_voter || !is_stopping);
+        match wanted.next_change(me) {
+            Some((change, rank)) if may_request => state.request_when_due(replicator, change, rank, is_voter).await,
+            _ => state.due = None,
         }
-        // Stay while a scale-down needs this vote, while a requested vote may still arrive, or to retry a read of the `StatefulSet`.
-        wanted.must_stay(me) || memory.awaits_vote || (votes && (1..FAILED_READS_MAX).contains(&memory.failed_reads))
+
+        let should_retry_read = is_voter && state.failed_reads > 0 && state.failed_reads < FAILED_READS_MAX;
+        wanted.must_stay(me) || state.awaits_vote || should_retry_read
     }
 
     /// Updates the scaling status and its gauge, and logs the status if it has changed.
-    fn show(&self, read: &Result<usize, String>, wanted: &WantedVoters<'_>) {
-        let mut now = Scaling::default();
-        now.replicas = read.as_ref().ok().map(|replicas| *replicas as u64);
-        now.mismatch = match read {
+    fn publish_status(&self, pod_count: &Result<usize, String>, wanted: &WantedVoters<'_>) {
+        let mut status = Scaling::default();
+        status.replicas = pod_count.as_ref().ok().map(|count| *count as u64);
+        status.mismatch = match pod_count {
             Ok(_) => wanted.mismatch(),
             Err(why) => Some(format!("votes do not follow pods, as StatefulSet {} cannot be read: {why}", self.set)),
         };
-        metrics::gauge!(telemetry::VOTERS_MISMATCH).set(f64::from(u8::from(now.mismatch.is_some())));
-        if std::mem::replace(&mut *self.scaling.lock(), now.clone()) != now {
-            match now.mismatch {
+        metrics::gauge!(telemetry::VOTERS_MISMATCH).set(f64::from(u8::from(status.mismatch.is_some())));
+        if std::mem::replace(&mut *self.scaling.lock(), status.clone()) != status {
+            match status.mismatch {
                 Some(mismatch) => tracing::warn!("{mismatch}"),
-                None => tracing::info!(replicas = now.replicas, "the StatefulSet asks for no change of voters"),
+                None => tracing::info!(replicas = status.replicas, "the StatefulSet asks for no change of voters"),
             }
         }
     }

@@ -13,18 +13,18 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-use super::register::{unavailable, write};
+use super::register::{unavailable, update_membership};
 use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{MEMBERS_MAX, Member, Membership};
 use crate::cluster::observers::{Absences, MemberChange};
-use crate::replication::quorum::catch_up::rows::PeerComparison;
 use crate::replication::quorum::handles::{Handles, connected};
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::wire;
 use crate::types::{NodeId, StorageId};
 
 /// Capacity of the request queue: one for each member.
-pub(in crate::replication::quorum) const ORDERS_MAX: usize = MEMBERS_MAX;
+pub(in crate::replication::quorum) const QUEUED_MAX: usize = MEMBERS_MAX;
 /// How often a voter looks for observers that have vanished.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// How long a voter may take to answer.
@@ -32,8 +32,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a write, per member. The cost of a write grows with the length of the list.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
 
-pub(in crate::replication::quorum) type Registrar = mpsc::Sender<MemberOrder>;
-type MemberOrder = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
+pub(in crate::replication::quorum) type Registrar = mpsc::Sender<QueuedChange>;
+type QueuedChange = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
 
 /// A request to a voter, sent as a call. Nodes whose protocol version is below 9 refuse it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub(in crate::replication::quorum) enum MemberRequest {
 }
 
 /// Queues the change for `serve`, and waits until it is written.
-pub(in crate::replication::quorum) async fn order(
+pub(in crate::replication::quorum) async fn submit(
     registrar: &Registrar,
     change: MemberChange,
 ) -> Result<(), ChangeError> {
@@ -57,9 +57,9 @@ pub(in crate::replication::quorum) async fn order(
 
 /// Writes the queued joins and departures to the configuration. If the member list would overflow, observers that no voter is
 /// connected to may give up their slots. Ends with the driver.
-pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<MemberOrder>, handles: Handles) {
+pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<QueuedChange>, handles: Handles) {
     let mut waiting = Vec::new();
-    while orders.recv_many(&mut waiting, ORDERS_MAX).await > 0 {
+    while requests.recv_many(&mut waiting, QUEUED_MAX).await > 0 {
         let (changes, replies): (Vec<_>, Vec<_>) = waiting.drain(..).unzip();
         let known = handles.handshake.membership();
         let mut absent = Vec::new();
@@ -69,7 +69,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Mem
             absent.extend(known.observers().filter(|member| !present.contains(&member.replica())).cloned());
         }
         // `write` applies the closure to the current configuration, `now`, and stores the result.
-        let written = write(&handles, |now| Ok(Some(now.with_changes(&changes, &absent)))).await;
+        let written = update_membership(&handles, |current| Ok(Some(current.with_changes(&changes, &absent)))).await;
         for (change, reply) in changes.iter().zip(replies) {
             // A node that has gone needs no answer.
             let _ = reply.send(written.clone().and_then(|written| check(change, &written)));
@@ -103,7 +103,9 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
         }
         let Some(present) = present_anywhere(&handles, &known).await else { continue };
         let gone = absences.overdue(now, &known, &present);
-        match write(&handles, |now| Ok(Some(now.without_observers(|member| gone.contains(member))))).await {
+        match update_membership(&handles, |current| Ok(Some(current.without_observers(|member| gone.contains(member)))))
+            .await
+        {
             Ok(_) => tracing::info!(observers = gone.len(), "observers that have vanished are deregistered"),
             Err(error) => tracing::warn!(%error, "striking observers off the list; it is tried again"),
         }
@@ -129,19 +131,19 @@ async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
     Some(wire::decode(&answers.recv().await?.ok()?).unwrap_or_default())
 }
 
-/// Waits for the shutdown signal on `ends`, and then deregisters this node, unless it has a vote. Dropping `_done` lets the shutdown go on.
+/// Waits for the `shutdown` signal, and then deregisters this node, unless it has a vote. Dropping `_done` lets the shutdown go on.
 /// If no voter confirms, the node is later removed as vanished.
-pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
-    let Some(_done) = ends.recv().await else { return };
+pub(in crate::replication::quorum) async fn leave(mut shutdown: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
+    let Some(_done) = shutdown.recv().await else { return };
     let membership = handles.handshake.membership();
     if membership.has_vote(&handles.handshake.node()) || handles.me().is_none() {
         return;
     }
-    let request = MemberRequest::Leave(handles.handshake.figures().storage_id);
-    // Try the voters in turn. `PeerComparison` serves here only to make a call and wait for its acknowledgement.
+    let request = MemberRequest::Leave(handles.handshake.disk_id());
+    // Try the voters in turn.
     for voter in membership.voter_names() {
         if let Ok(Ok(())) =
-            tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&voter, &handles).send_acked(&request)).await
+            tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&voter, &handles).send_acked(&request)).await
         {
             return tracing::info!("this observer has left the list of members");
         }

@@ -1,14 +1,17 @@
-//! The comparison of rows that a joint epoch waits for (docs/protocol.md, *Epochs*). A majority of the new voters must each
-//! compare rows with a majority of the old voters. A comparison counts only if both sides have installed the joint epoch, and the
-//! old voter has settled all its earlier votes. After that, a majority of the new voters knows everything that was chosen under
-//! the old epoch.
+//! The comparison of rows that a joint epoch waits for (docs/protocol.md, *Epochs*).
 //!
-//! A new voter also stops promising ballots up to the ceilings of those old voters. A round of the old epoch that got only a vote
-//! or two is not among the settled ones, and its votes must stay below everything that the new voters choose. Otherwise an absent
-//! old voter could hold such a vote, with a ballot from a clock that was ahead. It could bring the vote back after the voters that
-//! had promised that ballot are gone, and so undo acknowledged writes.
+//! A majority of the new voters must each compare rows with a majority of the old voters. A comparison counts only if both sides have
+//! installed the joint epoch, and the old voter has settled all its earlier votes. After that, a majority of the new voters knows
+//! everything that was chosen under the old epoch.
 //!
-//! Every new voter compares on its own as soon as it has installed the joint epoch. The node that drives the change asks each one
+//! A new voter also stops promising ballots up to the ceilings of those old voters. Without that, this could happen:
+//!
+//! 1. In the old epoch, a round with ballot 100, from a clock that is ahead, gets a majority's promises but only voter C's vote.
+//! 2. C is away during the change, so no comparison sees its vote. The voters that promised 100 are replaced.
+//! 3. The new voters choose a write with ballot 50.
+//! 4. C comes back. Its vote has the higher ballot, and undoes that acknowledged write.
+//!
+//! Every new voter compares on its own as soon as it has installed the joint epoch. The node that finishes the change asks each one
 //! for its progress. Progress is kept only in memory, so after a restart a voter compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,33 +21,34 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catch_up::rows::PeerComparison;
+use crate::replication::quorum::catch_up::rows::RowFetcher;
 use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError};
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::types::{Ballot, ShardId};
 
 /// How long after a failed comparison the next is tried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a peer may take to say how far it is.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
-pub(in crate::replication::quorum) async fn follow(handles: Handles) {
-    let (mut changes, mut lost) = (handles.membership.subscribe(), handles.lost.subscribe());
+pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Handles) {
+    let (mut changes, mut lost_files) = (handles.membership.subscribe(), handles.lost.subscribe());
     loop {
         let membership = changes.borrow_and_update().clone();
-        lost.mark_unchanged();
+        lost_files.mark_unchanged();
         let me = handles.me();
-        let scanning = async {
-            scan(&membership, me, &handles).await;
+        let compare_then_wait = async {
+            compare_with_old_voters(&membership, me, &handles).await;
             std::future::pending::<()>().await;
         };
         // Start over only if the epoch or this node's slot changes. An observer that joins changes the configuration, but neither of these.
-        let is_another = |now: &Membership| now.epoch() != membership.epoch() || handles.me() != me;
+        let must_start_over = |current: &Membership| current.epoch() != membership.epoch() || handles.me() != me;
         tokio::select! {
-            () = scanning => {}
+            () = compare_then_wait => {}
             // If a file has failed, the rows compared into it are gone, so start over.
-            _ = lost.changed() => {}
-            changed = changes.wait_for(is_another) => if changed.is_err() {
+            _ = lost_files.changed() => {}
+            changed = changes.wait_for(must_start_over) => if changed.is_err() {
                 return;
             },
         }
@@ -53,14 +57,14 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
 
 /// Compares with all old voters at once, and records in `caught_up_with` each one that is done. `me` is the slot of this node. Does nothing
 /// unless the epoch is joint and this node is among the new voters.
-async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
+async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
     *handles.caught_up_with.lock() = CaughtUpWith { epoch, with: BTreeSet::new() };
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     // Wait until no copy of a shard is in the middle of being dropped.
-    handles.copies.none_given_up().await;
+    handles.copies.wait_for_drops().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
-    let mut comparing: FuturesUnordered<_> = old.map(|old| compare(old, membership, me, handles)).collect();
+    let mut comparing: FuturesUnordered<_> = old.map(|old| compare_until_done(old, membership, me, handles)).collect();
     while let Some(slot) = comparing.next().await {
         handles.caught_up_with.lock().with.insert(slot);
         tracing::info!(epoch, slot, "rows compared with a voter of the old epoch");
@@ -69,37 +73,45 @@ async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
 
 /// Compares with one old voter, retrying until it succeeds, and returns that voter's slot. If the old voter is this node, it only has to
 /// settle its own earlier votes.
-async fn compare(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
-    let epoch = membership.epoch();
+async fn compare_until_done(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
+    let (epoch, old_slot) = (membership.epoch(), old.replica());
     loop {
-        let compared = if me == old.replica() {
-            settle_inherited(handles, epoch, old.replica()).await
+        let compared = if me == old_slot {
+            settle_old_epoch_votes(handles, epoch, old_slot).await
         } else {
-            compare_with(old, membership, me, handles).await
+            compare_with_peer(old, membership, me, handles).await
         };
         match compared {
-            Ok(()) => return old.replica(),
+            Ok(()) => return old_slot,
             Err(error) => {
                 tracing::debug!(peer = %old.node, epoch, %error, "comparing for a change of voters failed; it is tried again");
             }
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Fetches the shards that move from this old voter to this node. Then stops promising ballots up to that voter's ceiling,
 /// the highest ballot that it may have promised.
-async fn compare_with(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> Result<(), HelperError> {
-    let comes_here = |shard: &ShardId| {
-        let is_new = || membership.new_replicas(shard).contains(&me);
-        membership.moves(shard) && membership.old_replicas(shard).contains(&old.replica()) && is_new()
+async fn compare_with_peer(
+    old: &Member,
+    membership: &Membership,
+    me: usize,
+    handles: &Handles,
+) -> Result<(), HelperError> {
+    let old_slot = old.replica();
+    let moves_here = |shard: &ShardId| {
+        membership.moves(shard)
+            && membership.old_replicas(shard).contains(&old_slot)
+            && membership.new_replicas(shard).contains(&me)
     };
-    let ceiling = PeerComparison::new(&old.node, handles).scan(membership.epoch(), old.replica(), comes_here).await?;
+    let ceiling =
+        RowFetcher::new(&old.node, handles).fetch_from_old_voter(membership.epoch(), old_slot, moves_here).await?;
     promise_above(handles, ceiling).await
 }
 
 /// Waits until all votes that this node, as the voter in that slot, cast before the joint epoch are decided.
-pub(in crate::replication::quorum) async fn settle_inherited(
+pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
     handles: &Handles,
     epoch: u64,
     slot: usize,
@@ -112,29 +124,30 @@ async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), HelperEr
     handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(HelperError::Ahead(ballot))
 }
 
-/// Asks all new voters for their progress.
-pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, CaughtUpWith> {
+/// Asks all new voters for their progress. Returns the answers by slot.
+pub(super) async fn ask_progress(handles: &Handles, membership: &Membership) -> BTreeMap<usize, CaughtUpWith> {
     let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
-    futures_util::future::join_all(new.map(|new| how_far(handles, new))).await.into_iter().flatten().collect()
+    futures_util::future::join_all(new.map(|new| progress_of(handles, new))).await.into_iter().flatten().collect()
 }
 
 /// The old voters with which a new voter has compared its rows, if it answers.
-async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith)> {
+async fn progress_of(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith)> {
     let slot = new.replica();
-    if handles.handshake.slot() == Some(new.slot) {
+    let is_this_node = handles.handshake.slot() == Some(new.slot);
+    if is_this_node {
         return Some((slot, handles.caught_up_with.lock().clone()));
     }
-    let asked = tokio::time::timeout(ASK_TIMEOUT, PeerComparison::new(&new.node, handles).caught_up_with()).await;
-    let asked = asked.unwrap_or(Err(HelperError::Unsettled));
-    let asked = asked.inspect_err(|error| tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"));
-    Some((slot, asked.ok()?))
+    match tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&new.node, handles).caught_up_with()).await {
+        Ok(Ok(progress)) => return Some((slot, progress)),
+        Ok(Err(error)) => tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"),
+        Err(_) => tracing::debug!(peer = %new.node, "asking how far a new voter is took too long"),
+    }
+    None
 }
 
-/// Whether a new voter has compared with an old one.
-pub(super) fn has_compared(caught_up_with: &BTreeMap<usize, CaughtUpWith>, epoch: u64, new: usize, old: usize) -> bool {
-    caught_up_with
-        .get(&new)
-        .is_some_and(|caught_up_with| caught_up_with.epoch == epoch && caught_up_with.with.contains(&old))
+/// Whether, according to `progress`, the new voter in slot `new` has compared with the old voter in slot `old` in this epoch.
+pub(super) fn has_compared(progress: &BTreeMap<usize, CaughtUpWith>, epoch: u64, new: usize, old: usize) -> bool {
+    progress.get(&new).is_some_and(|reported| reported.epoch == epoch && reported.with.contains(&old))
 }
 
 #[cfg(test)]
@@ -159,8 +172,8 @@ mod tests {
             (9, with(2, &[0, 1, 2])),
         ]);
         let has = |new, old| has_compared(&caught_up_with, 2, new, old);
-        // `is_level` says whether a new voter is caught up.
-        let level = joint.new_voters().iter().filter(|new| joint.is_level(**new, has));
-        assert_eq!(level.copied().collect::<Vec<_>>(), [0, 3]);
+        let is_caught_up = |new: usize| joint.is_level(new, has);
+        let caught_up = joint.new_voters().iter().filter(|new| is_caught_up(**new));
+        assert_eq!(caught_up.copied().collect::<Vec<_>>(), [0, 3]);
     }
 }

@@ -1,0 +1,45 @@
+//! Checks a shard's *digest*, the checksums by which nodes compare it, against the rows in its file.
+//!
+//! The digest is updated with every write. It becomes wrong if another program or the disk changes the file. The shard may then keep
+//! differing from a peer's although there is nothing to fetch.
+
+use std::sync::Arc;
+
+use metrics::counter;
+
+use crate::clock::Clock as _;
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::store::Shard;
+use crate::telemetry;
+use crate::types::ShardId;
+
+/// Takes the shards that still differ after a comparison, and checks the digests of those that have differed repeatedly.
+pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<ShardId>) {
+    let now = handles.clock.monotonic();
+    let due_for_check = handles.suspects.lock().differ(now, differing);
+    for shard in due_for_check {
+        let checked = match handles.manager.find(&shard).await {
+            Ok(Some(copy)) => repair_digest(&copy).await,
+            Ok(None) => continue,
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = checked {
+            tracing::debug!(%shard, %error, "a digest could not be verified");
+        }
+    }
+}
+
+/// Checks a shard's digest against its rows, and corrects it. Returns true if it was wrong.
+pub(in crate::replication::quorum) async fn repair_digest(shard: &Arc<Shard>) -> Result<bool, HelperError> {
+    let copy = shard.clone();
+    let wrong_buckets = blocking(move || copy.verify_digest()).await?;
+    if !wrong_buckets.is_empty() {
+        counter!(telemetry::SCRUB_FOUND, "kind" => "digest").increment(1);
+        tracing::error!(
+            shard = %shard.id(), buckets = wrong_buckets.len(),
+            "rows of this shard were added, deleted or given other versions in its file by another program, or the disk; \
+             its digest is corrected, and the other replicas are asked"
+        );
+    }
+    Ok(!wrong_buckets.is_empty())
+}

@@ -1,0 +1,106 @@
+//! Builds this node's *hello*, the first message on a connection, and checks the peer's.
+
+use bytes::Bytes;
+
+use super::{HandshakeState, NodeHandshake};
+use crate::cluster::hello::{self, Hello, Refusal};
+use crate::cluster::memory::{Standing, self_standing};
+use crate::replication::wire;
+use crate::transport;
+use crate::types::NodeId;
+
+impl transport::Handshake for NodeHandshake {
+    fn hello(&self, peer: &NodeId) -> Bytes {
+        let state = self.state.lock();
+        let now = self.clock.now();
+        let hello = Hello {
+            versions: state.local.versions,
+            cluster: state.local.cluster.clone(),
+            node: state.local.node.clone(),
+            boot: self.boot,
+            slot: state.slot(),
+            epoch: state.local.membership.epoch(),
+            voters: state.local.membership.old_voter_names(),
+            replication_factor: state.local.membership.placement().replication_factor,
+            wall: now.wall,
+            storage_id: state.own_disk.storage_id,
+            run: state.own_disk.run,
+            ceiling: state.own_disk.ceiling,
+            position: state.own_disk.position,
+            is_new: state.is_new_founder(),
+            remembered: state.memory.remembered(peer),
+        };
+        match state.reading {
+            Some((reading, at)) => wire::with_reading(&hello.encode(), reading.after(now.monotonic.saturating_sub(at))),
+            None => hello.encode(),
+        }
+    }
+
+    fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String> {
+        let theirs = Hello::decode(hello).map_err(|bad| bad.to_string())?;
+        let mut state = self.state.lock();
+        state.admit(peer, &theirs)?;
+        state.check_own_disk(peer, &theirs);
+        state.check_peer_disk(peer, &theirs);
+        Ok(())
+    }
+}
+
+impl HandshakeState {
+    /// Fails, with the reason, if the peer must not connect.
+    fn admit(&self, peer: &NodeId, theirs: &Hello) -> Result<(), String> {
+        if let Some(level) = self.memory.required.if_raised().filter(|level| theirs.versions.max < level.0) {
+            return Err(format!(
+                "{peer} speaks protocol versions {}, and cluster {:?} is at protocol level {level} for good: upgrade {peer}",
+                theirs.versions, self.local.cluster
+            ));
+        }
+        hello::judge(&self.local, theirs, peer).map_err(|refusal| refusal.to_string())?;
+        self.check_capacity_for(peer)?;
+        if let Some(clock_offset) =
+            self.large_clock_offset.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME)
+        {
+            return Err(format!(
+                "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \
+                 values and locks would end at the wrong time; upgrade {peer}, or stop all nodes before you downgrade them",
+                clock_offset.seconds()
+            ));
+        }
+        if self.connected.get(peer).is_some_and(|connected| connected.disk != theirs.storage_id) {
+            // Two nodes that run under one name would keep replacing each other forever.
+            return Err(Refusal::Twin { node: peer.clone(), us: self.local.node.clone() }.to_string());
+        }
+        Ok(())
+    }
+
+    /// Compares this node's disk with what the peer remembers of it. If the disk falls short of that, it has lost data.
+    fn check_own_disk(&mut self, peer: &NodeId, theirs: &Hello) {
+        if let Some(seen) = theirs.remembered
+            && let Standing::Forgot { reason } = self_standing(&self.own_disk, &seen)
+        {
+            let report = format!("{peer} says: {reason}");
+            if seen.storage_id == self.own_disk.storage_id {
+                self.reported_data_loss.get_or_insert(report);
+            } else {
+                // The peer knew this node with another disk, whose promises this disk does not know.
+                self.replaces_earlier_disk.get_or_insert(report);
+            }
+        }
+    }
+
+    /// Compares the peer's disk with what this node remembers of it, and records its figures.
+    fn check_peer_disk(&mut self, peer: &NodeId, theirs: &Hello) {
+        if self.local.membership.newest_disk(peer).is_some_and(|known| known != theirs.storage_id) {
+            // This is not the disk that the configuration names, so it has no vote and needs no check.
+            return;
+        }
+        if theirs.is_new && self.is_new_founder() {
+            // Neither node has promised anything yet, so a disk that was lost before the cluster is founded does no
+            // harm.
+            return;
+        }
+        // A peer whose disk has lost state may connect, so that it learns of the problem. Its votes do not count.
+        let observed = self.memory.observe(peer, &theirs.figures());
+        self.must_save_memory |= observed.changed_durably && self.local.membership.has_vote(peer);
+    }
+}

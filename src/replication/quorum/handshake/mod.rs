@@ -1,0 +1,383 @@
+//! What this node knows of itself and of its peers for the handshake (rule 12 of docs/protocol.md).
+//!
+//! Each side of a new connection sends a *hello* (`hello_exchange.rs`). It reports the `Figures` of its disk: the disk's id, its journal
+//! position and its ceiling. Both numbers only ever rise. Each node keeps the last figures of its peers in its `PeerMemory`, so it notices
+//! a disk that comes back with lower ones: that disk has lost data, and its votes must not count.
+//!
+//! A configuration is *written* once the cluster has stored it with its members' disks. Until then it comes from the configuration file.
+//!
+//! This state is separate from the driver's `Core` because connections are made on other tasks, and a hello must report what is durable
+//! at that moment. `versions.rs` has the part about protocol versions, and `observers.rs` the limits on observers.
+
+mod hello_exchange;
+mod observers;
+#[cfg(test)]
+mod tests;
+mod versions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::clock::{Clock, ClockOffset};
+use crate::cluster::founding::{Founding, founding};
+use crate::cluster::hello::{Hello, Local};
+use crate::cluster::membership::{Member, Membership};
+use crate::cluster::memory::{Figures, PeerMemory, Standing};
+use crate::cluster::protocol::{ProtocolLevel, SeenVersion};
+use crate::cluster::timekeeping::Reading;
+use crate::replication::journal::Header;
+use crate::types::{Ballot, NodeId, Slot, StorageId};
+
+/// Builds this node's hellos and validates those of its peers.
+#[derive(Debug)]
+pub struct NodeHandshake {
+    /// This and the next two fields are as the node header had them at the start.
+    boot: u64,
+    was_caught_up: bool,
+    caught_up_epoch: Option<u64>,
+    clock: Arc<dyn Clock>,
+    /// [`HandshakeState::protocol_level`], which requests read without the lock.
+    protocol_level: AtomicU16,
+    /// Changes when a peer connects.
+    connections: watch::Sender<()>,
+    state: Mutex<HandshakeState>,
+}
+
+#[derive(Debug)]
+struct HandshakeState {
+    /// This node's name, cluster, protocol versions and configuration.
+    local: Local,
+    /// The figures of this node's own disk.
+    own_disk: Figures,
+    memory: PeerMemory,
+    /// The peer memory has a change that must reach the disk before that peer's votes count.
+    must_save_memory: bool,
+    connected: BTreeMap<NodeId, ConnectedPeer>,
+    /// The connected nodes whose hello said that they are initial voters on new disks.
+    peers_on_new_disks: BTreeSet<NodeId>,
+    /// See [`NodeHandshake::metric_label`].
+    labelled_observers: BTreeSet<NodeId>,
+    /// This disk may vote only under a written configuration, not under one from the configuration file.
+    needs_configuration: bool,
+    /// A peer's report that this disk has lost state.
+    reported_data_loss: Option<String>,
+    /// Set, with the evidence, if this node is known to have had another disk before.
+    replaces_earlier_disk: Option<String>,
+    /// Why this disk has no slot yet, according to the last peer that was asked for one.
+    why_no_slot: Option<String>,
+    /// This node's last reading of the cluster's time, and what the monotonic clock showed then. `None` before the driver runs.
+    reading: Option<(Reading, Duration)>,
+    /// The agreed offset of the cluster's time from the date, if it exceeds the allowed skew. Builds that know no offsets are then
+    /// refused, because they would make the cluster's time jump to the date.
+    large_clock_offset: Option<ClockOffset>,
+}
+
+/// What a connected peer's hello said.
+#[derive(Debug)]
+struct ConnectedPeer {
+    disk: StorageId,
+    /// The newest protocol version that it speaks.
+    version: SeenVersion,
+}
+
+impl HandshakeState {
+    /// Switches to this configuration, and makes the peer memory expect the disks that it names.
+    fn install_membership(&mut self, membership: Membership) {
+        let is_connected = |node: &NodeId| self.connected.contains_key(node);
+        let is_member = |node: &NodeId| !membership.members_named(node).is_empty();
+        self.memory = self.memory.only(|node| is_connected(node) || is_member(node));
+        // Only what is known of voters is saved, so only changes that concern them count.
+        let voters_have_changed = !membership.voters().eq(self.local.membership.voters());
+        self.must_save_memory |= voters_have_changed;
+        for Member { node, .. } in membership.members().iter().filter(|member| member.node != self.local.node) {
+            let has_vote = membership.has_vote(node);
+            let is_tracked = has_vote || is_connected(node) || self.memory.remembered(node).is_some();
+            if is_tracked && let Some(disk) = membership.newest_disk(node) {
+                let is_new_disk = self.memory.expect(node, disk);
+                self.must_save_memory |= is_new_disk && has_vote;
+            }
+        }
+        // The first voters, and nodes that are joining, connect before the peer memory has their disks. So record their versions now.
+        for (peer, ConnectedPeer { disk, version }) in &self.connected {
+            let is_new_version = self.memory.spoke(peer, *disk, *version);
+            self.must_save_memory |= is_new_version && membership.has_vote(peer);
+        }
+        self.require_protocol_level(membership.protocol_level());
+        self.local.membership = membership;
+    }
+
+    /// The part of the peer memory that must survive a restart: the voters. Observers promise nothing, and are too many
+    /// for the node header.
+    fn memory_to_save(&self) -> PeerMemory {
+        self.memory.only(|node| self.local.membership.has_vote(node))
+    }
+
+    /// Refuses protocol versions below `level` from now on. Older builds see that in the hello, and refuse this node
+    /// too.
+    fn require_protocol_level(&mut self, level: ProtocolLevel) {
+        self.must_save_memory |= level > self.memory.required;
+        self.memory.required = self.memory.required.max(level);
+        self.local.versions.min = self.local.versions.min.max(self.memory.required.0);
+    }
+
+    /// True for the only voter of a cluster that has never had another member, and so has no written configuration.
+    fn is_single_node(&self) -> bool {
+        let Local { node, membership, .. } = &self.local;
+        !membership.is_written() && matches!(membership.members(), [only] if only.node == *node)
+    }
+
+    fn protocol_level(&self) -> ProtocolLevel {
+        if self.is_single_node() { self.memory.required } else { self.local.membership.protocol_level() }
+    }
+
+    fn slot(&self) -> Option<Slot> {
+        let Local { node, membership, .. } = &self.local;
+        let slot = membership.slot_of(node, self.own_disk.storage_id);
+        // A slot that is not bound to a disk comes from the configuration file. A new disk, or a replacement, may not use such a slot.
+        let is_bound_to_disk = membership.newest_disk(node).is_some();
+        let may_use_file_slot = self.replaces_earlier_disk.is_none() && !self.is_new_founder();
+        slot.filter(|_| is_bound_to_disk || may_use_file_slot)
+    }
+
+    /// Whether this is an initial voter that knows of neither an existing cluster nor an earlier disk of its own.
+    fn is_new_founder(&self) -> bool {
+        let Local { node, membership, .. } = &self.local;
+        let is_one_of_several = membership.voters().count() > 1 && membership.voters().any(|voter| voter.node == *node);
+        self.needs_configuration
+            && self.replaces_earlier_disk.is_none()
+            && is_one_of_several
+            && !membership.is_written()
+    }
+}
+
+impl NodeHandshake {
+    /// Creates the handshake state for the node `local` on the disk that `header` describes. `run` is a random ID of
+    /// this process.
+    #[must_use]
+    pub fn new(local: Local, header: &Header, ceiling: Ballot, run: u64, clock: Arc<dyn Clock>) -> Self {
+        let own_disk = Figures { storage_id: header.storage_id(), run, ceiling, position: header.position() };
+        let replaces_earlier_disk = header.replaces_earlier_disk().map(str::to_owned);
+        let membership = local.membership.clone();
+        let (memory, connected) = (header.peers().clone(), BTreeMap::new());
+        let mut state = HandshakeState {
+            local,
+            own_disk,
+            memory,
+            must_save_memory: false,
+            connected,
+            peers_on_new_disks: BTreeSet::new(),
+            labelled_observers: BTreeSet::new(),
+            needs_configuration: header.needs_configuration(),
+            reported_data_loss: None,
+            replaces_earlier_disk,
+            why_no_slot: None,
+            reading: None,
+            large_clock_offset: None,
+        };
+        let was_caught_up = header.was_caught_up(membership.epoch());
+        state.install_membership(membership);
+        let protocol_level = AtomicU16::new(state.protocol_level().0);
+        Self {
+            boot: header.boot(),
+            was_caught_up,
+            caught_up_epoch: header.caught_up_epoch(),
+            clock,
+            protocol_level,
+            connections: watch::Sender::new(()),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// The configuration that is installed.
+    #[must_use]
+    pub fn membership(&self) -> Membership {
+        self.state.lock().local.membership.clone()
+    }
+
+    /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
+    pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
+        let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
+        let mut state = self.state.lock();
+        state.reading = Some((reading, monotonic));
+        state.large_clock_offset = (reading.is_agreed && is_large).then_some(reading.clock_offset);
+    }
+
+    /// Uses this configuration from now on.
+    pub(super) fn set_membership(&self, membership: Membership) {
+        let mut state = self.state.lock();
+        state.install_membership(membership);
+        self.protocol_level.store(state.protocol_level().0, Ordering::Relaxed);
+    }
+
+    /// The slot under which this node proposes. `None` until it is a member.
+    #[must_use]
+    pub fn slot(&self) -> Option<Slot> {
+        self.state.lock().slot()
+    }
+
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.state.lock().local.node.clone()
+    }
+
+    /// The disk on which `node` was seen.
+    #[must_use]
+    pub fn disk_of(&self, node: &NodeId) -> Option<StorageId> {
+        let state = self.state.lock();
+        if *node == state.local.node {
+            return state.slot().map(|_| state.own_disk.storage_id);
+        }
+        state.memory.remembered(node).map(|remembered| remembered.storage_id)
+    }
+
+    /// The evidence that this node had another disk before, if there is any.
+    pub(super) fn displaced(&self) -> Option<String> {
+        self.state.lock().replaces_earlier_disk.clone()
+    }
+
+    /// Why this disk has no slot yet, if a peer was asked for one.
+    pub(super) fn unregistered(&self) -> Option<String> {
+        self.state.lock().why_no_slot.clone()
+    }
+
+    /// Records the outcome of a request for a slot.
+    pub(super) fn set_unregistered(&self, why: Option<String>) {
+        self.state.lock().why_no_slot = why;
+    }
+
+    /// This disk's identity, durable ceiling and journal position.
+    #[must_use]
+    pub fn figures(&self) -> Figures {
+        self.state.lock().own_disk
+    }
+
+    /// The id of this node's disk.
+    pub(crate) fn disk_id(&self) -> StorageId {
+        self.figures().storage_id
+    }
+
+    /// This node's ceiling, as far as it is durable.
+    pub(super) fn durable_ceiling(&self) -> Ballot {
+        self.figures().ceiling
+    }
+
+    /// How often this data directory was opened.
+    #[must_use]
+    pub fn boot(&self) -> u64 {
+        self.boot
+    }
+
+    /// Whether this disk was caught up on all shards that the node replicates, under the configuration that this
+    /// process started with.
+    pub(super) fn was_caught_up(&self) -> bool {
+        self.was_caught_up
+    }
+
+    /// The epoch since which this node is caught up, as recorded on disk.
+    pub(super) fn caught_up_epoch(&self) -> Option<u64> {
+        self.caught_up_epoch
+    }
+
+    /// Records the ceiling and the journal position that are now durable.
+    pub(super) fn set_durable(&self, ceiling: Ballot, position: u64) {
+        let mut state = self.state.lock();
+        state.own_disk.ceiling = state.own_disk.ceiling.max(ceiling);
+        state.own_disk.position = state.own_disk.position.max(position);
+    }
+
+    /// A peer's report that this disk has lost state, if there was one.
+    pub(super) fn accused(&self) -> Option<String> {
+        self.state.lock().reported_data_loss.clone()
+    }
+
+    /// The peer memory that must be saved before the votes of newly met peers count. `None` if it is already saved.
+    pub(super) fn take_unsaved(&self) -> Option<PeerMemory> {
+        let mut state = self.state.lock();
+        std::mem::take(&mut state.must_save_memory).then(|| state.memory_to_save())
+    }
+
+    /// All that is remembered of the voters, if it differs from `saved`.
+    pub(super) fn memory_unless(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
+        let memory = self.state.lock().memory_to_save();
+        (saved != Some(&memory)).then_some(memory)
+    }
+
+    /// Whether `peer`'s votes count.
+    pub(super) fn standing(&self, peer: &NodeId) -> Standing {
+        self.state.lock().memory.standing(peer)
+    }
+
+    /// The highest known ceiling of `peer` on the given disk, or on any disk if none is given.
+    pub(super) fn ceiling(&self, peer: &NodeId, disk: Option<StorageId>) -> Ballot {
+        let remembered = self.state.lock().memory.remembered(peer);
+        match remembered {
+            Some(seen) if disk.is_none_or(|disk| disk == seen.storage_id) => seen.ceiling,
+            _ => Ballot::ZERO,
+        }
+    }
+
+    /// `peer` has voted from this disk, up to this ballot.
+    pub(super) fn voted(&self, peer: &NodeId, disk: StorageId, at: Ballot) {
+        self.state.lock().memory.voted(peer, disk, at);
+    }
+
+    /// Records that `peer` has connected with this hello.
+    pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
+        let (disk, version) = (hello.storage_id, SeenVersion(hello.boot, hello.versions.max));
+        let mut state = self.state.lock();
+        state.connected.insert(peer.clone(), ConnectedPeer { disk, version });
+        let is_new_version = state.memory.spoke(peer, disk, version);
+        state.must_save_memory |= is_new_version && state.local.membership.has_vote(peer);
+        if hello.is_new {
+            state.peers_on_new_disks.insert(peer.clone());
+        } else {
+            state.peers_on_new_disks.remove(peer);
+        }
+        self.connections.send_replace(());
+    }
+
+    /// Changes when a peer connects.
+    pub(crate) fn connections(&self) -> watch::Receiver<()> {
+        self.connections.subscribe()
+    }
+
+    /// The next step toward founding the cluster. `None` unless this is an initial voter on a new disk.
+    pub(super) fn founding(&self) -> Option<Founding> {
+        let state = self.state.lock();
+        let Local { node, membership, .. } = &state.local;
+        let new_disk = |peer: &NodeId| {
+            state
+                .connected
+                .get(peer)
+                .filter(|_| state.peers_on_new_disks.contains(peer))
+                .map(|connected| connected.disk)
+        };
+        state.is_new_founder().then(|| founding(membership, (node, state.own_disk.storage_id), new_disk))
+    }
+
+    /// The disk with which `peer` is connected, or `None` if it is not connected.
+    pub(super) fn connected(&self, peer: &NodeId) -> Option<StorageId> {
+        self.state.lock().connected.get(peer).map(|connected| connected.disk)
+    }
+
+    /// `peer` is connected no more.
+    pub(super) fn lost(&self, peer: &NodeId) {
+        self.state.lock().connected.remove(peer);
+    }
+
+    /// Raises what is remembered of `peer` to the figures that it has spread by gossip.
+    pub(crate) fn on_gossip(&self, peer: &NodeId, figures: &Figures) {
+        self.state.lock().memory.raise(peer, figures);
+    }
+
+    /// The released name of `on_gossip`.
+    #[doc(hidden)]
+    pub fn heard(&self, peer: &NodeId, figures: &Figures) {
+        self.on_gossip(peer, figures);
+    }
+}

@@ -1,0 +1,111 @@
+//! Tests of the handshake: which peers are refused, and whose votes count.
+
+use super::observers::LABELLED_OBSERVERS_MAX;
+use super::*;
+use crate::clock::OsClock;
+use crate::cluster::hello::{self, PROTOCOL_VERSIONS};
+use crate::cluster::membership::OBSERVERS_MAX;
+use crate::replication::journal::{Journal, JournalConfig};
+use crate::transport::Handshake as _;
+
+const NAMES: [&str; 2] = ["a", "b"];
+
+/// The standing that `a` gives `b` under this configuration, if it remembers `b` with disk 8 and `b` connects with disk 9.
+fn standing(membership: impl FnOnce(Membership) -> Membership, is_new: bool) -> Standing {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
+    let [a, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
+    let figures = |disk| Figures { storage_id: StorageId(disk), run: disk, ceiling: Ballot(10), position: 10 };
+    let mut memory = PeerMemory::default();
+    let _ = memory.observe(&b, &figures(8));
+    journal.header_mut().set_peers(memory).unwrap();
+    let membership = membership(Membership::epoch_one(vec![a.clone(), b.clone()]).unwrap());
+    let hello = Hello {
+        versions: PROTOCOL_VERSIONS,
+        cluster: "x".to_owned(),
+        node: b.clone(),
+        boot: 1,
+        slot: membership.slot_of(&b, StorageId(9)),
+        epoch: membership.epoch(),
+        voters: membership.old_voter_names(),
+        replication_factor: None,
+        wall: 0,
+        storage_id: StorageId(9),
+        run: 9,
+        ceiling: Ballot(5),
+        position: 5,
+        is_new,
+        remembered: None,
+    };
+    let local = Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a, membership };
+    let handshake = NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
+    handshake.check(&b, &hello.encode()).unwrap();
+    handshake.standing(&b)
+}
+
+/// Regression: one node that was downgraded made the cluster's time jump. Values were deleted, and a lock had two holders.
+#[test]
+fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
+    let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
+    let names = NAMES.map(|name| NodeId::parse(name).unwrap());
+    let handshake = |n: usize, max| {
+        let (journal, _) = Journal::open(JournalConfig::at(dirs[n].path()), n as u64).unwrap();
+        let (versions, membership) = (hello::Versions { min: 1, max }, Membership::epoch_one(names.to_vec()).unwrap());
+        let local = Local { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
+        NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
+    };
+    let a = handshake(0, 3);
+    // Versions before 3 know no clock offset. Such a peer is refused if a's offset is agreed and exceeds the tolerated skew of 1 s.
+    for (version, clock_offset, is_agreed, is_admitted) in
+        [(2, -3600, true, false), (1, 60, true, false), (3, 60, true, true), (2, 1, true, true), (2, 60, false, true)]
+    {
+        let reading = Reading { time: 0, past: 0, clock_offset: ClockOffset::of_seconds(clock_offset), is_agreed };
+        a.set_reading(reading, Duration::ZERO, Duration::from_secs(1));
+        let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
+        assert_eq!(checked.is_ok(), is_admitted, "version {version}, offset {clock_offset}: {checked:?}");
+    }
+}
+
+/// A crash after a configuration named a peer's new disk, but before the peer memory was saved, made the node treat that
+/// disk permanently as one that had lost state.
+#[test]
+fn the_disk_that_the_configuration_names_is_the_one_that_is_expected_from_the_start() {
+    let [_, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
+    let with_new_disk_of_b =
+        |first: Membership| first.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap();
+    assert_eq!(standing(with_new_disk_of_b, false), Standing::Good);
+}
+
+/// Every pod that a Deployment ever had stayed in the node header. After some hundreds it was full, and the voters stopped voting.
+#[test]
+fn observers_do_not_fill_the_node_header_or_the_metrics() {
+    let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
+    let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
+    let first = crate::cluster::membership::fixtures::cluster(3, None);
+    let local = |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: first.clone() };
+    let handshake_of = |node| NodeHandshake::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
+    let (handshake, pod) = (handshake_of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
+    for pod in (0..OBSERVERS_MAX).map(pod) {
+        let hello = handshake_of(pod.clone()).hello(&a);
+        handshake.check(&pod, &hello).unwrap();
+        handshake.met(&pod, &Hello::decode(&hello).unwrap());
+    }
+    let check = |node: NodeId| handshake.check(&node, &handshake_of(node.clone()).hello(&a));
+    assert!(check(pod(OBSERVERS_MAX)).is_err() && check(NodeId::parse("b").unwrap()).is_ok());
+    assert_eq!((0..OBSERVERS_MAX).filter_map(|n| handshake.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
+    journal.header_mut().set_peers(handshake.memory_unless(None).unwrap()).unwrap();
+    handshake.lost(&pod(0));
+    handshake.set_membership(first);
+    assert_eq!(handshake.disk_of(&pod(0)), None);
+}
+
+/// An empty disk that reports itself as new has promised nothing to other new nodes. For a node that knew its predecessor, it
+/// has lost promises.
+#[test]
+fn a_new_disk_counts_as_having_lost_promises_only_in_a_founded_cluster() {
+    // A configuration that names any disk counts as written, so the cluster is founded. The plain `first` is not.
+    let with_disk_of_a_only =
+        |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
+    assert!(matches!(standing(with_disk_of_a_only, true), Standing::Forgot { .. }));
+    assert_eq!(standing(|first| first, true), Standing::Good);
+}

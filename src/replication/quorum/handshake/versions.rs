@@ -1,0 +1,56 @@
+//! The protocol level that this node requires, and the protocol versions that its peers speak.
+
+use std::sync::atomic::Ordering;
+
+use super::NodeHandshake;
+use crate::cluster::protocol::{ProtocolLevel, SeenVersion};
+use crate::types::{NodeId, StorageId};
+
+impl NodeHandshake {
+    pub(crate) fn protocol_level(&self) -> ProtocolLevel {
+        ProtocolLevel(self.protocol_level.load(Ordering::Relaxed))
+    }
+
+    /// Raises the protocol level of a single-node cluster locally, because writing a configuration would tie the node
+    /// to its name and disk. Returns false for any other node.
+    pub(in crate::replication::quorum) fn raise_if_lone(&self, level: ProtocolLevel) -> bool {
+        let mut state = self.state.lock();
+        if state.is_single_node() {
+            state.require_protocol_level(level);
+            self.protocol_level.store(state.protocol_level().0, Ordering::Relaxed);
+        }
+        state.is_single_node()
+    }
+
+    /// The connected nodes that do not know the protocol level that is now required.
+    pub(in crate::replication::quorum) fn outdated(&self) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let outdated = state.connected.iter().filter(|(_, peer)| !peer.version.knows(state.memory.required));
+        outdated.map(|(peer, _)| peer.clone()).collect()
+    }
+
+    /// The connected nodes that do not speak this version.
+    pub(crate) fn older_than(&self, version: u16) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let older = state.connected.iter().filter(|(_, peer)| peer.version.version() < version);
+        older.map(|(peer, _)| peer.clone()).collect()
+    }
+
+    /// The disk and protocol version in the last hello of each voter and each connected observer, and this node's own.
+    pub(in crate::replication::quorum) fn seen_versions(&self) -> Vec<(NodeId, StorageId, SeenVersion)> {
+        let state = self.state.lock();
+        let last_hello = |node: &NodeId| {
+            if *node == state.local.node {
+                Some((state.own_disk.storage_id, SeenVersion(self.boot, state.local.versions.max)))
+            } else if let Some(peer) = state.connected.get(node) {
+                Some((peer.disk, peer.version))
+            } else if state.local.membership.has_vote(node) {
+                state.memory.spoken(node)
+            } else {
+                None
+            }
+        };
+        let nodes = state.local.membership.members().iter().map(|member| &member.node);
+        nodes.filter_map(|node| last_hello(node).map(|(disk, version)| (node.clone(), disk, version))).collect()
+    }
+}

@@ -1,0 +1,218 @@
+//! The client side of *calls*: the requests that this node's background tasks make of one peer. `serve.rs` answers them.
+//!
+//! Each method sends one `wire::Request` and checks the kind of its answer. An answer comes in parts, and ends with an end marker.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use metrics::Counter;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
+use crate::cluster::membership::Membership;
+use crate::replication::register::Record;
+use crate::replication::wire::{self, Answer, Collection as GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
+use crate::store::Seen;
+use crate::store::digest::{Digest, Fingerprint, Root, Summary};
+use crate::telemetry;
+use crate::transport::CallError;
+use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
+
+/// Makes requests of one peer.
+pub(super) struct PeerClient<'a> {
+    pub(super) node: &'a NodeId,
+    handles: &'a Handles,
+    /// The metric that counts the bytes of the peer's answers.
+    bytes: Counter,
+}
+
+impl<'a> PeerClient<'a> {
+    pub(super) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
+        Self { node, handles, bytes: metrics::counter!(telemetry::COMPARED_BYTES) }
+    }
+
+    /// For the scrub: the peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to `sum`.
+    pub(super) async fn fingerprints(
+        &self,
+        shard: &ShardId,
+        (after, upto): (Option<&Key>, Option<&Key>),
+        sum: Fingerprint,
+    ) -> Result<ReplicaAnswer, HelperError> {
+        let (after, upto) = (after.cloned(), upto.cloned());
+        let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
+        let mut reported = ReplicaAnswer::default();
+        while let Some(answer) = answers.next().await? {
+            match answer {
+                Answer::SamePrints(floor) => reported = ReplicaAnswer { floor, rows: None },
+                Answer::Prints(floor, listed_rows) => {
+                    let rows = reported.rows.get_or_insert_default();
+                    rows.extend(listed_rows.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
+                    // The bound allows as many tombstones as live rows.
+                    if rows.len() > 2 * FINGERPRINTS_MAX {
+                        return Err(HelperError::TooManyRows);
+                    }
+                    reported.floor = floor;
+                }
+                _ => return Err(HelperError::Incomplete),
+            }
+        }
+        Ok(reported)
+    }
+
+    /// The peer's rows of these keys, as far as it has them.
+    pub(super) async fn rows_of(&self, shard: &ShardId, keys: Vec<Key>) -> Result<Vec<(Key, Record)>, HelperError> {
+        let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
+        while let Some(answer) = answers.next().await? {
+            let Answer::Rows(part) = answer else { return Err(HelperError::Incomplete) };
+            rows.extend(part);
+        }
+        Ok(rows)
+    }
+
+    /// Waits until the peer's votes from before the joint epoch are decided. Returns the highest ballot that it may have promised.
+    pub(super) async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
+        match self.ask_once(&Request::Inherited { epoch, slot }).await? {
+            Answer::Ceiling(ceiling) => Ok(ceiling),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// The voters with which the peer has compared its rows in a joint epoch.
+    pub(super) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
+        match self.ask_once(&Request::Scanned).await? {
+            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, with }),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// Asks the peer to announce commits in these shards from now on. With `replace`, they replace the shards followed before.
+    pub(super) async fn follow(&self, shards: &[ShardId], replace: bool) -> Result<(), HelperError> {
+        let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
+        self.send_acked(&Request::Follow { shards: first.to_vec(), anew: replace }).await?;
+        for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
+            self.send_acked(&Request::Follow { shards, anew: false }).await?;
+        }
+        Ok(())
+    }
+
+    /// The peer's *root*: one hash over all shards that both nodes hold.
+    pub(super) async fn root(&self) -> Result<Root, HelperError> {
+        match self.ask_once(&Request::Root).await? {
+            Answer::Root(root) => Ok(Root(root)),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
+    pub(super) async fn wait_caught_up(&self, next: &Membership) -> Result<(), HelperError> {
+        self.send_acked(&Request::Level(Value::from(next.encode()))).await
+    }
+
+    /// Asks the peer to enter this node, with this disk, into the configuration as a member.
+    pub(super) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
+        self.send_acked(&Request::Register(disk)).await
+    }
+
+    /// The id of the disk that `node` has in its connection to the peer. `None` if the two are not connected.
+    pub(super) async fn disk_of(&self, node: &NodeId) -> Result<Option<StorageId>, HelperError> {
+        match self.ask_once(&Request::DiskOf(node.clone())).await? {
+            Answer::Disk(disk) => Ok(disk),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// The shards that the peer stores, once all that was chosen before is visible there.
+    pub(super) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
+        let mut theirs = BTreeMap::new();
+        let mut answers = self.ask(&Request::Shards).await?;
+        while let Some(answer) = answers.next().await? {
+            let Answer::Shards(part) = answer else { return Err(HelperError::Incomplete) };
+            theirs.extend(part);
+            if theirs.len() > SHARDS_MAX {
+                return Err(HelperError::TooManyShards);
+            }
+        }
+        Ok(theirs)
+    }
+
+    /// Step 1 of a garbage collection (`garbage/collect.rs`): has the peer refuse all ballots up to the new GC floor.
+    pub(super) async fn refuse_old_ballots(&self, gc_round: &GcRound) -> Result<Refused, HelperError> {
+        match self.ask_once(&Request::Refuse(gc_round.clone())).await? {
+            Answer::Refused(refused) => Ok(refused),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// Step 2: the digest of the peer's rows up to the new GC floor. It leaves out the tombstones up to `highest_floor`, the highest GC
+    /// floor that any replica has already.
+    pub(super) async fn old_rows_digest(
+        &self,
+        gc_round: &GcRound,
+        highest_floor: Ballot,
+    ) -> Result<Digest, HelperError> {
+        self.ask_digest(&Request::Old(gc_round.clone(), highest_floor)).await
+    }
+
+    /// Step 3: asks the peer to raise its GC floor and drop the tombstones, provided that it still has the disk that refused in step 1.
+    pub(super) async fn raise_gc_floor(&self, gc_round: &GcRound, storage_id: StorageId) -> Result<(), HelperError> {
+        self.send_acked(&Request::Forget(gc_round.clone(), storage_id)).await
+    }
+
+    pub(super) async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
+        match self.ask_once(request).await? {
+            Answer::Digest(digest) => Ok(digest),
+            _ => Err(HelperError::Incomplete),
+        }
+    }
+
+    /// Sends a request whose only answer is an acknowledgement.
+    pub(super) async fn send_acked(&self, request: &impl Serialize) -> Result<(), HelperError> {
+        self.ask(request).await?.end().await
+    }
+
+    /// Sends a request whose answer has exactly one part.
+    async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
+        let mut answers = self.ask(request).await?;
+        let answer = answers.next().await?.ok_or(HelperError::Incomplete)?;
+        answers.end().await?;
+        Ok(answer)
+    }
+
+    pub(super) async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
+        let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
+        Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
+    }
+}
+
+/// The parts of the peer's answer to one request. `bytes` is the metric that counts their size.
+pub(super) struct PeerAnswers {
+    parts: mpsc::Receiver<Result<Bytes, CallError>>,
+    bytes: Counter,
+}
+
+impl PeerAnswers {
+    /// Waits for the answer's end marker, and fails if another part comes first.
+    async fn end(mut self) -> Result<(), HelperError> {
+        self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
+    }
+
+    /// The next part of the answer, or `None` after its end marker. A missing end marker is an error.
+    pub(super) async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
+        let part = self.parts.recv().await.ok_or(HelperError::Incomplete)??;
+        self.bytes.increment(part.len() as u64);
+        match wire::decode(&part)? {
+            Answer::Done => Ok(None),
+            Answer::Failed(reason) => Err(HelperError::Peer(reason)),
+            answer => Ok(Some(answer)),
+        }
+    }
+}
+
+/// A replica's answer about one key range of a scrub: its GC floor, and its rows' versions and fingerprints.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaAnswer {
+    pub(super) floor: Ballot,
+    /// `None` if its rows are the same as this node's.
+    pub(super) rows: Option<BTreeMap<Key, Seen>>,
+}

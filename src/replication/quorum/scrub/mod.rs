@@ -1,0 +1,446 @@
+//! Scrubbing: a background task slowly reads every shard of this node, to detect changes that another program or the disk has made to
+//! the files. This file schedules the scrubs, and reports their findings. A shard's scrub has three steps:
+//!
+//! 1. SQLite checks the file. A damaged file is discarded if all other replicas are reachable, and its rows are fetched anew (rule 13 of
+//!    docs/protocol.md). Otherwise it is reported and left: what can be read of it is better than nothing.
+//! 2. The shard's digest is checked against its rows. If it was wrong, missed rows are fetched.
+//! 3. The rows, values included, are compared with the other replicas, and repaired if a majority has another value (`compare.rs`). A row
+//!    is *unclear* if the replicas disagree and no value has a majority.
+//!
+//! A shard's file records when its last scrub finished, so after a restart the shards that are due come next. An interrupted shard
+//! starts over.
+
+mod compare;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use metrics::{Counter, counter, gauge};
+use tokio::sync::{mpsc, watch};
+
+use super::Input;
+use super::catch_up::digest_check::repair_digest;
+use super::catch_up::rows::RowFetcher;
+use super::config::ScrubConfig;
+use super::handles::{Handles, HelperError, blocking};
+use crate::clock::Clock as _;
+use crate::cluster::membership::majority;
+use crate::cluster::status::ScrubStatus;
+use crate::telemetry;
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// Maximum number of rows in one compared chunk.
+pub(super) const CHUNK_ROWS_MAX: usize = 1024;
+/// Bytes of keys and values after which a chunk ends.
+pub(super) const CHUNK_BYTES_MAX: u64 = 1 << 20;
+/// Maximum number of queued scrub requests.
+pub(super) const QUEUED_MAX: usize = 64;
+/// Delay between the node's start and its first scheduled scrub.
+const FIRST_AFTER: Duration = Duration::from_secs(10 * 60);
+/// Bounds on the interval between checks for shards that are due.
+const CHECK_EVERY_MIN: Duration = Duration::from_secs(1);
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
+/// How many times per scrub period due shards are checked for and failed scrubs are retried.
+const CHECKS_PER_PERIOD: u32 = 8;
+/// The longest single sleep of the rate limit.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// How many unclear rows of one shard are tracked to see when they are rewritten. The rest stay counted until the next
+/// scrub.
+const UNCLEAR_KEPT_MAX: usize = 1024;
+/// How often the tracked unclear rows are checked.
+const UNCLEAR_CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// The number of files in which the current or last scrub found a wrong digest, or damage for which it discarded the file.
+/// `ScrubStatus` has no field for these, so they are reported as a note.
+#[derive(Debug, Default)]
+pub(super) struct AlteredFileCount(AtomicU64);
+
+impl AlteredFileCount {
+    fn increment(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn reset(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+
+    /// The warning for the operator, if there are such files.
+    pub(super) fn warning(&self) -> Option<String> {
+        let shards = self.0.load(Ordering::Relaxed);
+        if shards == 0 {
+            return None;
+        }
+        Some(format!(
+            "the last scrub found rows added, deleted or renumbered, or pages damaged, in the files of {shards} shards, which the log \
+             names; what is missing comes from the other replicas, and what was added spreads to them"
+        ))
+    }
+}
+
+/// What is to be scrubbed now.
+#[derive(Debug)]
+pub(super) enum ScrubRequest {
+    /// Every shard of this node.
+    Everything,
+    One(ShardId),
+}
+
+/// Scrubs the shards that are due or requested, until the driver ends.
+pub(super) async fn run(
+    handles: Handles,
+    config: ScrubConfig,
+    mut requests: mpsc::Receiver<ScrubRequest>,
+    status: watch::Sender<ScrubStatus>,
+    altered_files: Arc<AlteredFileCount>,
+) {
+    // A period of zero turns scheduled scrubs off. Requested ones still run.
+    let every = Some(config.every).filter(|every| !every.is_zero());
+    let mut scrubber = Scrubber::new(handles, config, status, altered_files);
+    let mut check_interval = every.map_or(CHECK_EVERY_MAX, |every| every.min(FIRST_AFTER));
+    let mut check_timer = std::pin::pin!(tokio::time::sleep(check_interval));
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(UNCLEAR_CHECK_EVERY), if scrubber.tracks_unclear_rows() => {
+                scrubber.forget_rewritten_rows().await;
+                continue;
+            }
+            request = requests.recv() => match request {
+                Some(request) => scrubber.enqueue(request).await,
+                None => return,
+            },
+            () = &mut check_timer => {
+                if let Some(every) = every {
+                    scrubber.enqueue_due(every).await;
+                    check_interval = (every / CHECKS_PER_PERIOD).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
+                }
+            }
+        }
+        while let Some(shard) = scrubber.next_shard() {
+            scrubber.scrub_and_record(&shard).await;
+            while let Ok(request) = requests.try_recv() {
+                scrubber.enqueue(request).await;
+            }
+        }
+        scrubber.mark_idle().await;
+        check_timer.set(tokio::time::sleep(check_interval));
+    }
+}
+
+struct Scrubber {
+    handles: Handles,
+    every: Duration,
+    rate_bytes: u64,
+    status: watch::Sender<ScrubStatus>,
+    altered_files: Arc<AlteredFileCount>,
+    /// Shards that were requested individually. They go first.
+    requested: VecDeque<ShardId>,
+    due: VecDeque<ShardId>,
+    /// When each shard's last scrub finished, in Unix seconds.
+    last_scrubbed: BTreeMap<ShardId, i64>,
+    /// Shards that could not be compared, and when to retry them, in Unix seconds.
+    retry_at: BTreeMap<ShardId, i64>,
+    /// The open problems of each shard that has any.
+    problems: BTreeMap<ShardId, ShardProblems>,
+    rows_metric: Counter,
+    bytes_metric: Counter,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct ShardProblems {
+    is_damaged: bool,
+    /// The number of unclear rows.
+    unclear: u64,
+    /// The first unclear rows, each with its version.
+    unclear_rows: Vec<(Key, Ballot)>,
+}
+
+/// The result of scrubbing one shard.
+#[derive(Debug, Default)]
+struct Findings {
+    problems: ShardProblems,
+    repaired: u64,
+}
+
+impl Scrubber {
+    fn new(
+        handles: Handles,
+        config: ScrubConfig,
+        status: watch::Sender<ScrubStatus>,
+        altered_files: Arc<AlteredFileCount>,
+    ) -> Self {
+        // From 0 on, so that the first thing found shows as an increase.
+        for kind in ["digest", "row", "unclear", "damage"] {
+            counter!(telemetry::SCRUB_FOUND, "kind" => kind).increment(0);
+        }
+        Self {
+            handles,
+            every: config.every,
+            rate_bytes: config.rate_bytes.max(1),
+            status,
+            altered_files,
+            requested: VecDeque::new(),
+            due: VecDeque::new(),
+            last_scrubbed: BTreeMap::new(),
+            retry_at: BTreeMap::new(),
+            problems: BTreeMap::new(),
+            rows_metric: counter!(telemetry::SCRUBBED_ROWS),
+            bytes_metric: counter!(telemetry::SCRUBBED_BYTES),
+        }
+    }
+
+    fn tracks_unclear_rows(&self) -> bool {
+        self.problems.values().any(|problems| !problems.unclear_rows.is_empty())
+    }
+
+    fn update_status(&self, change: impl FnOnce(&mut ScrubStatus)) {
+        self.status.send_modify(change);
+    }
+
+    /// Queues a requested scrub.
+    async fn enqueue(&mut self, request: ScrubRequest) {
+        match request {
+            ScrubRequest::One(shard) => self.requested.push_back(shard),
+            ScrubRequest::Everything => self.due = self.held_shards().await.into(),
+        }
+        self.update_progress();
+    }
+
+    /// Queues the shards whose last scrub was at least `every` ago.
+    async fn enqueue_due(&mut self, every: Duration) {
+        let held_shards = self.held_shards().await;
+        self.last_scrubbed.retain(|shard, _| held_shards.contains(shard));
+        self.problems.retain(|shard, _| held_shards.contains(shard));
+        let now = self.now();
+        self.retry_at.retain(|_, until| *until > now);
+        let every = i64::try_from(every.as_secs()).unwrap_or(i64::MAX);
+        for shard in held_shards {
+            let last = match self.last_scrubbed.get(&shard) {
+                Some(last) => *last,
+                None => self.read_scrubbed(&shard).await.unwrap_or(0),
+            };
+            self.last_scrubbed.insert(shard.clone(), last);
+            if now.saturating_sub(last) >= every && !self.retry_at.contains_key(&shard) {
+                self.due.push_back(shard);
+            }
+        }
+        self.update_progress();
+    }
+
+    async fn read_scrubbed(&self, shard: &ShardId) -> Option<i64> {
+        let copy = self.handles.manager.find(shard).await.ok()??;
+        blocking(move || copy.scrubbed()).await.ok()
+    }
+
+    /// The shards on this disk that this node is to hold.
+    async fn held_shards(&self) -> Vec<ShardId> {
+        let store = self.handles.manager.clone();
+        let shards = blocking(move || {
+            let mut shards = Vec::new();
+            for org in store.orgs()? {
+                shards.extend(store.shards_of(&org)?);
+            }
+            Ok(shards)
+        });
+        let mut shards = shards.await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "the shards to scrub could not be listed");
+            Vec::new()
+        });
+        let holders = self.handles.holding();
+        shards.retain(|shard| holders.is_mine(shard));
+        shards
+    }
+
+    /// Updates the progress in the status after shards were queued.
+    fn update_progress(&self) {
+        let remaining = (self.requested.len() + self.due.len()) as u64;
+        self.update_status(|status| {
+            if !status.running {
+                status.done = 0;
+            }
+            if !status.running && remaining > 0 {
+                self.altered_files.reset();
+            }
+            status.running = remaining > 0;
+            status.shards = status.done + remaining;
+        });
+    }
+
+    fn next_shard(&mut self) -> Option<ShardId> {
+        self.requested.pop_front().or_else(|| self.due.pop_front())
+    }
+
+    /// Updates the status when the queue is empty.
+    async fn mark_idle(&self) {
+        let held_shards = self.held_shards().await;
+        let oldest =
+            held_shards.iter().map(|shard| self.last_scrubbed.get(shard).copied().unwrap_or(0)).min().unwrap_or(0);
+        gauge!(telemetry::SCRUB_PASS).set(oldest as f64);
+        self.update_status(|status| {
+            status.running = false;
+            status.last_pass = Some(oldest).filter(|oldest| *oldest > 0);
+        });
+    }
+
+    /// The date, in Unix seconds.
+    fn now(&self) -> i64 {
+        self.handles.clock.clock_offset().date_at(self.handles.clock.now().wall) / 1_000_000_000
+    }
+
+    /// Scrubs one shard and records the result, or postpones the shard if that fails.
+    async fn scrub_and_record(&mut self, shard: &ShardId) {
+        let scrubbed = self.scrub(shard).await;
+        match scrubbed {
+            Ok(Some(Findings { problems, repaired })) => {
+                self.last_scrubbed.insert(shard.clone(), self.now());
+                tracing::debug!(%shard, repaired, problems.is_damaged, problems.unclear, "scrubbed");
+                if problems == ShardProblems::default() {
+                    self.problems.remove(shard);
+                } else {
+                    self.problems.insert(shard.clone(), problems);
+                }
+            }
+            Ok(None) => {
+                self.last_scrubbed.remove(shard);
+                self.problems.remove(shard);
+            }
+            Err(error) => {
+                self.update_status(|status| status.failed += 1);
+                // Postpone the shard, so that the local checks are not repeated for as long as a replica is
+                // unreachable.
+                let after = self.every / CHECKS_PER_PERIOD;
+                self.retry_at
+                    .insert(shard.clone(), self.now() + i64::try_from(after.as_secs()).unwrap_or(i64::MAX / 2));
+                tracing::warn!(%shard, %error, "scrubbing broke off; it is tried again");
+            }
+        }
+        self.publish_problems();
+        self.update_status(|status| status.done += 1);
+    }
+
+    /// Stops counting unclear rows that were rewritten: all replicas take the new version.
+    async fn forget_rewritten_rows(&mut self) {
+        for (shard, problems) in self.problems.iter_mut().filter(|(_, problems)| !problems.unclear_rows.is_empty()) {
+            let Ok(Some(copy)) = self.handles.manager.find(shard).await else { continue };
+            let is_newer = move |key: &Key, upd| copy.stored(key).is_ok_and(|row| row.is_some_and(|row| row.upd > upd));
+            let rows = problems.unclear_rows.clone().into_iter();
+            let remaining = blocking(move || Ok(rows.filter(|(key, upd)| !is_newer(key, *upd)).collect::<Vec<_>>()));
+            let Ok(remaining) = remaining.await else { continue };
+            problems.unclear -= (problems.unclear_rows.len() - remaining.len()) as u64;
+            problems.unclear_rows = remaining;
+        }
+        self.publish_problems();
+    }
+
+    fn publish_problems(&self) {
+        let damaged = self.problems.values().filter(|problems| problems.is_damaged).count() as u64;
+        let unclear: u64 = self.problems.values().map(|problems| problems.unclear).sum();
+        gauge!(telemetry::SCRUB_DAMAGED).set(damaged as f64);
+        gauge!(telemetry::SCRUB_UNCLEAR).set(unclear as f64);
+        self.update_status(|status| (status.damaged, status.unclear) = (damaged, unclear));
+    }
+
+    /// Scrubs one shard. Returns `None` if the shard is no longer on this node.
+    async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, HelperError> {
+        let mut findings = Findings::default();
+        let Some(copy) = self.handles.manager.find(shard).await? else { return Ok(None) };
+        let bytes = copy.bytes_on_disk();
+        let shared_copy = copy.clone();
+        // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
+        if let Some(damage) = blocking(move || shared_copy.damage()).await? {
+            if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
+                // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
+                self.handles.manager.give_up(shard, damage);
+                self.altered_files.increment();
+                return Ok(None);
+            }
+            findings.problems.is_damaged = true;
+            counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
+            tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/alerts.md on OutriggerShardDamaged");
+        }
+        // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing
+        // rows, so those are fetched below.
+        let digest_was_wrong = repair_digest(&copy).await?;
+        if digest_was_wrong {
+            self.altered_files.increment();
+        }
+        drop(copy);
+        self.limit_rate(bytes).await;
+        let other_replicas = self.other_replicas(shard).await?;
+        if digest_was_wrong {
+            for peer in &other_replicas.peers {
+                RowFetcher::new(peer, &self.handles).fetch_all(|other| other == shard).await?;
+            }
+        }
+        // Step 3: compare the values with the other replicas, and repair them.
+        if !self.compare_rows(shard, &other_replicas, &mut findings).await? {
+            return Ok(None);
+        }
+        let Some(copy) = self.handles.manager.find(shard).await? else { return Ok(None) };
+        let now = self.now();
+        blocking(move || copy.set_scrubbed(now)).await?;
+        Ok(Some(findings))
+    }
+
+    async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {
+        let voters = self.handles.ask(|reply| Input::Voters { reply }).await?.ok_or(HelperError::Stopping)?;
+        if voters.membership.is_joint() {
+            return Err(HelperError::Change("a change of voters is under way".to_owned()));
+        }
+        let replicas = voters.membership.new_replicas(shard);
+        let is_replica_here = self.handles.me().is_some_and(|me| replicas.contains(&me));
+        let peers =
+            voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node).collect();
+        Ok(OtherReplicas { peers, replicas: replicas.len(), is_replica_here })
+    }
+
+    /// Reports the findings of one chunk. The log names the shard, but never keys.
+    fn report_findings(&self, shard: &ShardId, repaired: u64, unclear: u64) {
+        if repaired > 0 {
+            counter!(telemetry::SCRUB_FOUND, "kind" => "row").increment(repaired);
+            counter!(telemetry::SCRUB_MENDED).increment(repaired);
+            self.update_status(|status| status.mended += repaired);
+            tracing::error!(
+                %shard, rows = repaired,
+                "rows of this shard were changed in its file by another program, or the disk; they are again what a majority of \
+                 the replicas holds"
+            );
+        }
+        if unclear > 0 {
+            counter!(telemetry::SCRUB_FOUND, "kind" => "unclear").increment(unclear);
+            tracing::error!(
+                %shard, rows = unclear,
+                "replicas hold different values of one version, and no majority the same: see docs/alerts.md on OutriggerRowsUnclear"
+            );
+        }
+    }
+
+    /// Sleeps long enough to keep these bytes within the rate limit.
+    async fn limit_rate(&self, bytes: u64) {
+        let mut remaining = Duration::from_secs_f64(bytes as f64 / self.rate_bytes as f64);
+        while !remaining.is_zero() {
+            let step = remaining.min(PAUSE_MAX);
+            tokio::time::sleep(step).await;
+            remaining -= step;
+        }
+    }
+}
+
+/// The replicas with which a shard is compared.
+struct OtherReplicas {
+    /// The other replicas that are reachable.
+    peers: Vec<NodeId>,
+    /// How many replicas the shard has, reachable or not.
+    replicas: usize,
+    /// This node is one of the replicas.
+    is_replica_here: bool,
+}
+
+impl OtherReplicas {
+    /// Whether all other replicas are reachable and form a majority, so that this node can discard its file.
+    fn can_do_without_this_node(&self) -> bool {
+        self.is_replica_here && self.peers.len() + 1 == self.replicas && self.peers.len() >= majority(self.replicas)
+    }
+}

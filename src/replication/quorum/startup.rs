@@ -1,0 +1,263 @@
+//! Starts a [`QuorumReplicator`]: rebuilds the driver's state from the journal, and spawns the driver and its helper tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
+use super::core::{Appender, Core, Time};
+use super::driver::Driver;
+use super::garbage::{collect, expire, expiry_backlog, orphans};
+use super::handles::Handles;
+use super::lag::{Lag, LagWatch};
+use super::voters::{changes, protocol_level, registrar, scan};
+use super::{
+    INPUTS_MAX, Installed, NodeHandshake, QuorumConfig, QuorumReplicator, QuorumStatus, ScrubConfig, StartError,
+    clock_offset, free_space, scrub, serve,
+};
+use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
+use crate::cluster::placement::Electorate;
+use crate::cluster::status::ScrubStatus;
+use crate::replication::journal::{Journal, JournalWriter, Recovered};
+use crate::replication::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
+use crate::store::Store;
+use crate::transport::{Call, Event, Transport};
+use crate::types::Ballot;
+
+/// The components that the driver is started with.
+pub struct Foundations {
+    pub clock: Arc<dyn Clock>,
+    /// The handshake handler, shared with the transport.
+    pub greeter: Arc<NodeHandshake>,
+    /// The shards: rows are looked up in them, and the driver installs itself as their replicator.
+    pub manager: Arc<Store>,
+    /// The connections to the peers.
+    pub transport: Arc<dyn Transport>,
+    /// Connects, disconnects and protocol messages from the transport.
+    pub events: mpsc::Receiver<Event>,
+    /// Calls from peers, mostly to catch up.
+    pub calls: mpsc::Receiver<Call>,
+    /// The open journal.
+    pub journal: Journal,
+    /// The state that was recovered from the journal.
+    pub recovered: Recovered,
+    /// The configuration to begin with.
+    pub installed: Installed,
+}
+
+/// The helpers' ends of the channels of a [`QuorumReplicator`].
+struct HelperChannels {
+    catch_up_rx: mpsc::Receiver<on_demand::CatchUpRequest>,
+    voter_change_rx: mpsc::Receiver<changes::VoterRequest>,
+    protocol_raise_rx: mpsc::Receiver<protocol_level::RaiseRequest>,
+    leave_rx: mpsc::Receiver<oneshot::Sender<()>>,
+    first_copy_rx: mpsc::Receiver<used_shards::CopyRequest>,
+    scrub_rx: mpsc::Receiver<scrub::ScrubRequest>,
+    scrub_status_tx: watch::Sender<ScrubStatus>,
+}
+
+impl QuorumReplicator {
+    /// Starts the driver on an open journal. Records that the journal knows to be chosen are applied. Undecided votes
+    /// are settled as soon as a quorum answers.
+    ///
+    /// A running node keeps its ceiling ahead of its clock, by `config.ceiling_lead`. So the start first waits, at most that long, for
+    /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md).
+    pub async fn start(config: QuorumConfig, parts: Foundations) -> Result<Arc<Self>, StartError> {
+        let Foundations {
+            clock,
+            greeter: handshake,
+            manager: store,
+            transport,
+            events,
+            calls,
+            journal,
+            recovered,
+            installed,
+        } = parts;
+        // 1. The clock, which must pass every ballot that may have been promised.
+        let ceiling = recovered.restored.ceiling;
+        let (clock_offset, clock_offsets) = watch::channel(crate::blocking::timed(|| store.saved_clock_offset()).await);
+        let system_clock = clock;
+        let clock = SteadyClock::new(system_clock.clone(), *clock_offsets.borrow());
+        let time = Time::new(system_clock, clock_offset, config.max_skew);
+        store.expire_by(clock.clone());
+        let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
+        tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
+
+        // 2. The files. The roster lists the shard files that should exist, so that a lost one is detected before the first vote.
+        store.keep_roster().await?;
+        free_space::reserve_margin(store.clone(), journal.segment_bytes()).await;
+        let (writer_events, journal_events) = mpsc::unbounded_channel();
+        let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
+
+        // 3. The channels. The store subscribes before anything is committed.
+        let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
+        let (status_tx, status) = watch::channel(QuorumStatus::default());
+        let (lag, lag_watch) = Lag::new(clock.clone());
+        let handles = Handles::new(clock, handshake, store, transport, inputs, installed.membership.clone());
+        let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
+        handles.manager.with_replicator(replicator.clone());
+        used_shards::load_at_start(&handles).await;
+
+        // 4. What the journal held.
+        let Recovered { restored, chosen, outbox, damage } = recovered;
+        let (acceptor, proposer) = acceptor_and_proposer(&config, &handles, restored.clone());
+        let undecided = acceptor.all_pending().collect();
+        let mut core =
+            Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Appender::new(writer), time);
+        core.recover(chosen, undecided);
+        for shard in inconsistent::inconsistent_at_start(&restored, &handles.manager).await {
+            core.recover_inconsistent(handles.clock.now(), &shard);
+        }
+        restore_local_writes(&mut core, &handles.manager, outbox).await;
+
+        // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
+        let helpers = replicator.spawn_helpers(&config, handles, channels, calls, clock_offsets);
+        // A node whose journal is damaged must not vote.
+        core.fence_at_start(damage);
+        let driver = Driver::new(core, inbox, events, journal_events, status_tx, lag, replicator.idle.clone());
+        tokio::spawn(async move {
+            driver.run().await;
+            // The helpers end with the driver.
+            drop(helpers);
+        });
+        Ok(replicator)
+    }
+
+    fn new(
+        handles: &Handles,
+        status: watch::Receiver<QuorumStatus>,
+        lag: LagWatch,
+        scrub: ScrubConfig,
+    ) -> (Arc<Self>, HelperChannels) {
+        let (catch_up_tx, catch_up_rx) = mpsc::channel(on_demand::QUEUED_MAX);
+        let (voter_change_tx, voter_change_rx) = mpsc::channel(changes::QUEUED_MAX);
+        let (protocol_raise_tx, protocol_raise_rx) = mpsc::channel(protocol_level::QUEUED_MAX);
+        let (leave_tx, leave_rx) = mpsc::channel(1);
+        let (first_copy_tx, first_copy_rx) = mpsc::channel(used_shards::QUEUED_MAX);
+        let (scrub_tx, scrub_rx) = mpsc::channel(scrub::QUEUED_MAX);
+        let scrub_status_tx = watch::Sender::new(ScrubStatus::every(scrub.every));
+        let replicator = Arc::new(Self {
+            inputs: handles.inputs.clone(),
+            subscribers: handles.subscribers.clone(),
+            status,
+            lag,
+            membership: handles.membership.subscribe(),
+            progress: handles.progress.subscribe(),
+            lost: handles.lost.subscribe(),
+            catch_up_tx,
+            voter_change_tx,
+            handshake: handles.handshake.clone(),
+            protocol_raise_tx,
+            leave_tx,
+            copies: handles.copies.clone(),
+            first_copy_tx,
+            scrub_tx,
+            scrub_status: scrub_status_tx.subscribe(),
+            altered_files: Arc::default(),
+            early_gc_requests: Arc::default(),
+            idle: handles.idle.clone(),
+        });
+        (
+            replicator,
+            HelperChannels {
+                catch_up_rx,
+                voter_change_rx,
+                protocol_raise_rx,
+                leave_rx,
+                first_copy_rx,
+                scrub_rx,
+                scrub_status_tx,
+            },
+        )
+    }
+
+    fn spawn_helpers(
+        &self,
+        config: &QuorumConfig,
+        handles: Handles,
+        channels: HelperChannels,
+        calls: mpsc::Receiver<Call>,
+        clock_offsets: watch::Receiver<ClockOffset>,
+    ) -> JoinSet<()> {
+        let HelperChannels {
+            catch_up_rx,
+            voter_change_rx,
+            protocol_raise_rx,
+            leave_rx,
+            first_copy_rx,
+            scrub_rx,
+            scrub_status_tx,
+        } = channels;
+        let mut helpers = JoinSet::new();
+        let (registrar, registrar_rx) = mpsc::channel(registrar::QUEUED_MAX);
+        // Calls from peers.
+        helpers.spawn(serve::serve(calls, handles.clone(), registrar));
+        // Membership, and catching up.
+        helpers.spawn(registrar::serve(registrar_rx, handles.clone()));
+        helpers.spawn(registrar::deregister_vanished(handles.clone()));
+        helpers.spawn(registrar::leave(leave_rx, handles.clone()));
+        helpers.spawn(on_demand::serve(catch_up_rx, handles.clone()));
+        helpers.spawn(scan::compare_in_joint_epochs(handles.clone()));
+        helpers.spawn(changes::serve(voter_change_rx, handles.clone()));
+        helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()));
+        helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()));
+        helpers.spawn(used_shards::maintain_copies(
+            handles.clone(),
+            self.first_copy_tx.clone(),
+            config.unused_drop_after,
+        ));
+        helpers.spawn(roots::compare_periodically(handles.clone()));
+        // Housekeeping: detecting pauses, checking and restoring files, and deleting garbage.
+        helpers.spawn(self.lag.clone().send_heartbeats());
+        helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_rx, scrub_status_tx, self.altered_files.clone()));
+        helpers.spawn(expire::delete_expired(handles.clone()));
+        helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()));
+        helpers.spawn(orphans::sweep_orphans(handles.clone()));
+        helpers.spawn(lost::restore_lost_shards(handles.clone()));
+        helpers.spawn(clock_offset::save(handles.manager.clone(), clock_offsets));
+        helpers.spawn(free_space::monitor(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(free_space::shrink(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(collect::collect_early(handles.clone(), self.early_gc_requests.clone()));
+        helpers.spawn(collect::collect(handles, config.tombstone_grace));
+        helpers
+    }
+}
+
+/// Creates this node's acceptor and proposer from the state that the journal held.
+fn acceptor_and_proposer(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
+    // A non-member proposes nothing, so its slot number does not matter.
+    let slot = handles.handshake.slot().unwrap_or_default();
+    let electorate = Electorate::of(&handles.membership.borrow());
+    let mut proposer_config = ProposerConfig::new(slot.replica(), electorate, config.seed);
+    proposer_config.value_bytes_max = config.value_bytes_max;
+    // A direct round skips the Prepare, and takes its ballot from the key's last one. Limit that ballot's age: one older than the
+    // tombstones' grace period may be refused by every replica (rules 5 and 10 of docs/protocol.md).
+    proposer_config.direct_age_max = proposer_config.direct_age_max.min(config.tombstone_grace / 2);
+    let proposer = Proposer::new(proposer_config, HybridClock::new(slot, config.max_skew, restored.ceiling));
+    let acceptor_config =
+        AcceptorConfig { ceiling_lead: config.ceiling_lead, max_skew: config.max_skew, ..AcceptorConfig::default() };
+    (Acceptor::new(acceptor_config, restored), proposer)
+}
+
+/// Makes the local writes that still wait for a quorum (the *outbox*) visible again after a restart,
+/// unless the key's stored row is at least as new.
+async fn restore_local_writes(core: &mut Core, store: &Store, outbox: Vec<(Address, LocalWrite)>) {
+    for (address, write) in outbox {
+        let stored = match store.get(&address.shard).await {
+            Ok(shard) => shard.stored(&address.key),
+            Err(error) => Err(error),
+        };
+        // If the row cannot be read, the write is made visible anyway: nothing else of this shard will be readable.
+        let version = stored.map_or_else(
+            |error| {
+                tracing::warn!(shard = %address.shard, %error, "a local write is kept without reading its row");
+                Ballot::ZERO
+            },
+            |row| row.map_or(Ballot::ZERO, |row| row.upd),
+        );
+        core.restore(&address, write, version);
+    }
+}

@@ -1,0 +1,117 @@
+//! How a node becomes a member, and so gets a *slot*, its number in the configuration.
+//!
+//! - In a new cluster, one of the initial voters writes the first configuration (`found_cluster`).
+//! - Otherwise the node asks a voter for a slot (`request_slot`), and that voter grants it (`grant_slot`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::register::{REGISTER_TIMEOUT, install_without_vote, unavailable};
+use super::registrar::{self, Registrar};
+use super::scan::ASK_TIMEOUT;
+use crate::cluster::change::ChangeError;
+use crate::cluster::founding::Founding;
+use crate::cluster::hello::Refusal;
+use crate::cluster::membership::Membership;
+use crate::cluster::observers::MemberChange;
+use crate::replication::quorum::catch_up::rows::RowFetcher;
+use crate::replication::quorum::handles::{Handles, HelperError};
+use crate::replication::quorum::peer_client::PeerClient;
+use crate::types::{NodeId, ShardId, StorageId};
+
+/// Timeout for asking a voter with which disk a node is connected. The node that asked for a slot waits meanwhile.
+const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time in the ballot of the first configuration. Every later write is above it.
+const FOUNDING_TIME: i64 = 0;
+
+/// Writes the first configuration, if that is this node's job (`Founding::Found`). No node votes without a configuration, so the first
+/// one is installed without a vote.
+///
+/// It first fetches the system shards from the other voters, in case one of them has learnt of a configuration since it connected.
+pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
+    let (state_before, me) = (handles.handshake.founding(), handles.handshake.node());
+    let voters = match &state_before {
+        // Ask all other initial voters, even one that disconnected a moment ago.
+        Some(Founding::Found(initial)) => initial.voter_names().into_iter().filter(|voter| *voter != me).collect(),
+        _ => connected_voters(handles, membership),
+    };
+    let fetches = voters.into_iter().map(async |peer| {
+        let mut fetcher = RowFetcher::new(&peer, handles);
+        let fetched = tokio::time::timeout(ASK_TIMEOUT, fetcher.fetch_all(ShardId::is_system)).await;
+        fetched
+            .unwrap_or(Err(HelperError::Unsettled))
+            .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
+    });
+    let all_have_answered = join_all(fetches).await.iter().all(Result::is_ok);
+    // The state changes if a node has connected meanwhile, and that node has not been asked.
+    let state = handles.handshake.founding();
+    if !all_have_answered || state != state_before {
+        return;
+    }
+    let Some(Founding::Found(initial)) = state else { return };
+    tracing::info!(voters = ?initial.voter_names(), "all first voters are there, on new disks: a new cluster");
+    if let Err(error) = install_without_vote(handles, &initial, FOUNDING_TIME).await {
+        tracing::warn!(%error, "writing down the first configuration; it is tried again");
+    }
+}
+
+/// The connected voters, or all connected nodes if no voter is connected.
+fn connected_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
+    let links: BTreeSet<NodeId> = handles.transport.links().into_iter().map(|link| link.node).collect();
+    let voters: Vec<_> = membership.voter_names().into_iter().filter(|voter| links.contains(voter)).collect();
+    if voters.is_empty() { links.into_iter().collect() } else { voters }
+}
+
+/// Asks one voter after the other for a slot.
+pub(super) async fn request_slot(handles: &Handles, membership: &Membership) {
+    let disk = handles.handshake.disk_id();
+    for peer in connected_voters(handles, membership) {
+        let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).register(disk)).await {
+            Ok(Ok(())) => {
+                handles.handshake.set_unregistered(None);
+                return tracing::info!(%peer, "registered as a member");
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it took too long".to_owned(),
+        };
+        tracing::debug!(%peer, why, "registering as a member");
+        handles.handshake.set_unregistered(Some(format!("{peer} was asked: {why}")));
+    }
+}
+
+/// Gives another node's disk a slot, by queueing the request for the `registrar`, the task that writes it into the configuration.
+pub(in crate::replication::quorum) async fn grant_slot(
+    handles: &Handles,
+    registrar: &Registrar,
+    node: &NodeId,
+    disk: StorageId,
+) -> Result<(), ChangeError> {
+    refuse_duplicate(handles, node, disk).await?;
+    registrar::submit(registrar, MemberChange::Join(node.clone(), disk)).await
+}
+
+/// Fails if another voter is connected to a second process named `node`, whose disk has precedence over `disk`. Otherwise the two
+/// processes would keep replacing each other. A voter that does not answer counts as knowing no such process.
+async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> Result<(), ChangeError> {
+    let membership = handles.membership.borrow().clone();
+    // The other disk has precedence if its id is lower, or unless the configuration names a different disk for the node.
+    let has_precedence = |other_disk: StorageId| {
+        let fits_configuration = membership.newest_disk(node).is_none_or(|registered| registered == other_disk);
+        other_disk != disk && (other_disk < disk || fits_configuration)
+    };
+    let voters = connected_voters(handles, &membership).into_iter().filter(|voter| voter != node);
+    let requests = voters.map(async |voter| {
+        let answer =
+            tokio::time::timeout(DUPLICATE_CHECK_TIMEOUT, PeerClient::new(&voter, handles).disk_of(node)).await;
+        (voter, answer.ok().and_then(Result::ok).flatten())
+    });
+    for (voter, connected_disk) in join_all(requests).await {
+        if connected_disk.is_some_and(has_precedence) {
+            // The message says that a node of this name is connected to that voter already.
+            return Err(unavailable(Refusal::Twin { node: node.clone(), us: voter }));
+        }
+    }
+    Ok(())
+}
