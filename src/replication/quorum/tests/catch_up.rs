@@ -1,7 +1,7 @@
 //! Tests of catching a copy up with every acknowledged write: what this node has missed is fetched first.
 //!
-//! Nodes 0, 1 and 2 are the voters a, b and c. `accepted` runs an update through a quorum, and `local` is a local read. `weather` holds
-//! the limits on a's messages.
+//! Nodes 0, 1 and 2 are the voters a, b and c. `update_ok` runs an update through a quorum, and `read_local` is a local read.
+//! `network_model` holds the limits on a's messages.
 
 use std::sync::atomic::AtomicI32;
 
@@ -27,45 +27,45 @@ impl NetworkModel for MessageLimit {
 
 /// A cluster whose messages from `a` can be limited, and the limits, which are off at first.
 async fn limited_cluster() -> (Cluster, Arc<MessageLimit>) {
-    let weather = Arc::new(MessageLimit { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
-    let cluster = Cluster::start_on(Network::under(weather.clone())).await;
-    cluster.written("before", "v").await;
-    (cluster, weather)
+    let network_model = Arc::new(MessageLimit { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
+    let cluster = Cluster::start_on(Network::under(network_model.clone())).await;
+    cluster.put_everywhere("before", "v").await;
+    (cluster, network_model)
 }
 
 /// c gets none of a's protocol messages, so it misses two writes. Catching up brings both, even in a shard that c has never seen.
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_rows_that_peers_have_committed() {
-    let (cluster, weather) = limited_cluster().await;
-    weather.to_c.store(0, Ordering::Relaxed);
-    cluster.nodes[0].accepted("k", put("v")).await;
+    let (cluster, network_model) = limited_cluster().await;
+    network_model.to_c.store(0, Ordering::Relaxed);
+    cluster.nodes[0].update_ok("k", put("v")).await;
     let elsewhere = ShardId::parse("acme", "elsewhere").unwrap();
     let proposal = Proposal { shard: elsewhere.clone(), key: key("k"), update: put("v"), timeout: None };
     assert!(matches!(cluster.nodes[0].replicator.propose(proposal).await, Decision::Accept(_)));
     let unaware = &cluster.nodes[2];
-    assert_eq!(unaware.local("k").await, None, "it was told nothing");
+    assert_eq!(unaware.read_local("k").await, None, "it was told nothing");
     unaware.replicator.catch_up(&shard()).await.unwrap();
-    assert!(unaware.local("k").await.is_some());
+    assert!(unaware.read_local("k").await.is_some());
     assert!(unaware.replicator.shards().await.unwrap().contains(&elsewhere));
     unaware.replicator.catch_up(&elsewhere).await.unwrap();
-    let open = unaware.manager.get(&elsewhere).await.unwrap();
+    let open = unaware.store.get(&elsewhere).await.unwrap();
     assert!(open.read(&key("k")).unwrap().is_some());
 }
 
 /// b has accepted a record but never learns that it was chosen, and its proposer a is gone. c must still get it by catching up.
 #[tokio::test(start_paused = true)]
 async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
-    let (cluster, weather) = limited_cluster().await;
-    weather.to_c.store(0, Ordering::Relaxed);
+    let (cluster, network_model) = limited_cluster().await;
+    network_model.to_c.store(0, Ordering::Relaxed);
     // b gets the Prepare and the Accept, but not the Commit.
-    weather.to_b.store(2, Ordering::Relaxed);
-    cluster.nodes[0].accepted("k", put("v")).await;
+    network_model.to_b.store(2, Ordering::Relaxed);
+    cluster.nodes[0].update_ok("k", put("v")).await;
     cluster.isolate(0);
     let (holder, unaware) = (&cluster.nodes[1], &cluster.nodes[2]);
-    assert!(holder.local("k").await.is_none() && unaware.local("k").await.is_none());
+    assert!(holder.read_local("k").await.is_none() && unaware.read_local("k").await.is_none());
     unaware.wait_reachable(2).await;
     unaware.replicator.catch_up(&shard()).await.unwrap();
-    assert!(unaware.local("k").await.is_some());
+    assert!(unaware.read_local("k").await.is_some());
     // Without a majority, catching up is refused.
     cluster.isolate(1);
     unaware.wait_reachable(1).await;

@@ -1,15 +1,10 @@
 //! Tests of changes of voters on complete drivers: a node joins, gets a vote, leaves, or loses its disk.
 //!
 //! Each change takes two epochs: a *joint* one, in which old and new voters decide together, and the final one. So a cluster is in epoch 3
-//! after its first change. Each member's disk has a *slot*, its number in the configuration, and a new disk gets a new one.
+//! after its first change. `recover()` is the operator's command that makes one node the only voter if a majority is lost for good.
 //!
-//! A disk that was rolled back to an earlier state is *fenced* (`status.barred`): it must not vote. `recover()` is the operator's command
-//! that makes one node the only voter when a majority is lost for good.
-//!
-//! `Cluster` and `Node` are in `mod.rs`. A cluster starts with the voters `NAMES`: a, b and c, at indexes 0 to 2. `cut` and `heal` act on
-//! one link, and `isolate(n)` and `rejoin(n)` on the links to the other initial voters. `start_with_skew(n, 0)` starts a stopped node with
-//! a correct clock. `accepted` runs an update that must succeed, `has` waits for a value in a local read, and `has_changed_to` waits for an
-//! epoch. The text passed to `wait_for_status` and `until` only labels a failure.
+//! A `Cluster` (`mod.rs`) starts with the voters `NAMES`: a, b and c, at indexes 0 to 2. `cut` and `heal` act on one link, and `isolate(n)`
+//! and `rejoin(n)` on all links of node `n` to the other initial voters.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
@@ -17,13 +12,13 @@ use super::*;
 use crate::cluster::membership::Member;
 
 /// Writes all the time, one key after the other, and remembers what was acknowledged.
-struct Load {
+struct WriteLoad {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<Vec<String>>,
     acknowledged: Arc<AtomicUsize>,
 }
 
-impl Load {
+impl WriteLoad {
     fn on(node: &Node) -> Self {
         let (stop, acknowledged) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
         let (replicator, stopped, count) = (node.replicator.clone(), stop.clone(), acknowledged.clone());
@@ -52,31 +47,31 @@ impl Load {
     /// Waits until more has been acknowledged.
     async fn wait_for_progress(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
-        until("writes go on", async || self.acknowledged.load(Ordering::Relaxed) > before + 10).await;
+        wait_until("writes go on", async || self.acknowledged.load(Ordering::Relaxed) > before + 10).await;
     }
 
     /// Stops; every acknowledged write must be on this node.
     async fn stop_and_verify(self, node: &Node) {
         self.stop.store(true, Ordering::Relaxed);
         for name in self.task.await.unwrap() {
-            node.has(&name, &name).await;
+            node.wait_for_value(&name, &name).await;
         }
     }
 }
 
 impl Node {
     /// Waits until exactly these nodes are the voters, and no change is under way.
-    pub(super) async fn voters_are(&self, names: &[&str]) {
+    pub(super) async fn wait_for_voters(&self, names: &[&str]) {
         let voters: Vec<_> = names.iter().map(|name| node(name)).collect();
         self.wait_for_config(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
     }
 
     /// Waits until the node reports that it is no member, for a reason that contains `why`.
-    async fn wait_not_member(&self, why: &str) {
-        self.wait_for_status(why, |status| status.not_joined.as_ref().is_some_and(|told| told.contains(why))).await;
+    pub(super) async fn wait_not_member(&self, why: &str) {
+        self.wait_for_status(why, |status| status.not_joined.as_ref().is_some_and(|reason| reason.contains(why))).await;
     }
 
-    pub(super) async fn is_member(&self) {
+    pub(super) async fn wait_until_member(&self) {
         self.wait_for_status("a member", |status| status.not_joined.is_none()).await;
     }
 }
@@ -87,9 +82,9 @@ impl Cluster {
         let (d, e) = (self.join("d", &NAMES).await, self.join("e", &NAMES).await);
         self.cut("d", "e");
         for n in [d, e] {
-            self.nodes[n].ready().await;
-            self.nodes[n].accepted("k", put("v")).await;
-            self.nodes[n].local("k").await;
+            self.nodes[n].wait_ready().await;
+            self.nodes[n].update_ok("k", put("v")).await;
+            self.nodes[n].read_local("k").await;
         }
         (d, e)
     }
@@ -118,28 +113,28 @@ pub(super) fn add(name: &str) -> VoterChange {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
-    let mut cluster = Cluster::start_with_latency(3).await;
-    let load = Load::on(&cluster.nodes[0]);
+    let mut cluster = Cluster::start_with_latency_ms(3).await;
+    let load = WriteLoad::on(&cluster.nodes[0]);
     let d = cluster.join("d", &NAMES).await;
-    cluster.nodes[d].is_member().await;
+    cluster.nodes[d].wait_until_member().await;
     load.wait_for_progress().await;
     cluster.nodes[1].replicator.change(add("d")).await.unwrap();
     for node in &cluster.nodes {
-        node.voters_are(&["a", "b", "c", "d"]).await;
+        node.wait_for_voters(&["a", "b", "c", "d"]).await;
     }
     load.wait_for_progress().await;
     let refused = cluster.nodes[2].replicator.change(add("x")).await.unwrap_err().to_string();
     assert!(refused.contains("cannot add x: x is no member"), "{refused}");
     cluster.nodes[2].replicator.change(VoterChange::Remove(node("c"))).await.unwrap();
     for node in &cluster.nodes {
-        node.voters_are(&["a", "b", "d"]).await;
+        node.wait_for_voters(&["a", "b", "d"]).await;
     }
-    cluster.nodes[2].is_member().await;
+    cluster.nodes[2].wait_until_member().await;
     load.wait_for_progress().await;
     // d's vote counts: a and d decide.
     cluster.cut("a", "b");
     cluster.cut("a", "c");
-    cluster.nodes[0].accepted("late", put("v")).await;
+    cluster.nodes[0].update_ok("late", put("v")).await;
     load.wait_for_progress().await;
     cluster.heal("a", "b");
     cluster.heal("a", "c");
@@ -149,17 +144,17 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
 #[tokio::test(start_paused = true)]
 async fn an_observer_that_knows_only_addresses_reads_and_writes() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
     let d = cluster.join("d", &[]).await;
-    cluster.nodes[d].ready().await;
-    cluster.nodes[d].has("k", "v").await;
-    let read = cluster.nodes[d].accepted("k", Update::read()).await;
+    cluster.nodes[d].wait_ready().await;
+    cluster.nodes[d].wait_for_value("k", "v").await;
+    let read = cluster.nodes[d].update_ok("k", Update::read()).await;
     assert_eq!(read.before.unwrap().value, Value::from("v"));
-    cluster.nodes[d].accepted("k", put("w")).await;
-    cluster.nodes[1].has("k", "w").await;
-    cluster.nodes[d].has("k", "w").await;
-    cluster.nodes[2].accepted("k", put("x")).await;
-    cluster.nodes[d].has("k", "x").await;
+    cluster.nodes[d].update_ok("k", put("w")).await;
+    cluster.nodes[1].wait_for_value("k", "w").await;
+    cluster.nodes[d].wait_for_value("k", "w").await;
+    cluster.nodes[2].update_ok("k", put("x")).await;
+    cluster.nodes[d].wait_for_value("k", "x").await;
 }
 
 /// Regression: an observer's write reached another observer, to which it is not connected, only with the next comparison of rows.
@@ -169,27 +164,27 @@ async fn unconnected_observers_get_each_others_writes() {
     let (d, e) = cluster.join_apart().await;
     // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 writes would
     // exceed the timeout.
-    let told = tokio::time::timeout(TEST_TIMEOUT, async {
+    let all_arrived = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let name = format!("k{n}");
-            cluster.nodes[d].accepted(&name, put("w")).await;
-            cluster.nodes[e].has(&name, "w").await;
+            cluster.nodes[d].update_ok(&name, put("w")).await;
+            cluster.nodes[e].wait_for_value(&name, "w").await;
         }
     });
-    told.await.expect("told at once");
+    all_arrived.await.expect("each write must reach e without a comparison of rows");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_disk_is_replaced_automatically_each_time() {
-    let mut cluster = Cluster::start_with_latency(3).await;
-    let load = Load::on(&cluster.nodes[0]);
+    let mut cluster = Cluster::start_with_latency_ms(3).await;
+    let load = WriteLoad::on(&cluster.nodes[0]);
     for _ in 0..3 {
         let before = cluster.nodes[0].replicator.membership().borrow().epoch();
         cluster.wipe(2).await;
         for node in &cluster.nodes {
-            node.has_changed_to(before + 2).await;
+            node.wait_for_epoch(before + 2).await;
         }
-        cluster.nodes[2].ready().await;
+        cluster.nodes[2].wait_ready().await;
         load.wait_for_progress().await;
     }
     // Its vote counts again.
@@ -214,55 +209,54 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     let mut cluster = Cluster::start_on(Network::under(Arc::new(SlowCalls))).await;
     let value = "v".repeat(512 * 1024);
     for n in 0..KEYS {
-        cluster.nodes[0].accepted(&format!("k{n}"), put(&value)).await;
+        cluster.nodes[0].update_ok(&format!("k{n}"), put(&value)).await;
     }
     cluster.wipe(2).await;
     let node = &cluster.nodes[2];
-    // Until the node is ready: whenever it allows local reads (`has_copy`), it must have all rows. `has_waited` shows that the test did
-    // catch it in a later epoch with rows still missing.
-    let (mut looks, mut has_waited) = (0, false);
+    // Until the node is ready: whenever it allows local reads (`has_copy`), it must have all rows. The test means something only if
+    // it also sees the node in a later epoch with rows still missing.
+    let mut saw_missing_rows = false;
     while node.replicator.status().ready().is_err() {
         if node.replicator.has_copy(&shard()) {
-            looks += 1;
-            let shard = node.open().await;
-            let there = (0..KEYS).filter(|n| shard.read(&key(&format!("k{n}"))).unwrap().is_some()).count();
-            assert_eq!(there, KEYS, "look {looks}");
-        } else if !has_waited && node.replicator.membership().borrow().epoch() > 1 {
-            let shard = node.open().await;
-            has_waited = (0..KEYS).any(|n| shard.stored(&key(&format!("k{n}"))).unwrap().is_none());
+            let shard = node.open_shard().await;
+            let present = (0..KEYS).filter(|n| shard.read(&key(&format!("k{n}"))).unwrap().is_some()).count();
+            assert_eq!(present, KEYS, "the node allows local reads, so it must have all rows");
+        } else if !saw_missing_rows && node.replicator.membership().borrow().epoch() > 1 {
+            let shard = node.open_shard().await;
+            saw_missing_rows = (0..KEYS).any(|n| shard.stored(&key(&format!("k{n}"))).unwrap().is_none());
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(has_waited, "it had its rows before it was to vote");
-    node.has("k0", &value).await;
+    assert!(saw_missing_rows, "expected the node to get its vote before its rows");
+    node.wait_for_value("k0", &value).await;
 }
 
 /// Regression: two processes with the same name kept replacing each other's disk.
 #[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
     let dir = tempfile::tempdir().unwrap();
-    let twin = Node::start(&cluster.network, dir.path(), "c", &NAMES).await;
+    let duplicate = Node::start(&cluster.network, dir.path(), "c", &NAMES).await;
     for other in &cluster.nodes[..2] {
-        twin.dial([other]);
-        other.dial([&twin]);
+        duplicate.dial([other]);
+        other.dial([&duplicate]);
     }
     let refused_by = |other: &str| {
-        let known = twin.transport.refusals();
-        known.iter().any(|refusal| refusal.node == Some(node(other)) && refusal.reason.contains("on another disk"))
+        let refusals = duplicate.transport.refusals();
+        refusals.iter().any(|refusal| refusal.node == Some(node(other)) && refusal.reason.contains("on another disk"))
     };
-    until("it is told why", async || refused_by("a") && refused_by("b")).await;
+    wait_until("both peers refuse the duplicate", async || refused_by("a") && refused_by("b")).await;
     // Its configuration file names it as a voter, but it must not answer local reads from its empty disk.
-    assert!(!twin.replicator.has_copy(&shard()));
-    cluster.nodes[0].accepted("k", put("w")).await;
+    assert!(!duplicate.replicator.has_copy(&shard()));
+    cluster.nodes[0].update_ok("k", put("w")).await;
     assert_eq!(cluster.nodes[0].replicator.status().reachable, 3);
     assert_eq!(cluster.nodes[0].replicator.membership().borrow().epoch(), 1);
 
     // Once the original c is gone, the second process replaces its disk.
     cluster.nodes.remove(2).stop().await;
-    twin.has_changed_to(3).await;
-    twin.has("k", "w").await;
+    duplicate.wait_for_epoch(3).await;
+    duplicate.wait_for_value("k", "w").await;
 }
 
 /// Regression: two processes with the same name, connected to different nodes, kept replacing each other's disk.
@@ -277,13 +271,13 @@ async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_origina
     let disk = async |node: &Node| disk_of_c(&node.wait_for_config(|membership| disk_of_c(membership).is_some()).await);
     let first = disk(&b).await;
     // A second process named c connects only to b, which has never been connected to the original.
-    let twin = start(3, "c").await;
-    twin.dial([&b]);
-    twin.wait_not_member("a node called c is connected to a already").await;
+    let duplicate = start(3, "c").await;
+    duplicate.dial([&b]);
+    duplicate.wait_not_member("a node called c is connected to a already").await;
     assert_eq!(disk(&a).await, first);
 
     c.stop().await;
-    twin.ready().await;
+    duplicate.wait_ready().await;
     assert_ne!(disk(&a).await, first);
 }
 
@@ -292,7 +286,7 @@ async fn a_duplicate_node_gets_no_slot_from_a_voter_that_has_not_met_the_origina
 #[tokio::test(start_paused = true)]
 async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
     for round in 0..2 {
         for (n, name) in NAMES.iter().enumerate() {
             let slots = |node: &Node| -> Vec<usize> {
@@ -302,12 +296,12 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
             // Once the node is ready, it must vote with exactly one slot, that of its new disk.
             let before = slots(&cluster.nodes[n]);
             cluster.wipe(n).await;
-            cluster.nodes[n].ready().await;
-            let now = slots(&cluster.nodes[n]);
-            assert!(now.len() == 1 && now != before, "round {round}, {name}: slots {before:?}, then {now:?}");
+            cluster.nodes[n].wait_ready().await;
+            let after = slots(&cluster.nodes[n]);
+            assert!(after.len() == 1 && after != before, "round {round}, {name}: slots {before:?}, then {after:?}");
         }
     }
-    cluster.nodes[0].has("k", "v").await;
+    cluster.nodes[0].wait_for_value("k", "v").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -317,10 +311,10 @@ async fn a_voter_is_not_removed_if_the_rest_would_have_no_reachable_majority() {
     cluster.nodes[0].wait_reachable(2).await;
     let refused = cluster.nodes[0].replicator.change(VoterChange::Remove(node("c"))).await.unwrap_err().to_string();
     assert!(refused.contains("1 of 2 voters, 2 needed"), "{refused}");
-    cluster.nodes[0].accepted("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
     cluster.nodes[0].replicator.change(VoterChange::Remove(node("b"))).await.unwrap();
-    cluster.nodes[0].voters_are(&["a", "c"]).await;
-    cluster.nodes[0].accepted("k", put("w")).await;
+    cluster.nodes[0].wait_for_voters(&["a", "c"]).await;
+    cluster.nodes[0].update_ok("k", put("w")).await;
 }
 
 /// Copies a directory recursively.
@@ -337,28 +331,28 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A cluster whose third node runs on yesterday's copy of its data directory. That has `k`, but lacks the later
-/// promises for the key `since`.
-async fn with_rolled_back_disk(since: &str) -> Cluster {
+/// A cluster whose third node runs on an old copy of its data directory. That has `k`, but lacks the later
+/// promises for the key `later_key`.
+async fn with_rolled_back_disk(later_key: &str) -> Cluster {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("old")).await;
-    cluster.nodes[2].has("k", "old").await;
+    cluster.nodes[0].update_ok("k", put("old")).await;
+    cluster.nodes[2].wait_for_value("k", "old").await;
     // Flush the row to the shard file. Otherwise the copy might hold only a vote for it.
-    cluster.nodes[2].open().await.checkpoint().await.unwrap();
-    let yesterday = tempfile::tempdir().unwrap();
-    copy(cluster.dirs[2].path(), yesterday.path());
+    cluster.nodes[2].open_shard().await.checkpoint().await.unwrap();
+    let old_copy = tempfile::tempdir().unwrap();
+    copy(cluster.dirs[2].path(), old_copy.path());
     for n in 0..20 {
-        cluster.nodes[2].accepted(since, put(&format!("{n}"))).await;
+        cluster.nodes[2].update_ok(later_key, put(&format!("{n}"))).await;
     }
     // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(2);
     cluster.nodes[2].wait_reachable(1).await;
     cluster.rejoin(2);
     cluster.nodes[2].wait_reachable(3).await;
-    let lost = std::mem::replace(&mut cluster.dirs[2], yesterday);
+    let lost = std::mem::replace(&mut cluster.dirs[2], old_copy);
     cluster.restart(2).await;
     drop(lost);
-    cluster.nodes[2].wait_for_status("barred", |status| status.barred.is_some()).await;
+    cluster.nodes[2].wait_fenced().await;
     cluster
 }
 
@@ -366,30 +360,33 @@ async fn with_rolled_back_disk(since: &str) -> Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_rolled_back_disk_is_detected_after_its_peer_has_restarted() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[2].accepted("k", put("old")).await;
-    cluster.nodes[2].open().await.checkpoint().await.unwrap();
-    let yesterday = tempfile::tempdir().unwrap();
-    copy(cluster.dirs[2].path(), yesterday.path());
+    cluster.nodes[2].update_ok("k", put("old")).await;
+    cluster.nodes[2].open_shard().await.checkpoint().await.unwrap();
+    let old_copy = tempfile::tempdir().unwrap();
+    copy(cluster.dirs[2].path(), old_copy.path());
     // After the copy, c votes on a write with a alone. Then a restarts, and c comes back on the copy. a must still detect that.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.isolate(1);
     cluster.nodes[0].wait_reachable(2).await;
-    cluster.nodes[0].accepted("k", put("new")).await;
+    cluster.nodes[0].update_ok("k", put("new")).await;
     cluster.stop(2).await;
     cluster.restart(0).await;
-    cluster.dirs[2] = yesterday;
-    cluster.start_with_skew(2, 0).await;
-    cluster.nodes[2].wait_for_status("barred", |status| status.barred.is_some()).await;
+    cluster.dirs[2] = old_copy;
+    cluster.start_node(2).await;
+    cluster.nodes[2].wait_fenced().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
     let mut cluster = with_rolled_back_disk("k").await;
-    let back = &cluster.nodes[2];
-    let decision = back.update("k", put("x")).await;
+    let rolled_back = &cluster.nodes[2];
+    let decision = rolled_back.update("k", put("x")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("vote")), "{decision:?}");
     // A round that it began before it was fenced may leave one write with an unknown outcome.
-    until("written", async || matches!(cluster.nodes[0].update("k", put("new")).await, Decision::Accept(_))).await;
+    wait_until("a write succeeds", async || {
+        matches!(cluster.nodes[0].update("k", put("new")).await, Decision::Accept(_))
+    })
+    .await;
     // Its vote counts for nobody: with b gone as well, a is alone.
     cluster.cut("a", "b");
     cluster.nodes[0].wait_reachable(1).await;
@@ -397,16 +394,16 @@ async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
     cluster.nodes[0].wait_reachable(2).await;
     cluster.restart(2).await;
     // After the restart, c has a new disk id, and one change of voters gives it back its vote.
-    cluster.nodes[2].has_changed_to(3).await;
-    cluster.nodes[2].has("k", "new").await;
+    cluster.nodes[2].wait_for_epoch(3).await;
+    cluster.nodes[2].wait_for_value("k", "new").await;
     cluster.cut("a", "b");
-    cluster.nodes[2].accepted("k", put("newest")).await;
+    cluster.nodes[2].update_ok("k", put("newest")).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told_to() {
     let mut cluster = Cluster::start().await;
-    cluster.written("k", "v").await;
+    cluster.put_everywhere("k", "v").await;
     cluster.isolate(0);
     // Each connects only to the node that remembers its old disk, before the two connect to each other.
     cluster.cut("b", "c");
@@ -421,12 +418,12 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
     cluster.heal("b", "c");
     assert!(matches!(cluster.nodes[0].update("k", put("w")).await, Decision::Reject(_)));
     cluster.nodes[0].replicator.recover().await.unwrap();
-    cluster.nodes[0].accepted("k", put("w")).await;
+    cluster.nodes[0].update_ok("k", put("w")).await;
     for n in [1, 2] {
-        cluster.nodes[n].is_member().await;
-        cluster.nodes[n].has("k", "w").await;
+        cluster.nodes[n].wait_until_member().await;
+        cluster.nodes[n].wait_for_value("k", "w").await;
         cluster.nodes[0].replicator.change(add(NAMES[n])).await.unwrap();
-        cluster.nodes[0].voters_are(&NAMES[..=n]).await;
+        cluster.nodes[0].wait_for_voters(&NAMES[..=n]).await;
     }
     let refused = cluster.nodes[0].replicator.recover().await.unwrap_err().to_string();
     assert!(refused.contains("a majority of the voters is in reach"), "{refused}");
@@ -440,112 +437,32 @@ async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     // Wait until c has connected to its peers, so that the lack of a quorum below comes from the isolation, not from its start.
     cluster.nodes[2].wait_for_status("in reach", |status| status.no_quorum.is_none()).await;
     cluster.isolate(2);
-    cluster.nodes[2].wait_for_status("nobody there", |status| status.no_quorum.is_some()).await;
+    cluster.nodes[2].wait_for_status("without a quorum", |status| status.no_quorum.is_some()).await;
 
     let refused = cluster.nodes[2].replicator.recover().await.unwrap_err().to_string();
     assert!(refused.contains("restart the node"), "{refused}");
-    assert_eq!(cluster.nodes[2].replicator.membership().borrow().epoch(), 1, "nothing was changed");
+    assert_eq!(cluster.nodes[2].replicator.membership().borrow().epoch(), 1, "a refused recovery must change nothing");
     cluster.restart(2).await;
     assert!(matches!(cluster.nodes[2].update("k", put("w")).await, Decision::Reject(_)));
     cluster.nodes[2].replicator.recover().await.unwrap();
-    cluster.nodes[2].has("k", "old").await;
-    cluster.nodes[2].accepted("k", put("w")).await;
+    cluster.nodes[2].wait_for_value("k", "old").await;
+    cluster.nodes[2].update_ok("k", put("w")).await;
 }
 
-/// The node that began a change is cut off before the change is done. Another voter finishes it.
+/// The node that began a change is cut off as soon as the joint epoch is written. Another voter finishes the change.
 #[tokio::test(start_paused = true)]
-async fn a_change_whose_driver_is_gone_is_ended_by_another() {
+async fn a_change_whose_initiator_is_gone_is_finished_by_another_voter() {
     let mut cluster = Cluster::start().await;
     let d = cluster.join("d", &NAMES).await;
-    cluster.nodes[d].is_member().await;
+    cluster.nodes[d].wait_until_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
-    cluster.nodes[1].wait_for_config(|membership| membership.epoch() > 1).await;
+    cluster.nodes[1].wait_for_config(Membership::is_joint).await;
     cluster.isolate(0);
     cluster.cut("a", "d");
     for n in [1, 2, d] {
-        cluster.nodes[n].voters_are(&["a", "b", "c", "d"]).await;
+        cluster.nodes[n].wait_for_voters(&["a", "b", "c", "d"]).await;
     }
     cluster.heal("a", "d");
     cluster.rejoin(0);
-    cluster.nodes[0].voters_are(&["a", "b", "c", "d"]).await;
-}
-
-/// Regression: two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
-#[tokio::test(start_paused = true)]
-async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
-    let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
-    cluster.nodes[2].has("k", "v").await;
-    cluster.isolate(2);
-    for n in [0, 1] {
-        cluster.stop(n).await;
-        cluster.dirs[n] = tempfile::tempdir().unwrap();
-    }
-    for n in [0, 1] {
-        cluster.start_with_skew(n, 0).await;
-    }
-    for n in [0, 1] {
-        // Founding a cluster needs all initial voters, and the status names the missing one.
-        cluster.nodes[n].wait_not_member(": waiting for c, or").await;
-        assert!(matches!(cluster.nodes[n].update("k", put("w")).await, Decision::Reject(Rejection::NoQuorum(_))));
-        assert!(!cluster.nodes[n].replicator.has_copy(&shard()), "it would answer that there is no such key");
-    }
-
-    cluster.rejoin(2);
-    for n in [0, 1] {
-        // The node has learnt of the existing cluster from c. Its status now says that it waits to register, which takes a majority.
-        cluster.nodes[n].wait_not_member("registers").await;
-    }
-    cluster.nodes[2].replicator.recover().await.unwrap();
-    for node in &cluster.nodes {
-        node.is_member().await;
-        node.has("k", "v").await;
-    }
-}
-
-/// Before the cluster is founded no disk has promised anything, so b may come back on another disk (directory 3).
-#[tokio::test(start_paused = true)]
-async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_disks() {
-    let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
-    let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
-    let (a, b) = (start(0, "a").await, start(1, "b").await);
-    a.wait_not_member(": waiting for b, c, or").await;
-    a.dial([&b]);
-    a.wait_not_member(": waiting for c, or").await;
-    b.stop().await;
-    a.wait_not_member(": waiting for b, c, or").await;
-    let (b, c) = (start(3, "b").await, start(2, "c").await);
-    a.dial([&b, &c]);
-    // b and c are not connected to each other, and learn of the founding from a.
-    for node in [&a, &b, &c] {
-        node.ready().await;
-    }
-    b.dial([&c]);
-    b.accepted("k", put("v")).await;
-    c.has("k", "v").await;
-
-    // Once the cluster is founded, a majority is enough after a restart: b and c do not wait for a.
-    a.stop().await;
-    b.stop().await;
-    c.stop().await;
-    let (b, c) = (start(3, "b").await, start(2, "c").await);
-    b.dial([&c]);
-    b.wait_reachable(2).await;
-    b.accepted("k", put("w")).await;
-    c.has("k", "w").await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
-    let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
-    let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
-    let (a, b) = (start(0, "a").await, start(1, "b").await);
-    a.dial([&b]);
-    b.wait_not_member(": waiting for c, or").await;
-    b.replicator.recover().await.unwrap();
-    b.ready().await;
-    a.is_member().await;
-    b.replicator.change(add("a")).await.unwrap();
-    a.voters_are(&["a", "b"]).await;
-    a.accepted("k", put("v")).await;
+    cluster.nodes[0].wait_for_voters(&["a", "b", "c", "d"]).await;
 }

@@ -7,7 +7,7 @@ use super::*;
 /// its driver had ended timed out as unknown after two seconds, though it was never started.
 #[tokio::test(start_paused = true)]
 async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
-    let cluster = Arc::new(Cluster::start_with_latency(15).await);
+    let cluster = Arc::new(Cluster::start_with_latency_ms(15).await);
     let voters = Membership::epoch_one(NAMES.iter().map(|name| node(name)).collect()).unwrap();
     let home = voters.home(&shard(), &key("n"), |_| true).unwrap().clone();
     let home = NAMES.iter().position(|name| *name == home.node.as_str()).unwrap();
@@ -33,17 +33,17 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     let others: Vec<usize> = (0..3).filter(|n| *n != home).collect();
     // Wait until both other nodes forward to the home. Then `retire` it: it takes no new updates, and must finish those in flight although
     // more keep arriving.
-    until("both others go home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
+    wait_until("both others go home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
     let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.retire()).await;
     assert!(within.is_ok(), "what is under way ends, whatever comes on");
     // The retired home still votes, and refuses forwarded updates explicitly. Wait until more are forwarded: their origins must then
     // propose them, or a client above panics.
     let before = others.iter().map(|n| forwarded(*n)).sum::<u64>();
-    until("they still try it", async || others.iter().map(|n| forwarded(*n)).sum::<u64>() > before).await;
+    wait_until("they still try it", async || others.iter().map(|n| forwarded(*n)).sum::<u64>() > before).await;
     // Tell the others to stop forwarding to the home. Then check that every accepted increment was counted exactly once.
     for n in &others {
         cluster.nodes[*n].replicator.avoid(vec![node(NAMES[home])]).await;
     }
     stop.cancel();
-    count_once(clients, &cluster.nodes[others[0]]).await;
+    assert_counted_once(clients, &cluster.nodes[others[0]]).await;
 }

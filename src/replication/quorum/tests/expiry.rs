@@ -1,4 +1,4 @@
-//! Tests that values expire on all nodes, whatever their clocks show. `accepted` runs an update through a quorum and expects it to be
+//! Tests that values expire on all nodes, whatever their clocks show. `update_ok` runs an update through a quorum and expects it to be
 //! accepted, `stored` is a node's own row or tombstone, and clock skews are in seconds.
 
 use super::*;
@@ -6,8 +6,8 @@ use crate::store::feed::Taken;
 use crate::types::Expiry;
 
 /// A put of a value with this time to live, by the time of `node`.
-fn put_for(node: &Node, value: &'static str, life: Duration) -> Update {
-    let expires = node.manager.time() + i64::try_from(life.as_nanos()).unwrap();
+fn put_with_ttl(node: &Node, value: &'static str, ttl: Duration) -> Update {
+    let expires = node.store.time() + i64::try_from(ttl.as_nanos()).unwrap();
     Update::put(Value::from(value).expiring(Some(Expiry(expires))))
 }
 
@@ -18,16 +18,16 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     watch.begin_now();
     for n in 0..30 {
         let node = &cluster.nodes[n % 3];
-        node.accepted(&format!("k{n}"), put_for(node, "v", Duration::from_millis(300))).await;
+        node.update_ok(&format!("k{n}"), put_with_ttl(node, "v", Duration::from_millis(300))).await;
     }
-    cluster.nodes[0].accepted("kept", put("v")).await;
+    cluster.nodes[0].update_ok("kept", put("v")).await;
     for node in &cluster.nodes {
         for n in 0..30 {
             // No client reads the keys, so the tombstones must come from the background deletion.
             let name = format!("k{n}");
-            until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
+            wait_until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
         }
-        node.has("kept", "v").await;
+        node.wait_for_value("kept", "v").await;
     }
     // The watcher sees all 30 deletions as expirations. The limits of `take` are a number of events and of bytes.
     let mut deleted = 0;
@@ -38,9 +38,9 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
         deleted += of_expiry.inspect(|event| assert!(event.has_expired, "{event:?}")).count();
     }
     // A client's deletion is not reported as an expiration.
-    let removed = cluster.nodes[0].accepted("kept", Update::del()).await;
+    let removed = cluster.nodes[0].update_ok("kept", Update::del()).await;
     assert_eq!(removed.verdict, Verdict::Written);
-    until("the last event", async || {
+    wait_until("the last event", async || {
         watch.take(100, 1 << 20).unwrap().events.iter().any(|event| event.op == Op::Del && !event.has_expired)
     })
     .await;
@@ -53,26 +53,26 @@ async fn a_quiet_shard_waits_for_no_backlog() {
     let of = |org, namespace| ShardId::parse(org, namespace).unwrap();
     // Puts `count` values that have already expired straight into every node's store.
     let fill = |shard: &ShardId, count: u64| {
-        let op = Op::Put(Value::from("v").expiring(Some(Expiry(cluster.nodes[0].manager.time()))));
+        let op = Op::Put(Value::from("v").expiring(Some(Expiry(cluster.nodes[0].store.time()))));
         let (upd, ballot) = (Ballot(1), Ballot(1));
         let frame =
             |seq| Frame { shard: shard.clone(), seq, key: key(&format!("k{seq}")), op: op.clone(), upd, ballot };
         let frames: Vec<_> = (0..count).map(frame).collect();
-        cluster.nodes.iter().for_each(|node| node.manager.on_commit_together(&frames));
+        cluster.nodes.iter().for_each(|node| node.store.on_commit_together(&frames));
     };
     // How many of the shard's first `count` keys are not deleted yet.
     let left = async |shard: &ShardId, count: u64| {
-        let open = cluster.nodes[0].manager.get(shard).await.unwrap();
+        let open = cluster.nodes[0].store.get(shard).await.unwrap();
         (0..count).filter(|n| open.stored(&key(&format!("k{n}"))).unwrap().unwrap().op != Op::Del).count()
     };
     let (busy, quiet) = ([of("busy", "a"), of("busy", "b")], [of("busy", "quiet"), of("quiet", "a")]);
     busy.iter().for_each(|shard| fill(shard, 4_000));
-    until("deletions begin", async || left(&busy[0], 20).await < 20).await;
+    wait_until("deletions begin", async || left(&busy[0], 20).await < 20).await;
     quiet.iter().for_each(|shard| fill(shard, 1));
     for shard in &quiet {
-        until("the quiet shard's turn", async || left(shard, 1).await == 0).await;
+        wait_until("the quiet shard's turn", async || left(shard, 1).await == 0).await;
     }
-    until("the second backlog's turn", async || left(&busy[1], 20).await < 20).await;
+    wait_until("the second backlog's turn", async || left(&busy[1], 20).await < 20).await;
     // The other three shards were served while much of the first backlog was still left.
     assert!(left(&busy[0], 4_000).await > 1_000);
 }
@@ -82,17 +82,17 @@ async fn a_quiet_shard_waits_for_no_backlog() {
 #[tokio::test(start_paused = true)]
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("lock", put_for(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
+    cluster.nodes[0].update_ok("lock", put_with_ttl(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
     cluster.restart_with_skew(1, 5).await;
     let (behind, ahead) = (&cluster.nodes[0], &cluster.nodes[1]);
-    ahead.ready().await;
+    ahead.wait_ready().await;
     // The lock lives for 3 s and this clock is 5 s ahead, so the read finds it expired. From then on the other node must too.
-    let seen = ahead.accepted("lock", Update::read()).await;
+    let seen = ahead.update_ok("lock", Update::read()).await;
     assert_eq!((seen.after, seen.verdict), (None, Verdict::Unchanged), "it has expired by the time of who reads");
-    assert_eq!(behind.accepted("lock", Update::read()).await.after, None, "and so for everybody");
+    assert_eq!(behind.update_ok("lock", Update::read()).await.after, None, "and so for everybody");
     let taken = Update { condition: Condition::Absent, change: Change::Put(Value::from("mine")) };
-    assert_eq!(behind.accepted("lock", taken).await.verdict, Verdict::Written);
-    assert_eq!(ahead.accepted("lock", Update::read()).await.after.unwrap().value, Value::from("mine"));
+    assert_eq!(behind.update_ok("lock", taken).await.verdict, Verdict::Written);
+    assert_eq!(ahead.update_ok("lock", Update::read()).await.after.unwrap().value, Value::from("mine"));
 }
 
 /// A clock that is an hour ahead, set while its node runs or before it starts, does not take a lock from its holder.
@@ -100,18 +100,19 @@ async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
 async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
     for restarts in [false, true] {
         let mut cluster = Cluster::start().await;
-        let take = |node: &Node, name| Update { condition: Condition::Absent, ..put_for(node, name, TEST_TIMEOUT * 2) };
-        let taken = cluster.nodes[1].accepted("lock", take(&cluster.nodes[1], "theirs")).await;
+        let take =
+            |node: &Node, name| Update { condition: Condition::Absent, ..put_with_ttl(node, name, TEST_TIMEOUT * 2) };
+        let taken = cluster.nodes[1].update_ok("lock", take(&cluster.nodes[1], "theirs")).await;
         assert_eq!(taken.verdict, Verdict::Written);
         if restarts {
             cluster.restart_with_skew(0, 3_600).await;
             cluster.nodes[0].wait_for_status("in reach of others", |status| status.reachable > 1).await;
         } else {
-            cluster.nodes[0].clock.set_off(3_600);
+            cluster.nodes[0].clock.set_skew_seconds(3_600);
         }
         let tried = cluster.nodes[0].update("lock", take(&cluster.nodes[0], "mine")).await;
         let is_taken = matches!(&tried, Decision::Accept(outcome) if outcome.verdict == Verdict::Written);
         assert!(!is_taken, "{tried:?}");
-        assert_eq!(cluster.nodes[1].accepted("lock", Update::read()).await.after, taken.after);
+        assert_eq!(cluster.nodes[1].update_ok("lock", Update::read()).await.after, taken.after);
     }
 }

@@ -5,7 +5,7 @@
 //! and the new voters both count), and in epoch 3 the change is complete. `has_copy` says whether one shard can be read locally without
 //! fetching it first, and `holds_every_shard` says so of all shards.
 //!
-//! Nodes 0, 1, 2 … are named a, b, c …. `deaf.are(names)` keeps those nodes from comparing rows. The first argument of `until` and
+//! Nodes 0, 1, 2 … are named a, b, c …. `deaf.are(names)` keeps those nodes from comparing rows. The first argument of `wait_until` and
 //! `wait_for_status` only labels the wait: "level" means caught up, and "barred" means fenced (not allowed to vote).
 
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ impl NetworkModel for CatchUpBlocker {
 async fn three() -> (Cluster, Arc<CatchUpBlocker>) {
     let deaf = Arc::<CatchUpBlocker>::default();
     let cluster = Cluster::start_on(Network::under(deaf.clone())).await;
-    cluster.written("k", "v").await;
+    cluster.put_everywhere("k", "v").await;
     (cluster, deaf)
 }
 
@@ -66,8 +66,8 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
         cluster.restart(2).await;
     }
     deaf.are(&[]);
-    cluster.nodes[2].ready().await;
-    assert_eq!(cluster.nodes[2].local("k").await.unwrap().value, Value::from("v"));
+    cluster.nodes[2].wait_ready().await;
+    assert_eq!(cluster.nodes[2].read_local("k").await.unwrap().value, Value::from("v"));
 }
 
 /// Regression: an empty disk under a voter's name that was started twice before it heard of the others read "not found".
@@ -81,8 +81,8 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
         cluster.restart(2).await;
     }
     cluster.rejoin(2);
-    cluster.nodes[2].ready().await;
-    cluster.nodes[2].has("k", "v").await;
+    cluster.nodes[2].wait_ready().await;
+    cluster.nodes[2].wait_for_value("k", "v").await;
 }
 
 /// A caught-up node keeps serving local reads without its peers, whatever changed before its restart.
@@ -92,18 +92,18 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
     cluster.isolate(2);
     cluster.restart(2).await;
     assert!(cluster.nodes[2].replicator.holds_every_shard());
-    assert_eq!(cluster.nodes[2].local("k").await.unwrap().value, Value::from("v"));
+    assert_eq!(cluster.nodes[2].read_local("k").await.unwrap().value, Value::from("v"));
     cluster.rejoin(2);
-    cluster.nodes[2].ready().await;
+    cluster.nodes[2].wait_ready().await;
 
     // Add a fourth voter. Node c gains no shards by this, so it stays caught up.
     let d = cluster.join("d", &NAMES).await;
-    cluster.nodes[d].is_member().await;
+    cluster.nodes[d].wait_until_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
-    cluster.nodes[2].voters_are(&["a", "b", "c", "d"]).await;
+    cluster.nodes[2].wait_for_voters(&["a", "b", "c", "d"]).await;
     // The new voter d does gain shards, and catches up a moment later.
     let gained = &cluster.nodes[d];
-    until("level", async || gained.replicator.holds_every_shard()).await;
+    wait_until("level", async || gained.replicator.holds_every_shard()).await;
     // Both serve local reads when cut off from all peers, c even after another restart.
     for (n, name) in [(2, "c"), (d, "d")] {
         for other in NAMES.into_iter().chain(["d"]).filter(|other| *other != name) {
@@ -112,7 +112,7 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
         if n == 2 {
             cluster.restart(2).await;
         }
-        assert_eq!(cluster.nodes[n].local("k").await.unwrap().value, Value::from("v"), "{name}");
+        assert_eq!(cluster.nodes[n].read_local("k").await.unwrap().value, Value::from("v"), "{name}");
     }
 }
 
@@ -125,10 +125,10 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     let mut cluster = Cluster::start_five(Network::under(deaf.clone()), NodeOptions { factor: None, ..opts() }).await;
     cluster.isolate(0);
     cluster.nodes[4].wait_reachable(4).await;
-    cluster.nodes[4].accepted("k", put("v")).await;
+    cluster.nodes[4].update_ok("k", put("v")).await;
     for n in 1..5 {
         // Wait until each of the others has the row. A vote left undecided would be completed later, and bring the row to node a.
-        cluster.nodes[n].has("k", "v").await;
+        cluster.nodes[n].wait_for_value("k", "v").await;
     }
 
     // Node a reconnects, but cannot compare rows, so it still lacks the write. Node e restarts on an empty disk, and reaches only a.
@@ -137,7 +137,7 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     FIVE[1..4].iter().for_each(|other| cluster.cut("e", other));
     cluster.restart_on(4, Some(tempfile::tempdir().unwrap())).await;
     let new = &cluster.nodes[4];
-    new.has_changed_to(3).await;
+    new.wait_for_epoch(3).await;
     let compared = |status: &QuorumStatus| status.peers.iter().filter(|peer| peer.caught_up).count() == 1;
     new.wait_for_status("compared with a", compared).await;
     for _ in 0..CHECKS {
@@ -148,9 +148,9 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     assert_eq!(cluster.nodes[0].stored("k").await, None);
 
     cluster.rejoin(4);
-    new.ready().await;
-    until("level", async || new.replicator.holds_every_shard()).await;
-    assert_eq!(new.local("k").await.unwrap().value, Value::from("v"));
+    new.wait_ready().await;
+    wait_until("level", async || new.replicator.holds_every_shard()).await;
+    assert_eq!(new.read_local("k").await.unwrap().value, Value::from("v"));
 }
 
 /// Regression: a new voter reported ready as soon as it had its vote, because it had compared rows earlier. Its local reads still waited,
@@ -163,7 +163,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
     waiting.wait_for_config(|membership| membership.epoch() == 2).await;
-    until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
+    wait_until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
     // Node c has caught up once, in the joint epoch. Now let the change complete, and keep c from comparing again.
     deaf.are(&["c"]);
     waiting.wait_for_config(|membership| membership.epoch() == 3).await;
@@ -172,9 +172,9 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
         tokio::time::sleep(CHECK_EVERY).await;
     }
     deaf.are(&[]);
-    waiting.ready().await;
-    until("no read waits", async || waiting.replicator.holds_every_shard()).await;
-    assert_eq!(waiting.local("k").await.unwrap().value, Value::from("v"));
+    waiting.wait_ready().await;
+    wait_until("no read waits", async || waiting.replicator.holds_every_shard()).await;
+    assert_eq!(waiting.read_local("k").await.unwrap().value, Value::from("v"));
 }
 
 /// Regression: after a node started over with a new disk ID, it read its copy of another node's shard at once, although the old disk had
@@ -185,12 +185,12 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     let (replicas, others) = cluster.split();
     // Node `n` is no replica of the shard. It gets a copy by reading it.
     let n = others[0];
-    cluster.nodes[replicas[0]].accepted("k", put("old")).await;
-    cluster.nodes[n].has("k", "old").await;
+    cluster.nodes[replicas[0]].update_ok("k", put("old")).await;
+    cluster.nodes[n].wait_for_value("k", "old").await;
     // Snapshot the data directory, in which the copy is marked as complete. Restoring it below simulates a disk that lost writes.
     let yesterday = tempfile::tempdir().unwrap();
     super::changes::copy(cluster.dirs[n].path(), yesterday.path());
-    cluster.nodes[n].accepted("k", put("new")).await;
+    cluster.nodes[n].update_ok("k", put("new")).await;
     // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(n);
     cluster.nodes[n].wait_reachable(1).await;
@@ -198,12 +198,12 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.nodes[n].wait_reachable(5).await;
     // The peers notice that the disk went back, and the node is fenced. At its next start it takes a new disk ID.
     cluster.restart_on(n, Some(yesterday)).await;
-    cluster.nodes[n].wait_for_status("barred", |status| status.barred.is_some()).await;
+    cluster.nodes[n].wait_fenced().await;
 
     cluster.isolate(n);
     cluster.restart_on(n, None).await;
     assert!(!cluster.nodes[n].replicator.has_copy(&shard()));
     cluster.rejoin(n);
-    until("a copy can be had", async || cluster.nodes[n].replicator.fetch_copy(&shard()).await.is_ok()).await;
-    assert_eq!(cluster.nodes[n].local("k").await.unwrap().value, Value::from("new"));
+    wait_until("a copy can be had", async || cluster.nodes[n].replicator.fetch_copy(&shard()).await.is_ok()).await;
+    assert_eq!(cluster.nodes[n].read_local("k").await.unwrap().value, Value::from("new"));
 }

@@ -17,7 +17,7 @@ fn large_keys(count: usize) -> impl Iterator<Item = Key> {
 
 impl Cluster {
     /// A cluster whose node `a` is gone. Before that, the nodes with the indexes `accepted_by` accepted its transaction, which read
-    /// this many keys of one megabyte each and set `written` to 1.
+    /// this many keys of one megabyte each and set `put_everywhere` to 1.
     async fn with_abandoned_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;
@@ -33,22 +33,22 @@ impl Cluster {
             let vote = accepted_by.contains(&n).then(|| Entry::Bundled(bundle.clone()));
             let entries: Vec<_> = rows.chain(vote).chain([Entry::Ceiling(ballot)]).collect();
             journal_at(cluster.dirs[n].path()).append(&entries, Lsn(1)).unwrap();
-            cluster.start_with_skew(n, 0).await;
+            cluster.start_node(n).await;
         }
         cluster
     }
 
     /// Checks that the abandoned transaction is completed: the two remaining nodes retry writes of its keys until they succeed, and its own
     /// write is then visible.
-    async fn frees_its_keys(&self) {
+    async fn assert_bundle_completed(&self) {
         let write = async |(node, key): (&Node, Key)| {
             let timeout = Some(Duration::from_secs(2));
             let proposal = Proposal { shard: shard(), key, update: Update::put("new".into()), timeout };
             let is_written = async || matches!(node.replicator.propose(proposal.clone()).await, Decision::Accept(_));
-            until("a key of the transaction is written", is_written).await;
+            wait_until("a key of the transaction is written", is_written).await;
         };
         join_all(self.nodes[1..].iter().cycle().zip(large_keys(4)).map(write)).await;
-        let written = self.nodes[2].accepted("written", Update::read()).await.after;
+        let written = self.nodes[2].update_ok("written", Update::read()).await.after;
         assert_eq!(written.map(|row| row.value), Some("1".into()), "it was chosen");
     }
 }
@@ -58,7 +58,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
-    Cluster::with_abandoned_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::new(), 40, &[1, 2]).await.assert_bundle_completed().await;
 }
 
 /// At 4 MB/s each transfer of the bundle outlasts a round's usual timeout, while waiting clients compete with higher ballots.
@@ -71,7 +71,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
             Fate::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
         }
     }
-    Cluster::with_abandoned_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.assert_bundle_completed().await;
 }
 
 /// The network turns every large request (a chunk) into one of an unknown kind, as a node without chunking would see it.
@@ -84,7 +84,7 @@ async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
             if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
         }
     }
-    Cluster::with_abandoned_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.frees_its_keys().await;
+    Cluster::with_abandoned_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.assert_bundle_completed().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,13 +93,13 @@ async fn values_that_a_transaction_reads_count_toward_its_size_limit() {
     let node = Node::ready_alone(dir.path()).await;
     // A bundle may have 72 MiB (75,497,472 bytes), so reading 73 values of 1 MiB is too much.
     for key in large_keys(73) {
-        node.accepted(key.as_str(), Update::put(megabyte())).await;
+        node.update_ok(key.as_str(), Update::put(megabyte())).await;
     }
     let mut reads = Transaction::read(large_keys(73));
     reads.then.push((key("written"), Change::Put("1".into())));
     let refused = node.transact(reads, TEST_TIMEOUT).await;
     assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("at most 75497472 bytes")));
-    assert_eq!(node.accepted("written", Update::read()).await.after, None);
+    assert_eq!(node.update_ok("written", Update::read()).await.after, None);
     // What it deletes is not in its bundle.
     let deletes =
         Transaction { then: large_keys(73).map(|key| (key, Change::Del)).collect(), ..Transaction::default() };
@@ -122,5 +122,5 @@ async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
         _ = join_all(cluster.nodes.iter().map(keep_busy)) => {}
     }
     // Each of the three transactions has added 1, exactly once.
-    assert_eq!(cluster.nodes[0].accepted("large999", Update::read()).await.after.unwrap().value, "3".into());
+    assert_eq!(cluster.nodes[0].update_ok("large999", Update::read()).await.after.unwrap().value, "3".into());
 }

@@ -21,21 +21,21 @@ const ONE_WAY: Duration = Duration::from_millis(1);
 /// Silently drops all traffic to and from one node.
 struct Partition {
     node: NodeId,
-    is_deaf: AtomicBool,
-    is_mute: AtomicBool,
+    drops_inbound: AtomicBool,
+    drops_outbound: AtomicBool,
 }
 
 impl Partition {
     /// Starts a cluster of a, b and c in which the node `name` can be cut off. Nothing is dropped until `begin`.
     async fn of(name: &str) -> (Arc<Self>, Cluster) {
-        let partition = Arc::new(Self { node: node(name), is_deaf: false.into(), is_mute: false.into() });
+        let partition = Arc::new(Self { node: node(name), drops_inbound: false.into(), drops_outbound: false.into() });
         (partition.clone(), Cluster::start_on(Network::under(partition)).await)
     }
 
-    /// From now on the node receives nothing if it `is_deaf`, and what it sends is lost if it `is_mute`.
-    fn begin(&self, is_deaf: bool, is_mute: bool) {
-        self.is_deaf.store(is_deaf, Ordering::Relaxed);
-        self.is_mute.store(is_mute, Ordering::Relaxed);
+    /// From now on the node receives nothing if it `drops_inbound`, and what it sends is lost if it `drops_outbound`.
+    fn begin(&self, drops_inbound: bool, drops_outbound: bool) {
+        self.drops_inbound.store(drops_inbound, Ordering::Relaxed);
+        self.drops_outbound.store(drops_outbound, Ordering::Relaxed);
     }
 }
 
@@ -46,7 +46,7 @@ impl NetworkModel for Partition {
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
         let is_lost = |node: &NodeId, is: &AtomicBool| *node == self.node && is.load(Ordering::Relaxed);
-        (!is_lost(to, &self.is_deaf) && !is_lost(from, &self.is_mute)).then_some(ONE_WAY)
+        (!is_lost(to, &self.drops_inbound) && !is_lost(from, &self.drops_outbound)).then_some(ONE_WAY)
     }
 
     /// A connection closes after this much silence, as with QUIC.
@@ -61,13 +61,13 @@ struct Loss {
     share: f64,
     is_everywhere: bool,
     again_after: Duration,
-    chance: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
 }
 
 impl NetworkModel for Loss {
     fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
         let is_hit = self.is_everywhere || [from, to].contains(&&node("c"));
-        let losses = std::iter::repeat(()).take_while(|()| is_hit && self.chance.lock().random_bool(self.share));
+        let losses = std::iter::repeat(()).take_while(|()| is_hit && self.rng.lock().random_bool(self.share));
         Fate::Arrives(ONE_WAY + losses.map(|()| self.again_after).sum::<Duration>())
     }
 }
@@ -87,11 +87,11 @@ async fn ten_writes(node: &Node) {
 async fn a_peer_that_falls_silent_delays_no_write() {
     let (partition, cluster) = Partition::of("c").await;
     let writer = &cluster.nodes[0];
-    writer.accepted("k", put("before")).await;
+    writer.update_ok("k", put("before")).await;
     partition.begin(true, true);
     for n in 0..100 {
         let name = if n % 2 == 0 { "k".to_owned() } else { format!("new{n}") };
-        timeout(AT_ONCE, writer.accepted(&name, put("v"))).await.expect("a write waited");
+        timeout(AT_ONCE, writer.update_ok(&name, put("v"))).await.expect("a write waited");
     }
     // The test proves something only if c still counted as reachable during all the writes.
     assert_eq!(writer.replicator.status().reachable, 3, "the silence was noticed too early to prove anything");
@@ -99,13 +99,13 @@ async fn a_peer_that_falls_silent_delays_no_write() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuses_at_once() {
-    for (is_deaf, is_mute) in [(true, true), (true, false), (false, true)] {
+    for (drops_inbound, drops_outbound) in [(true, true), (true, false), (false, true)] {
         let (partition, cluster) = Partition::of("a").await;
-        partition.begin(is_deaf, is_mute);
+        partition.begin(drops_inbound, drops_outbound);
         let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].wait_reachable(1)).await;
         let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
         let is_refused = matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_))));
-        assert!(noticed.is_ok() && is_refused, "deaf: {is_deaf}, mute: {is_mute}: {refused:?}");
+        assert!(noticed.is_ok() && is_refused, "deaf: {drops_inbound}, mute: {drops_outbound}: {refused:?}");
     }
 }
 
@@ -113,7 +113,7 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
 async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
     let cluster = Cluster::start().await;
     // Node a's wall clock jumps 300 s ahead. The node must begin to correct its time.
-    cluster.nodes[0].clock.set_off(300);
+    cluster.nodes[0].clock.set_skew_seconds(300);
     let corrected = cluster.nodes[0].wait_for_status("corrected", |status| status.clock_correction_us != 0);
     timeout(Duration::from_secs(5), corrected).await.expect("noticed in time");
 }
@@ -121,17 +121,17 @@ async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
 #[tokio::test(start_paused = true)]
 async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slow() {
     let loss = |share, is_everywhere, millis| -> Arc<dyn NetworkModel> {
-        let (again_after, chance) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
-        Arc::new(Loss { share, is_everywhere, again_after, chance })
+        let (again_after, rng) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
+        Arc::new(Loss { share, is_everywhere, again_after, rng })
     };
     // Each case has a name, a network, and how many nodes write. `loss` takes the share of lost packets, whether all links lose them or
     // only c's, and the milliseconds until a retransmission.
-    for (links, weather, writers) in [
+    for (links, network_model, writers) in [
         ("lossy", loss(0.2, true, 30), 3),
         ("flapping", loss(0.5, false, 350), 2),
         ("slow", Arc::new(Bandwidth { bytes_per_second: 32_000 }), 3),
     ] {
-        let cluster = Cluster::start_on(Network::under(weather)).await;
+        let cluster = Cluster::start_on(Network::under(network_model)).await;
         let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.nodes[..writers].iter().map(ten_writes))).await;
         assert!(went_on.is_ok(), "{links}");
     }
@@ -139,7 +139,7 @@ async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slo
 
 #[tokio::test(start_paused = true)]
 async fn three_of_five_go_on_within_ten_seconds() {
-    let partition = Arc::new(Partition { node: node("a"), is_deaf: false.into(), is_mute: false.into() });
+    let partition = Arc::new(Partition { node: node("a"), drops_inbound: false.into(), drops_outbound: false.into() });
     let opts = NodeOptions { voters: &["a", "b", "c", "d", "e"], ..NodeOptions::default() };
     let cluster = Cluster::start_unconnected(Network::under(partition.clone()), opts).await.connected().await;
     join_all(cluster.nodes.iter().map(ten_writes)).await;
@@ -154,11 +154,11 @@ async fn three_of_five_go_on_within_ten_seconds() {
 async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partition() {
     for (n, name) in NAMES.into_iter().enumerate() {
         let (partition, cluster) = Partition::of(name).await;
-        for (is_deaf, is_mute) in [(true, true), (true, false), (false, true)] {
+        for (drops_inbound, drops_outbound) in [(true, true), (true, false), (false, true)] {
             join_all(cluster.nodes.iter().map(ten_writes)).await;
-            partition.begin(is_deaf, is_mute);
+            partition.begin(drops_inbound, drops_outbound);
             let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.all_but(n).map(ten_writes))).await;
-            assert!(went_on.is_ok(), "{name} deaf: {is_deaf}, mute: {is_mute}");
+            assert!(went_on.is_ok(), "{name} deaf: {drops_inbound}, mute: {drops_outbound}");
             partition.begin(false, false);
             join_all(cluster.nodes.iter().map(|node| node.wait_reachable(NAMES.len()))).await;
         }
@@ -170,7 +170,7 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
 #[tokio::test(start_paused = true)]
 async fn every_node_gets_its_share_of_contended_transactions() {
     const ALL: usize = 300;
-    let cluster = Cluster::start_with_latency(1).await;
+    let cluster = Cluster::start_with_latency_ms(1).await;
     let done: [Cell<usize>; 3] = Default::default();
     let write = async |n: usize, client: usize| {
         while done.iter().map(Cell::get).sum::<usize>() < ALL {

@@ -1,16 +1,17 @@
 //! Tests of a node that loses one shard's file (rule 13 of docs/protocol.md): it keeps voting on the other shards, and restores this one
-//! from its peers. The test shard's file is `acme/orders.db`. `accepted` runs an update through a quorum, `has` waits for a local read to
-//! return a value, `start_with_skew(n, 0)` starts node `n` again, and `recover` is the operator's `outrigger cluster recover`.
+//! from its peers. The test shard's file is `acme/orders.db`. `update_ok` runs an update through a quorum, `wait_for_value` waits for a
+//! local read to return a value, `start_with_skew(n, 0)` starts node `n` again, and `recover` is the operator's `outrigger cluster
+//! recover`.
 
 use super::*;
 
 /// Writes to another shard until these journals have removed all their current segments.
-async fn outlive_segments(node: &Node, dirs: &[&Path]) {
+async fn rotate_journal(node: &Node, dirs: &[&Path]) {
     let files =
         dirs.iter().flat_map(|dir| std::fs::read_dir(dir.join(crate::replication::journal::DIRECTORY)).unwrap());
     let old: Vec<_> =
         files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
-    until("old segments are given up", async || {
+    wait_until("old segments are given up", async || {
         node.update_in(other_shard(), "k", Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
         old.iter().all(|path| !path.exists())
     })
@@ -19,7 +20,7 @@ async fn outlive_segments(node: &Node, dirs: &[&Path]) {
 
 /// Overwrites the test shard's file with garbage of the same length.
 fn break_file(node: &Node) {
-    let file = node.manager.shard_path(&shard());
+    let file = node.store.shard_path(&shard());
     std::fs::write(&file, vec![0x5a; std::fs::metadata(&file).unwrap().len().try_into().unwrap()]).unwrap();
 }
 
@@ -28,38 +29,38 @@ fn break_file(node: &Node) {
 async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     let mut cluster = Cluster::start().await;
     for n in 0..50 {
-        cluster.nodes[0].accepted(&format!("k{n}"), put("v")).await;
+        cluster.nodes[0].update_ok(&format!("k{n}"), put("v")).await;
     }
     for node in &cluster.nodes {
-        node.has("k49", "v").await;
-        node.manager.sync_all().unwrap();
+        node.wait_for_value("k49", "v").await;
+        node.store.sync_all().unwrap();
     }
     for n in [1, 2] {
         cluster.restart_after(n, |dir| std::fs::write(dir.join("acme/orders.db"), vec![0x5a; 40_000]).unwrap()).await;
         let node = &cluster.nodes[n];
         node.wait_reachable(NAMES.len()).await;
         // A read of one of its keys makes the node notice the damage, and is still answered correctly.
-        let read = node.accepted("k7", Update::read()).await.after.unwrap();
+        let read = node.update_ok("k7", Update::read()).await.after.unwrap();
         assert_eq!(read.value, Value::from("v"));
         assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
         // The node as a whole is not fenced.
         assert_eq!(node.replicator.status().barred, None);
-        let is_set_aside = || node.manager.shard_path(&shard()).with_file_name("orders.db.lost").exists();
-        until("a new file", async || is_set_aside()).await;
+        let is_set_aside = || node.store.shard_path(&shard()).with_file_name("orders.db.lost").exists();
+        wait_until("a new file", async || is_set_aside()).await;
         for key in ["k0", "k49"] {
-            until(key, async || {
-                let open = node.manager.get(&shard()).await;
+            wait_until(key, async || {
+                let open = node.store.get(&shard()).await;
                 open.is_ok_and(|open| open.read(&self::key(key)).is_ok_and(|row| row.is_some()))
             })
             .await;
         }
-        node.ready().await;
+        node.wait_ready().await;
     }
     // They vote again: they form a quorum without the node that never lost its file.
     cluster.isolate(0);
     cluster.nodes[1].wait_reachable(2).await;
-    assert_eq!(cluster.nodes[1].accepted("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
-    cluster.nodes[2].accepted("k7", put("w")).await;
+    assert_eq!(cluster.nodes[1].update_ok("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
+    cluster.nodes[2].update_ok("k7", put("w")).await;
 }
 
 /// Regression: a node forgot a vote with its lost file and voted again for another value, so an acknowledged write was lost.
@@ -69,22 +70,22 @@ async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored
     // Only nodes 0 and 1 get the write. Then node 0 stops, and node 1 loses its file.
     cluster.isolate(2);
     cluster.nodes[0].wait_reachable(2).await;
-    cluster.nodes[0].accepted("k", put("only here and on the next")).await;
-    cluster.nodes[1].has("k", "only here and on the next").await;
-    cluster.nodes[1].manager.sync_all().unwrap();
-    cluster.nodes[1].open().await.checkpoint().await.unwrap();
+    cluster.nodes[0].update_ok("k", put("only here and on the next")).await;
+    cluster.nodes[1].wait_for_value("k", "only here and on the next").await;
+    cluster.nodes[1].store.sync_all().unwrap();
+    cluster.nodes[1].open_shard().await.checkpoint().await.unwrap();
     cluster.stop(0).await;
     cluster.rejoin(2);
     break_file(&cluster.nodes[1]);
-    cluster.nodes[1].manager.forget_cached(&shard());
+    cluster.nodes[1].store.forget_cached(&shard());
     // Nodes 1 and 2 are a majority without the value. A read may fail, but must not report the key as absent.
     for n in [2, 1] {
         let asked = cluster.nodes[n].update("k", Update::read()).await;
         assert!(!matches!(&asked, Decision::Accept(outcome) if outcome.after.is_none()), "{asked:?}");
     }
-    cluster.start_with_skew(0, 0).await;
+    cluster.start_node(0).await;
     let value = Value::from("only here and on the next");
-    until("all vote again", async || {
+    wait_until("all vote again", async || {
         matches!(cluster.nodes[2].update("k", Update::read()).await,
             Decision::Accept(outcome) if outcome.after.as_ref().is_some_and(|row| row.value == value))
     })
@@ -97,15 +98,15 @@ async fn a_node_that_lost_a_file_does_not_vote_on_the_shard_until_it_is_restored
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
-    only.accepted("k", put("v")).await;
-    only.manager.sync_all().unwrap();
-    let secret = only.manager.shard_path(&shard());
+    only.update_ok("k", put("v")).await;
+    only.store.sync_all().unwrap();
+    let secret = only.store.shard_path(&shard());
     only.stop().await;
     std::fs::write(&secret, [0x5a; 9_000]).unwrap();
     for _ in 0..2 {
         let only = Node::ready_alone(dir.path()).await;
         // The write is refused for lack of a quorum. The error mentions the file, but must not reveal the shard's name.
-        until("refused for want of others", async || {
+        wait_until("refused for want of others", async || {
             let refused = only.update("k", put("w")).await;
             assert!(!matches!(refused, Decision::Accept(_)));
             matches!(refused, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("file") && !why.contains("orders"))
@@ -113,14 +114,14 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         .await;
         assert!(matches!(only.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
         // Regression: the journal kept all its segments for as long as the shard was lost.
-        outlive_segments(&only, &[dir.path()]).await;
+        rotate_journal(&only, &[dir.path()]).await;
         let _ = only.close().await;
     }
     // The damaged file is left untouched, since it is the only copy.
     assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
     let only = Node::ready_alone(dir.path()).await;
     only.replicator.recover().await.unwrap();
-    only.accepted("k", put("w")).await;
+    only.update_ok("k", put("w")).await;
     assert!(secret.with_file_name("orders.db.lost").exists());
     only.stop().await;
 }
@@ -130,15 +131,15 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
 #[tokio::test(start_paused = true)]
 async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     let mut cluster = Cluster::start().await;
-    cluster.written("k", "v").await;
-    outlive_segments(&cluster.nodes[0], &[cluster.dirs[1].path(), cluster.dirs[2].path()]).await;
+    cluster.put_everywhere("k", "v").await;
+    rotate_journal(&cluster.nodes[0], &[cluster.dirs[1].path(), cluster.dirs[2].path()]).await;
     cluster.stop_all().await;
     std::fs::remove_file(cluster.dirs[1].path().join("acme/orders.db")).unwrap();
     std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
     for n in [1, 2] {
-        cluster.start_with_skew(n, 0).await;
+        cluster.start_node(n).await;
         // The node reports the shard as lost.
-        until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
+        wait_until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
     node.wait_reachable(2).await;
@@ -146,12 +147,12 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
     // Recovery is refused while node 0 is down, because it may still have the rows.
     assert!(node.replicator.recover().await.is_err(), "the third may have it");
-    cluster.start_with_skew(0, 0).await;
-    until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
+    cluster.start_node(0).await;
+    wait_until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
     for node in &cluster.nodes {
-        until("none is lost", async || node.replicator.lost_note().is_none()).await;
+        wait_until("none is lost", async || node.replicator.lost_note().is_none()).await;
         node.wait_reachable(3).await;
-        assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().value, Value::from("v"));
+        assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().value, Value::from("v"));
     }
 }
 
@@ -160,16 +161,16 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
 async fn writes_that_wait_for_a_locked_file_survive_journal_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
-    only.accepted("k", put("v")).await;
-    only.manager.sync_all().unwrap();
-    let theirs = rusqlite::Connection::open(only.manager.shard_path(&shard())).unwrap();
+    only.update_ok("k", put("v")).await;
+    only.store.sync_all().unwrap();
+    let theirs = rusqlite::Connection::open(only.store.shard_path(&shard())).unwrap();
     theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
-    only.accepted("k", put("w")).await;
-    outlive_segments(&only, &[dir.path()]).await;
+    only.update_ok("k", put("w")).await;
+    rotate_journal(&only, &[dir.path()]).await;
     // Closing fails, as the second write cannot reach the locked file. After the restart it must come from the journal.
     only.close().await.unwrap_err();
     drop(theirs);
     let only = Node::ready_alone(dir.path()).await;
-    only.has("k", "w").await;
+    only.wait_for_value("k", "w").await;
     only.stop().await;
 }

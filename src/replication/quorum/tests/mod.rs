@@ -1,14 +1,16 @@
-//! The harness for tests of complete drivers, and the basic tests of reads, writes, partitions and restarts.
+//! The harness for tests of complete drivers.
 //!
 //! A `Node` is a driver with a real journal and real shard files, on the in-memory network. A `Cluster` is several of them, by default the
 //! voters a, b and c at indexes 0, 1 and 2. There is no gossip: tests dial and cut connections explicitly. Most use one shard, `shard()`.
 //!
 //! Tests run on a paused clock (`paused.rs`). The few that ask for threads have real time and real syncs, and wait for events alone.
 
+mod basics;
 mod catch_up;
 mod changes;
 mod departures;
 mod expiry;
+mod founding;
 mod gains;
 mod heavy;
 mod latency;
@@ -36,18 +38,18 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::*;
-use crate::clock::{Now, OsClock};
+use crate::clock::{Clock, HybridClock, Now, OsClock};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS, Versions};
 use crate::disk::{Disk, OsDisk};
 use crate::memory::MemoryBounds;
-use crate::replication::journal::{Durability, JournalConfig};
+use crate::replication::journal::{Durability, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
-use crate::replication::register::{Entry, Lineage, Lsn, Record};
+use crate::replication::register::{Address, Entry, Lineage, LocalWrite, Lsn, Record};
 use crate::replication::wire::{self, Batch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
-use crate::store::{Frame, Shard, StoreConfig, StoredRow, feed};
-use crate::transport::Lane;
+use crate::store::{Frame, Shard, Store, StoreConfig, StoredRow, feed};
 use crate::transport::memory::{Fate, MemoryTransport, Network, NetworkModel};
+use crate::transport::{Call, Event, Lane, Transport};
 use crate::types::{Ballot, Key, Value};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -83,7 +85,7 @@ fn other_shard() -> ShardId {
 }
 
 /// The address of this key in the tests' usual shard.
-fn at(name: &str) -> Address {
+fn address_of(name: &str) -> Address {
     Address { shard: shard(), key: key(name) }
 }
 
@@ -108,20 +110,20 @@ fn empty_batch(epoch: u64, wall: i64) -> Batch {
 #[derive(Debug)]
 struct SettableClock {
     os: Arc<dyn Clock>,
-    off: AtomicI64,
+    skew_nanos: AtomicI64,
 }
 
 impl SettableClock {
     /// Sets the wall clock this many seconds ahead of the true time.
-    fn set_off(&self, seconds: i64) {
-        self.off.store(seconds * 1_000_000_000, Ordering::Relaxed);
+    fn set_skew_seconds(&self, seconds: i64) {
+        self.skew_nanos.store(seconds * 1_000_000_000, Ordering::Relaxed);
     }
 }
 
 impl Clock for SettableClock {
     fn now(&self) -> Now {
         let now = self.os.now();
-        Now { wall: now.wall + self.off.load(Ordering::Relaxed), ..now }
+        Now { wall: now.wall + self.skew_nanos.load(Ordering::Relaxed), ..now }
     }
 }
 
@@ -161,7 +163,7 @@ struct NodeOptions<'a> {
     /// How long it keeps a copy that nobody uses.
     unused_drop_after: Duration,
     /// How many seconds its wall clock is ahead.
-    seconds: i64,
+    skew_seconds: i64,
     /// The node's disk, for a test that stalls it.
     disk: Option<&'a Arc<dyn Disk>>,
     /// The protocol versions that it announces in the handshake.
@@ -176,7 +178,7 @@ impl Default for NodeOptions<'_> {
             factor: None,
             grace: GRACE,
             unused_drop_after: GRACE,
-            seconds: 0,
+            skew_seconds: 0,
             disk: None,
             versions: PROTOCOL_VERSIONS,
             memory: MemoryBounds::UNLIMITED,
@@ -185,8 +187,7 @@ impl Default for NodeOptions<'_> {
 }
 
 struct Node {
-    /// The node's store.
-    manager: Arc<Store>,
+    store: Arc<Store>,
     replicator: Arc<QuorumReplicator>,
     transport: Arc<MemoryTransport>,
     clock: Arc<SettableClock>,
@@ -204,7 +205,7 @@ impl Node {
 
     async fn ready_alone(dir: &Path) -> Self {
         let only = Self::start_alone(dir).await;
-        only.ready().await;
+        only.wait_ready().await;
         only
     }
 
@@ -220,16 +221,16 @@ impl Node {
         opts: NodeOptions<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let NodeOptions { voters, factor, grace, unused_drop_after, seconds, disk, versions, memory } = opts;
-        let clock = Arc::new(SettableClock { os: paused::clock(), off: AtomicI64::new(0) });
-        clock.set_off(seconds);
+        let NodeOptions { voters, factor, grace, unused_drop_after, skew_seconds, disk, versions, memory } = opts;
+        let clock = Arc::new(SettableClock { os: paused::clock(), skew_nanos: AtomicI64::new(0) });
+        clock.set_skew_seconds(skew_seconds);
         // Open the journal, with small segments so that tests see them rotate, and the store.
         let segment_bytes = 64 * 1024;
         let may_start_over = voters.len() > 1;
         let disk = disk.map_or_else(paused::disk, Arc::clone);
         let config = JournalConfig { segment_bytes, may_start_over, disk: disk.clone(), ..JournalConfig::at(dir) };
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
-        let manager =
+        let store =
             Store::without_evictor(StoreConfig { disk, ..StoreConfig::at(dir) }, clock.clone(), memory).unwrap();
         // The initial configuration counts only if none is stored on disk.
         let first = match voters {
@@ -237,7 +238,7 @@ impl Node {
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),
         };
         let first = if voters.is_empty() { first } else { first.with_replication_factor(factor).unwrap() };
-        let installed = Installed::read(&manager, &recovered, first).await.unwrap();
+        let installed = Installed::read(&store, &recovered, first).await.unwrap();
         // Join the in-memory network, and start the driver.
         let local =
             Local { versions, cluster: "test".to_owned(), node: node(name), membership: installed.membership.clone() };
@@ -260,7 +261,7 @@ impl Node {
         let foundations = Foundations {
             clock: clock.clone(),
             greeter: handshake,
-            manager: manager.clone(),
+            manager: store.clone(),
             transport: transport.clone(),
             events: events(inbox.events),
             calls: inbox.calls,
@@ -269,7 +270,7 @@ impl Node {
             installed,
         };
         let replicator = QuorumReplicator::start(config, foundations).await.unwrap();
-        Self { manager, replicator, transport, clock }
+        Self { store, replicator, transport, clock }
     }
 
     async fn stop(self) {
@@ -280,7 +281,7 @@ impl Node {
         self.replicator.close().await;
         self.transport.close().await;
         paused::wait_for_writer().await;
-        self.manager.close().await
+        self.store.close().await
     }
 
     fn dial<'a>(&self, others: impl IntoIterator<Item = &'a Self>) {
@@ -298,7 +299,7 @@ impl Node {
     }
 
     /// Runs an update through a quorum, and panics unless it is accepted.
-    async fn accepted(&self, name: &str, update: Update) -> Outcome {
+    async fn update_ok(&self, name: &str, update: Update) -> Outcome {
         match self.update(name, update.clone()).await {
             Decision::Accept(outcome) => outcome,
             other => panic!("{name}: {update:?} came to {other:?}"),
@@ -306,34 +307,41 @@ impl Node {
     }
 
     /// A local read. Fetches a copy of the shard first if the node has none.
-    async fn local(&self, name: &str) -> Option<Row> {
+    async fn read_local(&self, name: &str) -> Option<Row> {
         if !self.replicator.has_copy(&shard()) {
             self.replicator.fetch_copy(&shard()).await.unwrap();
         }
-        self.open().await.read(&key(name)).unwrap()
+        self.open_shard().await.read(&key(name)).unwrap()
     }
 
-    /// The key's committed row in this node's store, even a tombstone. Unlike `local`, it does not fetch a copy.
+    /// The key's committed row in this node's store, even a tombstone. Unlike `read_local`, it does not fetch a copy.
     async fn stored(&self, name: &str) -> Option<StoredRow> {
-        self.open().await.stored(&key(name)).unwrap()
+        self.open_shard().await.stored(&key(name)).unwrap()
     }
 
     /// Waits until a local read of the key returns this value.
-    async fn has(&self, name: &str, value: &str) {
+    async fn wait_for_value(&self, name: &str, value: &str) {
         let value = Value::from(value.as_bytes().to_vec());
-        until(&format!("{name} = {value:?}"), async || self.local(name).await.is_some_and(|row| row.value == value))
-            .await;
+        wait_until(&format!("{name} = {value:?}"), async || {
+            self.read_local(name).await.is_some_and(|row| row.value == value)
+        })
+        .await;
     }
 
     /// Waits for a matching status. `what` describes it if the wait times out.
-    async fn wait_for_status(&self, what: &str, is: impl Fn(&QuorumStatus) -> bool) {
+    async fn wait_for_status(&self, what: &str, condition: impl Fn(&QuorumStatus) -> bool) {
         let mut status = self.replicator.watch();
-        let seen = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is)).await;
+        let seen = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(condition)).await;
         assert!(matches!(seen, Ok(Ok(_))), "never {what}: {:?}", self.replicator.status());
     }
 
-    async fn ready(&self) {
+    async fn wait_ready(&self) {
         self.wait_for_status("ready", |status| status.ready().is_ok()).await;
+    }
+
+    /// Waits until the node is *fenced*: its disk has failed or lost data, and must not vote.
+    async fn wait_fenced(&self) {
+        self.wait_for_status("fenced", |status| status.barred.is_some()).await;
     }
 
     /// Waits until exactly this many voters are connected, counting this node.
@@ -342,14 +350,14 @@ impl Node {
     }
 
     /// Waits until the node has found the same rows on every peer.
-    async fn in_step(&self) {
-        self.wait_for_status("in step", is_in_step).await;
+    async fn wait_in_sync(&self) {
+        self.wait_for_status("in sync", is_in_sync).await;
     }
 
     /// Waits until the node has installed a matching configuration.
-    async fn wait_for_config(&self, is: impl Fn(&Membership) -> bool) -> Membership {
+    async fn wait_for_config(&self, condition: impl Fn(&Membership) -> bool) -> Membership {
         let mut membership = self.replicator.membership();
-        if let Ok(Ok(seen)) = tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(is)).await {
+        if let Ok(Ok(seen)) = tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(condition)).await {
             return seen.clone();
         }
         let (status, change) = (self.replicator.status(), self.replicator.change_status());
@@ -357,28 +365,28 @@ impl Node {
     }
 
     /// Waits for a configuration of this epoch or a later one in which no change is under way.
-    async fn has_changed_to(&self, epoch: u64) {
+    async fn wait_for_epoch(&self, epoch: u64) {
         self.wait_for_config(|membership| membership.epoch() >= epoch && !membership.is_joint()).await;
     }
 
     /// The tests' usual shard, `shard()`, in this node's store.
-    async fn open(&self) -> Arc<Shard> {
-        self.manager.get(&shard()).await.unwrap()
+    async fn open_shard(&self) -> Arc<Shard> {
+        self.store.get(&shard()).await.unwrap()
     }
 
     fn watch(&self, prefix: &str) -> feed::Watch {
-        self.manager.feed().watch(&shard(), vec![prefix.to_owned()], None, Arc::default()).unwrap()
+        self.store.feed().watch(&shard(), vec![prefix.to_owned()], None, Arc::default()).unwrap()
     }
 }
 
-fn is_in_step(status: &QuorumStatus) -> bool {
+fn is_in_sync(status: &QuorumStatus) -> bool {
     status.peers.iter().all(|peer| peer.in_step)
 }
 
 /// Polls until the condition holds.
-async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waited = tokio::time::timeout(TEST_TIMEOUT, async {
-        while !is().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
@@ -402,7 +410,7 @@ impl Cluster {
     }
 
     /// Starts a cluster whose messages take this long, so that a test can act between the phases of a round.
-    async fn start_with_latency(millis: u64) -> Self {
+    async fn start_with_latency_ms(millis: u64) -> Self {
         Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
 
@@ -424,7 +432,7 @@ impl Cluster {
     async fn connected(self) -> Self {
         self.dial();
         for node in &self.nodes {
-            node.ready().await;
+            node.wait_ready().await;
             // Two nodes are enough to be ready, but a connection must exist before a test cuts it.
             node.wait_reachable(self.nodes.len()).await;
         }
@@ -459,16 +467,16 @@ impl Cluster {
         self.opts.voters.iter().filter(|other| **other != name).for_each(|other| self.heal(name, other));
     }
 
-    async fn has_everywhere(&self, name: &str, value: &str) {
+    async fn wait_for_value_everywhere(&self, name: &str, value: &str) {
         for node in &self.nodes {
-            node.has(name, value).await;
+            node.wait_for_value(name, value).await;
         }
     }
 
     /// Writes the value on the first node, and waits until all nodes have it.
-    async fn written(&self, name: &str, value: &str) -> Row {
-        let row = self.nodes[0].accepted(name, put(value)).await.after.unwrap();
-        self.has_everywhere(name, value).await;
+    async fn put_everywhere(&self, name: &str, value: &str) -> Row {
+        let row = self.nodes[0].update_ok(name, put(value)).await.after.unwrap();
+        self.wait_for_value_everywhere(name, value).await;
         row
     }
 
@@ -486,7 +494,7 @@ impl Cluster {
     async fn restart_after(&mut self, n: usize, meanwhile: impl FnOnce(&Path)) {
         self.stop(n).await;
         meanwhile(self.dirs[n].path());
-        self.start_with_skew(n, 0).await;
+        self.start_node(n).await;
     }
 
     /// Stops all nodes, and starts them again with their clocks this many seconds ahead.
@@ -509,13 +517,18 @@ impl Cluster {
     /// Stops node `n`. An unconnected placeholder takes its index, so that the other nodes keep theirs.
     async fn stop(&mut self, n: usize) {
         let (placeholder, name) = (tempfile::tempdir().unwrap(), self.opts.voters[n]);
-        let spare = Node::start(&Network::new(), placeholder.path(), name, &[name]).await;
-        std::mem::replace(&mut self.nodes[n], spare).stop().await;
+        let stand_in = Node::start(&Network::new(), placeholder.path(), name, &[name]).await;
+        std::mem::replace(&mut self.nodes[n], stand_in).stop().await;
+    }
+
+    /// Starts the stopped node `n`.
+    async fn start_node(&mut self, n: usize) {
+        self.start_with_skew(n, 0).await;
     }
 
     /// Starts the stopped node `n` with its clock this many seconds ahead.
     async fn start_with_skew(&mut self, n: usize, seconds: i64) {
-        let opts = NodeOptions { seconds, ..self.opts };
+        let opts = NodeOptions { skew_seconds: seconds, ..self.opts };
         self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), opts.voters[n], opts).await;
         self.dial();
     }
@@ -525,212 +538,13 @@ fn put(value: &str) -> Update {
     Update::put(Value::from(value.as_bytes().to_vec()))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_here_is_read_there() {
-    let cluster = Cluster::start().await;
-    let written = cluster.nodes[0].accepted("k", put("v")).await.after.unwrap();
-    assert_eq!(cluster.nodes[0].local("k").await.as_ref(), Some(&written), "visible here when it is acknowledged");
-    let read = cluster.nodes[1].accepted("k", Update::read()).await;
-    assert_eq!((read.verdict, read.before.as_ref()), (Verdict::Unchanged, Some(&written)));
-    for node in &cluster.nodes {
-        node.has("k", "v").await;
-        assert_eq!(node.local("k").await, Some(written.clone()), "one version everywhere");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn increments_from_everywhere_count_once() {
-    const EACH: i64 = 100;
-    let cluster = Cluster::start().await;
-    let add = async |node: &Node| {
-        let mut unknown = 0;
-        for _ in 0..EACH {
-            match node.update("n", Update::always(Change::Add(1))).await {
-                Decision::Accept(_) => {}
-                Decision::Timeout => unknown += 1,
-                Decision::Reject(why) => panic!("{why}"),
-            }
-        }
-        unknown
-    };
-    let (a, b, c) = tokio::join!(add(&cluster.nodes[0]), add(&cluster.nodes[1]), add(&cluster.nodes[2]));
-    let read = cluster.nodes[0].accepted("n", Update::read()).await.before.unwrap();
-    let sum: i64 = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
-    let all = 3 * EACH;
-    assert!((all - (a + b + c)..=all).contains(&sum), "{sum} of {all}, {a}+{b}+{c} unknown");
-}
-
 /// Waits for clients that increment `n`. The counter must include all accepted increments, and otherwise only some with
 /// an unknown outcome. Returns the numbers of accepted and unknown ones.
-async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node) -> (usize, usize) {
+async fn assert_counted_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node) -> (usize, usize) {
     let (accepted, unknown) =
         clients.join_all().await.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    let read = reader.accepted("n", Update::read()).await.before.unwrap();
+    let read = reader.update_ok("n", Update::read()).await.before.unwrap();
     let sum: usize = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
     assert!((accepted..=accepted + unknown).contains(&sum), "{sum}, {accepted} accepted, {unknown} unknown");
     (accepted, unknown)
-}
-
-/// Many clients on every node write one key. Forwarded to the key's home, their updates queue and share rounds. Regression: with back-off
-/// alone, some lost so often that the lineage was too short to tell the outcome of their write.
-#[tokio::test(start_paused = true)]
-async fn a_contended_key_is_written_at_its_home() {
-    const CLIENTS: usize = 16;
-    const EACH: usize = 50;
-    let cluster = Arc::new(Cluster::start().await);
-    let mut clients = tokio::task::JoinSet::new();
-    for client in 0..3 * CLIENTS {
-        let cluster = cluster.clone();
-        clients.spawn(async move {
-            let (mut accepted, mut unknown) = (0, 0);
-            for _ in 0..EACH {
-                match cluster.nodes[client % 3].update("n", Update::always(Change::Add(1))).await {
-                    Decision::Accept(outcome) => {
-                        accepted += 1;
-                        // Forwarded or not: an acknowledged write is visible on the node that took it.
-                        let here = cluster.nodes[client % 3].local("n").await.unwrap();
-                        assert!(here.upd >= outcome.after.unwrap().upd);
-                    }
-                    Decision::Timeout => unknown += 1,
-                    Decision::Reject(why) => panic!("{why}"),
-                }
-            }
-            (accepted, unknown)
-        });
-    }
-    let (accepted, unknown) = count_once(clients, &cluster.nodes[0]).await;
-    let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
-    // Check that some update was in fact forwarded to the home.
-    until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn conditions_are_judged_on_what_is_chosen() {
-    let cluster = Cluster::start().await;
-    let first = cluster.nodes[0].accepted("k", put("1")).await.after.unwrap();
-    let swap = |upd| Update { condition: Condition::UpdIs(upd), change: Change::Put(Value::from("2")) };
-    let second = cluster.nodes[1].accepted("k", swap(first.upd)).await;
-    assert_eq!(second.verdict, Verdict::Written);
-    let third = cluster.nodes[2].accepted("k", swap(first.upd)).await;
-    assert_eq!((third.verdict, third.before), (Verdict::ConditionFailed, second.after));
-}
-
-#[tokio::test(start_paused = true)]
-async fn without_a_majority_a_write_is_rejected_at_once() {
-    let cluster = Cluster::start().await;
-    cluster.isolate(0);
-    let alone = &cluster.nodes[0];
-    alone.wait_reachable(1).await;
-    let decision = alone.update("k", put("lost")).await;
-    assert!(matches!(decision, Decision::Reject(Rejection::NoQuorum(_))), "{decision:?}");
-    assert!(alone.replicator.status().health().unwrap_err().contains("1 of 3"));
-    cluster.nodes[1].accepted("k", put("kept")).await;
-    cluster.rejoin(0);
-    alone.has("k", "kept").await;
-    alone.ready().await;
-    alone.accepted("k", put("again")).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_that_was_cut_off_fetches_the_writes_it_missed() {
-    let cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("deleted", put("v")).await;
-    cluster.isolate(2);
-    cluster.nodes[0].wait_reachable(2).await;
-    for n in 0..50 {
-        cluster.nodes[n % 2].accepted(&format!("k{n:02}"), put("v")).await;
-    }
-    cluster.nodes[0].accepted("deleted", Update::del()).await;
-    cluster.rejoin(2);
-    let late = &cluster.nodes[2];
-    late.in_step().await;
-    for n in 0..50 {
-        assert!(late.local(&format!("k{n:02}")).await.is_some(), "k{n:02} was missed");
-    }
-    assert_eq!(late.local("deleted").await, None);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_keeps_everything_and_rejoins() {
-    let mut cluster = Cluster::start().await;
-    for n in 0..20 {
-        cluster.nodes[1].accepted(&format!("k{n}"), put("v")).await;
-    }
-    cluster.restart(1).await;
-    cluster.nodes[1].ready().await;
-    for n in 0..20 {
-        cluster.nodes[1].has(&format!("k{n}"), "v").await;
-    }
-    cluster.nodes[1].accepted("k0", put("after")).await;
-    cluster.nodes[0].has("k0", "after").await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn old_journal_segments_are_removed_without_losing_rows() {
-    let mut cluster = Cluster::start().await;
-    // Segments of 64 KiB: this is several times as many as are kept.
-    let big = Update::put(Value::from(vec![b'x'; 32 * 1024]));
-    for n in 0..40 {
-        cluster.nodes[0].accepted(&format!("k{n}"), big.clone()).await;
-    }
-    let journal = cluster.dirs[0].path().join(crate::replication::journal::DIRECTORY);
-    let segments = || std::fs::read_dir(&journal).unwrap().count();
-    let node = &cluster.nodes[0];
-    // The 40 values alone fill at least 20 segments, so fewer than 15 files means that some were removed.
-    until("old segments are removed", async || {
-        node.accepted("tick", put("tock")).await;
-        segments() < 15
-    })
-    .await;
-    cluster.restart(0).await;
-    cluster.nodes[0].ready().await;
-    for n in 0..40 {
-        assert!(cluster.nodes[0].local(&format!("k{n}")).await.is_some(), "k{n} is lost");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn nonsense_from_a_peer_does_no_harm() {
-    let cluster = Cluster::start().await;
-    // Node b sends two bad messages to node a: bytes that do not decode, and a batch from an epoch (7) that does not exist.
-    let garbage = Bytes::from_static(b"\xc1 this is no batch");
-    cluster.nodes[1].transport.send(&node("a"), garbage).unwrap();
-    let batch = wire::encode(&empty_batch(7, 0)).unwrap();
-    cluster.nodes[1].transport.send(&node("a"), batch).unwrap();
-    cluster.nodes[1].accepted("k", put("v")).await;
-    cluster.nodes[0].has("k", "v").await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn sequence_numbers_rise_across_restarts() {
-    #[derive(Default)]
-    struct Seen(parking_lot::Mutex<Vec<u64>>);
-    impl Subscriber for Seen {
-        fn on_commit(&self, frame: &Frame) {
-            self.0.lock().push(frame.seq);
-        }
-    }
-    let mut cluster = Cluster::start().await;
-    let seen = Arc::new(Seen::default());
-    cluster.nodes[0].replicator.subscribe(seen.clone());
-    cluster.nodes[0].accepted("k", put("1")).await;
-    cluster.restart(0).await;
-    cluster.nodes[0].replicator.subscribe(seen.clone());
-    cluster.nodes[0].ready().await;
-    cluster.nodes[0].accepted("k", put("2")).await;
-    let seen = seen.0.lock();
-    assert!(seen.len() >= 2 && seen.is_sorted_by(|a, b| a < b), "{seen:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_node_alone_agrees_with_itself() {
-    let dir = tempfile::tempdir().unwrap();
-    let only = Node::ready_alone(dir.path()).await;
-    only.accepted("k", put("v")).await;
-    only.stop().await;
-    let again = Node::ready_alone(dir.path()).await;
-    again.has("k", "v").await;
-    again.replicator.close().await;
-    let late = again.update("k", put("late")).await;
-    assert!(matches!(late, Decision::Reject(Rejection::Busy(_))), "{late:?}");
 }

@@ -1,7 +1,7 @@
 //! Tests of local writes: they are kept without a quorum and across restarts, and later proposed or superseded.
 //!
 //! A *local write* is journalled and answered at once. It waits in its node's *outbox* until there is a quorum, and is then *drained*
-//! (chosen with the version that it already has) or *superseded* by a newer write. `node.local` reads as a client does, and sees such
+//! (chosen with the version that it already has) or *superseded* by a newer write. `node.read_local` reads as a client does, and sees such
 //! writes. `node.stored` sees only committed rows. `wait_for_status(label, condition)` uses the label only in its failure message.
 
 use std::ops::ControlFlow;
@@ -12,25 +12,25 @@ use crate::store::{Error, ListQuery};
 impl Node {
     /// Makes a local write, or a local deletion if `value` is `None`. Returns its version, or zero for a deletion.
     async fn own(&self, name: &str, value: Option<&str>) -> Result<Ballot, Error> {
-        let shard = self.manager.get(&shard()).await?;
+        let shard = self.store.get(&shard()).await?;
         let outcome = shard.write_local(&key(name), value.map_or_else(Update::del, put), None).await?;
         assert_eq!(outcome.verdict, Verdict::Written);
         Ok(outcome.after.map_or(Ballot::ZERO, |row| row.upd))
     }
 
     /// Writes through a quorum, and returns the version.
-    async fn written(&self, name: &str, value: &str) -> Ballot {
-        self.accepted(name, put(value)).await.after.unwrap().upd
+    async fn put_everywhere(&self, name: &str, value: &str) -> Ballot {
+        self.update_ok(name, put(value)).await.after.unwrap().upd
     }
 
     /// The value that a local read returns.
     async fn value(&self, name: &str) -> Option<Value> {
-        self.local(name).await.map(|row| row.value)
+        self.read_local(name).await.map(|row| row.value)
     }
 
     /// All keys and values, as a client's list returns them.
     async fn listed(&self) -> Vec<(String, Value)> {
-        let (open, mut rows) = (self.open().await, Vec::new());
+        let (open, mut rows) = (self.open_shard().await, Vec::new());
         let walked = open.walk(&ListQuery::prefix(""), |item| {
             rows.push((item.key.to_string(), item.value.unwrap()));
             ControlFlow::Continue(())
@@ -40,14 +40,14 @@ impl Node {
     }
 
     /// Waits until the outbox is empty.
-    async fn is_drained(&self) {
+    async fn wait_drained(&self) {
         self.wait_for_status("drained", |status| status.outbox.entries == 0).await;
     }
 }
 
 impl Cluster {
     /// Cuts the first node off, and waits until it has noticed that it reaches no peer.
-    async fn leave_alone(&self) {
+    async fn isolate_first(&self) {
         self.isolate(0);
         self.nodes[0].wait_reachable(1).await;
     }
@@ -56,7 +56,7 @@ impl Cluster {
     async fn all_show(&self, name: &str, value: Option<&str>) {
         let value = value.map(|value| Value::from(value.as_bytes().to_vec()));
         for node in &self.nodes {
-            until(&format!("{name} = {value:?}"), async || node.value(name).await == value).await;
+            wait_until(&format!("{name} = {value:?}"), async || node.value(name).await == value).await;
         }
     }
 }
@@ -64,24 +64,24 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].written("old", "1").await;
-    cluster.leave_alone().await;
+    cluster.nodes[0].put_everywhere("old", "1").await;
+    cluster.isolate_first().await;
     let upd = cluster.nodes[0].own("new", Some("mine")).await.unwrap();
     cluster.nodes[0].own("old", None).await.unwrap();
     let row = Some(Row { value: Value::from("mine"), upd });
-    assert_eq!((cluster.nodes[0].local("new").await, cluster.nodes[0].value("old").await), (row.clone(), None));
+    assert_eq!((cluster.nodes[0].read_local("new").await, cluster.nodes[0].value("old").await), (row.clone(), None));
     assert_eq!(cluster.nodes[0].listed().await, [("new".to_owned(), Value::from("mine"))]);
     assert_eq!(cluster.nodes[0].stored("new").await, None, "the protocol knows nothing of it");
 
     cluster.restart(0).await;
-    assert_eq!((cluster.nodes[0].local("new").await, cluster.nodes[0].value("old").await), (row, None));
+    assert_eq!((cluster.nodes[0].read_local("new").await, cluster.nodes[0].value("old").await), (row, None));
     let later = cluster.nodes[0].own("new", Some("later")).await.unwrap();
     assert!(later > upd);
     // The outbox has one entry per key: the second write of `new` has replaced the first.
     cluster.nodes[0].wait_for_status("two keys", |status| status.outbox.entries == 2).await;
 
     cluster.rejoin(0);
-    cluster.nodes[0].is_drained().await;
+    cluster.nodes[0].wait_drained().await;
     cluster.all_show("new", Some("later")).await;
     cluster.all_show("old", None).await;
     for node in &cluster.nodes {
@@ -92,7 +92,7 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     let mut cluster = Cluster::start().await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     cluster.nodes[0].own("small", Some("stays")).await.unwrap();
     let directory = cluster.dirs[0].path().join(crate::replication::journal::DIRECTORY);
     let segments = || {
@@ -102,7 +102,7 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     let first = segments().into_iter().min().unwrap();
     // Write values of 8,000 bytes until the journal has dropped its first segment. About eight of them fill a segment.
     let mut written = 0;
-    until("the first segment is given up", async || {
+    wait_until("the first segment is given up", async || {
         written += 1;
         cluster.nodes[0].own("big", Some(&format!("{written:08000}"))).await.unwrap();
         !segments().contains(&first)
@@ -116,18 +116,18 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
 #[tokio::test(start_paused = true)]
 async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     let cluster = Cluster::start().await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     let [alone, other, _] = cluster.nodes.as_slice() else { panic!() };
     for name in ["overtaken", "gone"] {
         alone.own(name, Some("older")).await.unwrap();
-        other.written(name, "newer").await;
+        other.put_everywhere(name, "newer").await;
     }
-    other.accepted("gone", Update::del()).await;
-    other.written("wins", "older").await;
+    other.update_ok("gone", Update::del()).await;
+    other.put_everywhere("wins", "older").await;
     alone.own("wins", Some("newer")).await.unwrap();
     assert_eq!(alone.value("overtaken").await, Some(Value::from("older")));
     cluster.rejoin(0);
-    alone.is_drained().await;
+    alone.wait_drained().await;
     cluster.all_show("overtaken", Some("newer")).await;
     cluster.all_show("gone", None).await;
     cluster.all_show("wins", Some("newer")).await;
@@ -141,12 +141,12 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
 #[tokio::test(start_paused = true)]
 async fn a_local_deletion_is_remembered_against_older_local_writes() {
     let cluster = Cluster::start().await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     cluster.nodes[0].own("k", Some("older")).await.unwrap();
     cluster.nodes[1].own("k", None).await.unwrap();
-    cluster.nodes[1].is_drained().await;
+    cluster.nodes[1].wait_drained().await;
     cluster.rejoin(0);
-    cluster.nodes[0].is_drained().await;
+    cluster.nodes[0].wait_drained().await;
     cluster.all_show("k", None).await;
 }
 
@@ -157,21 +157,21 @@ async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
     let node = &cluster.nodes[0];
     for round in 0..50 {
-        let first = node.written("k", "granted").await;
+        let first = node.put_everywhere("k", "granted").await;
         let own = node.own("k", Some("own")).await.unwrap();
-        let after = node.written("k", "after").await;
+        let after = node.put_everywhere("k", "after").await;
         assert!(first < own && own < after, "round {round}: {first} {own} {after}");
         assert_eq!(node.value("k").await, Some(Value::from("after")));
-        assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().upd, after);
+        assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().upd, after);
     }
-    node.is_drained().await;
+    node.wait_drained().await;
     cluster.all_show("k", Some("after")).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     let cluster = Cluster::start().await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     let alone = &cluster.nodes[0];
     for n in 0..OUTBOX.entries_max {
         alone.own(&format!("k{n}"), Some("v")).await.unwrap();
@@ -179,10 +179,10 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     let refused = alone.own("one-more", Some("v")).await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
     alone.own("k7", Some("again")).await.unwrap();
-    // The status is up to a tick old. Wait until it shows the full outbox, or `is_drained` could see the empty one from before.
+    // The status is up to a tick old. Wait until it shows the full outbox, or `wait_drained` could see the empty one from before.
     alone.wait_for_status("full", |status| status.outbox.entries == OUTBOX.entries_max).await;
     cluster.rejoin(0);
-    alone.is_drained().await;
+    alone.wait_drained().await;
     alone.own("one-more", Some("v")).await.unwrap();
     cluster.all_show("k7", Some("again")).await;
     cluster.all_show("one-more", Some("v")).await;
@@ -191,30 +191,30 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
 #[tokio::test(start_paused = true)]
 async fn a_watcher_is_told_of_a_local_write_once() {
     let cluster = Cluster::start().await;
-    cluster.nodes[0].written("k", "before").await;
+    cluster.nodes[0].put_everywhere("k", "before").await;
     cluster.all_show("k", Some("before")).await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     let (here, there) = (cluster.nodes[0].watch(""), cluster.nodes[2].watch(""));
     // Waits for a watch's next events, and returns their values.
-    let told = async |watch: &feed::Watch| {
+    let next_values = async |watch: &feed::Watch| {
         tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
         let events = watch.take(10, 1 << 20).unwrap().events;
         events.iter().map(|event| event.op.value().cloned().unwrap()).collect::<Vec<_>>()
     };
     cluster.nodes[0].own("k", Some("own")).await.unwrap();
-    assert_eq!(told(&here).await, [Value::from("own")]);
+    assert_eq!(next_values(&here).await, [Value::from("own")]);
     cluster.rejoin(0);
-    cluster.nodes[0].is_drained().await;
-    assert_eq!(told(&there).await, [Value::from("own")]);
+    cluster.nodes[0].wait_drained().await;
+    assert_eq!(next_values(&there).await, [Value::from("own")]);
     // The local write has been committed meanwhile. Its own node's watcher must not get a second event for that.
-    cluster.nodes[0].written("k", "after").await;
-    assert_eq!(told(&here).await, [Value::from("after")], "not the first one again");
+    cluster.nodes[0].put_everywhere("k", "after").await;
+    assert_eq!(next_values(&here).await, [Value::from("after")], "not the first one again");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     let cluster = Cluster::start().await;
-    cluster.leave_alone().await;
+    cluster.isolate_first().await;
     let leaving = &cluster.nodes[0];
     for n in 0..50 {
         leaving.own(&format!("k{n}"), Some("v")).await.unwrap();
@@ -237,22 +237,22 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;
-    // Put a local write whose version is an hour ahead into node 0's journal. Fence its disk (`bar`), so that it takes a new disk ID.
+    // Put a local write whose version is an hour ahead into node 0's journal. Fence its disk (`fence`), so that it takes a new disk ID.
     let upd = Ballot(now() + 3_600_000_000_000);
     let own = LocalWrite { upd, op: Op::Put(Value::from("own")) };
     cluster
         .restart_after(0, |dir| {
             let mut journal = journal_at(dir);
-            journal.append(&[Entry::Local(at("k"), own)], Lsn(1)).unwrap();
-            journal.header_mut().bar("it starts over as another disk").unwrap();
+            journal.append(&[Entry::Local(address_of("k"), own)], Lsn(1)).unwrap();
+            journal.header_mut().fence("it starts over as another disk").unwrap();
         })
         .await;
     // The node reaches all voters, and still keeps the write in its outbox.
     cluster.nodes[0].wait_for_status("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
     // Quorum writes must stay readable. Two are made, because with the bug the local write would have replaced the first by then.
     for value in ["1", "2"] {
-        let written = cluster.nodes[1].written("k", value).await;
-        let read = cluster.nodes[2].accepted("k", Update::read()).await.after.unwrap();
+        let written = cluster.nodes[1].put_everywhere("k", value).await;
+        let read = cluster.nodes[2].update_ok("k", Update::read()).await.after.unwrap();
         assert_eq!((read.upd, read.value), (written, Value::from(value)));
     }
     assert_eq!(cluster.nodes[0].value("k").await, Some(Value::from("own")));

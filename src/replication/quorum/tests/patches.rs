@@ -41,17 +41,18 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
         let ended = nodes[0].transact(Transaction { then, ..Transaction::default() }, TEST_TIMEOUT).await;
         assert!(matches!(ended, Decision::Accept(_)), "{ended:?}");
     } else {
-        nodes[0].accepted("k", Update { change: then[0].1.clone(), ..put("") }).await;
+        nodes[0].update_ok("k", Update { change: then[0].1.clone(), ..put("") }).await;
     }
     for node in nodes {
         for (name, value) in rows {
-            until("it is there", async || node.local(name).await.is_some_and(|row| row.value == *value)).await;
+            wait_until("it is there", async || node.read_local(name).await.is_some_and(|row| row.value == *value))
+                .await;
         }
     }
 }
 
 /// The bytes sent for a series of small changes, divided by the full size of the values written. The nodes speak these protocol `versions`.
-async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
+async fn amplification(versions: Versions, is_bundle: bool) -> f64 {
     let meter = Arc::<ByteMeter>::default();
     let opts = NodeOptions { versions, ..NodeOptions::default() };
     let cluster = Cluster::start_unconnected(Network::under(meter.clone()), opts).await.connected().await;
@@ -68,10 +69,10 @@ async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
 #[tokio::test(start_paused = true)]
 async fn current_peers_get_patches_and_older_ones_full_values() {
     for is_bundle in [false, true] {
-        let times = times_sent(PROTOCOL_VERSIONS, is_bundle).await;
+        let times = amplification(PROTOCOL_VERSIONS, is_bundle).await;
         assert!(times < 0.5, "{times} in a bundle: {is_bundle}");
         // Patches came with version 7. Without them, each of the two peers gets the full value.
-        assert!(times_sent(Versions { min: 1, max: 6 }, is_bundle).await >= 2.0);
+        assert!(amplification(Versions { min: 1, max: 6 }, is_bundle).await >= 2.0);
     }
 }
 
@@ -85,7 +86,7 @@ async fn a_peer_with_another_base_gets_the_whole_value() {
     // Give both nodes a row of the same, arbitrary version, with bytes from different seeds.
     let upd = Ballot(1 << 12);
     for (node, seed) in cluster.nodes.iter().zip([1, 9]) {
-        node.manager.on_commit(&frame("k", Op::Put(value(seed, 0)), upd));
+        node.store.on_commit(&frame("k", Op::Put(value(seed, 0)), upd));
     }
     write(&cluster.nodes, 1, false).await;
 }

@@ -3,9 +3,9 @@
 //! Most tests run five voters with a factor of three, and use one shard, `shard()`. Its three *replicas* vote on it. The two other nodes
 //! have no file for it until their application uses it. Then they fetch a *copy*, follow its changes, and drop it once it goes unused.
 //!
-//! Helpers from `mod.rs`: `accepted` runs an update through a quorum. `local` is a local read, which fetches a copy if needed and counts as
-//! a use; `has` repeats it until it returns a value. `stored` reads the node's store without fetching. `wait_reachable(n)` waits until the
-//! node is connected to `n` voters, counting itself. `until(label, condition)` polls.
+//! Helpers from `mod.rs`: `update_ok` runs an update through a quorum. `read_local` is a local read, which fetches a copy if needed and
+//! counts as a use; `wait_for_value` repeats it until it returns a value. `stored` reads the node's store without fetching.
+//! `wait_reachable(n)` waits until the node is connected to `n` voters, counting itself. `wait_until(label, condition)` polls.
 
 use super::*;
 
@@ -65,7 +65,7 @@ impl Cluster {
 impl Node {
     /// Whether the test shard's file exists on this node.
     fn holds_file(&self) -> bool {
-        self.manager.exists(&shard())
+        self.store.exists(&shard())
     }
 }
 
@@ -74,24 +74,28 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     assert_eq!((replicas.len(), others.len()), (3, 2));
-    cluster.nodes[replicas[0]].accepted("k", put("v")).await;
+    cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     for n in &replicas {
-        cluster.nodes[*n].has("k", "v").await;
+        cluster.nodes[*n].wait_for_value("k", "v").await;
     }
     let [first, second] = others[..] else { panic!("{others:?}") };
     assert!(!cluster.nodes[first].holds_file() && !cluster.nodes[second].holds_file());
     // A quorum read needs no copy. The first local read fetches one, and the node follows the shard from then on.
-    let read = cluster.nodes[first].accepted("k", Update::read()).await;
+    let read = cluster.nodes[first].update_ok("k", Update::read()).await;
     assert_eq!(read.before.unwrap().value, Value::from("v"));
-    assert_eq!(cluster.nodes[first].local("k").await.unwrap().value, Value::from("v"), "all of it is there at once");
-    cluster.nodes[replicas[1]].accepted("k", put("w")).await;
-    cluster.nodes[first].has("k", "w").await;
+    assert_eq!(
+        cluster.nodes[first].read_local("k").await.unwrap().value,
+        Value::from("v"),
+        "all of it is there at once"
+    );
+    cluster.nodes[replicas[1]].update_ok("k", put("w")).await;
+    cluster.nodes[first].wait_for_value("k", "w").await;
     assert!(!cluster.nodes[second].holds_file());
     // A node that writes without being a replica sees its own write.
-    cluster.nodes[second].accepted("l", put("x")).await;
-    assert_eq!(cluster.nodes[second].local("l").await.unwrap().value, Value::from("x"));
-    assert_eq!(cluster.nodes[second].local("k").await.unwrap().value, Value::from("w"));
-    cluster.nodes[first].has("l", "x").await;
+    cluster.nodes[second].update_ok("l", put("x")).await;
+    assert_eq!(cluster.nodes[second].read_local("l").await.unwrap().value, Value::from("x"));
+    assert_eq!(cluster.nodes[second].read_local("k").await.unwrap().value, Value::from("w"));
+    cluster.nodes[first].wait_for_value("l", "x").await;
 }
 
 /// Regression: a copy was fetched from a single replica, so a write that only the two others had was read as absent.
@@ -121,12 +125,12 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let writer = &cluster.nodes[others[0]];
-    writer.accepted("k", put("v")).await;
+    writer.update_ok("k", put("v")).await;
     // Cut off one replica and the other non-replica. Two replicas are left, so the write succeeds.
     for away in [replicas[0], others[1]] {
         cluster.isolate(away);
     }
-    writer.accepted("k", put("w")).await;
+    writer.update_ok("k", put("w")).await;
     // Cut off a second replica, and bring the non-replica back. The writer then reaches three of five voters, but only one replica.
     cluster.isolate(replicas[1]);
     writer.wait_reachable(2).await;
@@ -144,7 +148,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
         cluster.rejoin(*away);
     }
     for n in replicas {
-        cluster.nodes[n].has("k", "w").await;
+        cluster.nodes[n].wait_for_value("k", "w").await;
     }
 }
 
@@ -153,7 +157,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     for n in 0..200 {
-        cluster.nodes[replicas[0]].accepted(&format!("k{n}"), put("v")).await;
+        cluster.nodes[replicas[0]].update_ok(&format!("k{n}"), put("v")).await;
     }
     // Pin the shard to the two non-replicas. The factor stays three, so two of the former replicas lose the shard.
     let to = others.iter().map(|n| node(FIVE[*n])).collect();
@@ -165,20 +169,21 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     assert_eq!(left.len(), 2);
     for n in &after {
         let node = &cluster.nodes[*n];
-        until("moved here", async || node.stored("k199").await.is_some() && node.stored("k0").await.is_some()).await;
+        wait_until("moved here", async || node.stored("k199").await.is_some() && node.stored("k0").await.is_some())
+            .await;
     }
     for n in &left {
         let node = &cluster.nodes[*n];
         // A former replica drops its file, unless it is the node that wrote the keys: that one still uses the shard.
         if *n != replicas[0] {
-            until("given up", async || !node.holds_file()).await;
+            wait_until("given up", async || !node.holds_file()).await;
         }
         // Whether it kept its copy or has to fetch one again, a local read finds the value.
-        assert_eq!(node.local("k7").await.unwrap().value, Value::from("v"), "and fetched again where it is used");
+        assert_eq!(node.read_local("k7").await.unwrap().value, Value::from("v"), "and fetched again where it is used");
     }
-    cluster.nodes[left[0]].accepted("late", put("w")).await;
+    cluster.nodes[left[0]].update_ok("late", put("w")).await;
     for n in after {
-        cluster.nodes[n].has("late", "w").await;
+        cluster.nodes[n].wait_for_value("late", "w").await;
     }
 }
 
@@ -186,21 +191,21 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
 async fn the_factor_changes_and_nothing_is_lost() {
     let cluster = Cluster::start_five(Network::new(), NodeOptions { factor: None, ..opts() }).await;
     for n in 0..100 {
-        cluster.nodes[n % 5].accepted(&format!("k{n}"), put("v")).await;
+        cluster.nodes[n % 5].update_ok(&format!("k{n}"), put("v")).await;
     }
     // `None` means that all voters replicate every shard.
     for factor in [Some(3), Some(1), None] {
         cluster.nodes[2].replicator.change(VoterChange::Factor(factor)).await.unwrap();
         cluster.wait_for_all_configs(|now| now.placement().replication_factor == factor).await;
         let name = format!("with {factor:?}");
-        cluster.nodes[1].accepted(&name, put("w")).await;
+        cluster.nodes[1].update_ok(&name, put("w")).await;
         for node in &cluster.nodes {
-            assert_eq!(node.accepted(&name, Update::read()).await.before.unwrap().value, Value::from("w"));
+            assert_eq!(node.update_ok(&name, Update::read()).await.before.unwrap().value, Value::from("w"));
         }
     }
     for node in &cluster.nodes {
         for n in 0..100 {
-            node.has(&format!("k{n}"), "v").await;
+            node.wait_for_value(&format!("k{n}"), "v").await;
         }
     }
 }
@@ -211,14 +216,14 @@ async fn a_copy_that_missed_commits_is_repaired() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
     let follower = &cluster.nodes[others[0]];
-    cluster.nodes[replicas[0]].accepted("k", put("v")).await;
-    follower.has("k", "v").await;
+    cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
+    follower.wait_for_value("k", "v").await;
     cluster.isolate(others[0]);
     follower.wait_reachable(1).await;
-    cluster.nodes[replicas[0]].accepted("k", put("w")).await;
-    assert_eq!(follower.local("k").await.unwrap().value, Value::from("v"), "its copy is read all the same");
+    cluster.nodes[replicas[0]].update_ok("k", put("w")).await;
+    assert_eq!(follower.read_local("k").await.unwrap().value, Value::from("v"), "its copy is read all the same");
     cluster.rejoin(others[0]);
-    follower.has("k", "w").await;
+    follower.wait_for_value("k", "w").await;
     cluster.all_in_sync().await;
 }
 
@@ -228,13 +233,13 @@ async fn a_copy_that_nobody_uses_is_given_up() {
     let cluster =
         Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
     let (replicas, others) = cluster.split();
-    cluster.nodes[replicas[0]].accepted("k", put("v")).await;
+    cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
-    follower.has("k", "v").await;
+    follower.wait_for_value("k", "v").await;
     assert!(follower.holds_file());
-    until("given up", async || !follower.holds_file()).await;
-    cluster.nodes[replicas[0]].accepted("k", put("w")).await;
-    follower.has("k", "w").await;
+    wait_until("given up", async || !follower.holds_file()).await;
+    cluster.nodes[replicas[0]].update_ok("k", put("w")).await;
+    follower.wait_for_value("k", "w").await;
 }
 
 /// Regression: a copy that was marked as unused, but not yet dropped, missed writes, and was then read without fetching them.
@@ -242,18 +247,18 @@ async fn a_copy_that_nobody_uses_is_given_up() {
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
     let (replicas, others) = cluster.split();
-    cluster.nodes[replicas[0]].accepted("k", put("v")).await;
+    cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
-    follower.has("k", "v").await;
+    follower.wait_for_value("k", "v").await;
     let copies = &follower.replicator.copies;
     // Run the periodic check for unused copies by hand; the closure says that no shard is watched. The first run only clears the flag of
     // the recent use, and the second marks the copy as unused.
-    (0..2).for_each(|_| copies.let_unused_go(|_| false));
+    (0..2).for_each(|_| copies.release_unused(|_| false));
     assert!(!copies.is_used(&shard()));
     for n in 0..20 {
-        cluster.nodes[replicas[0]].accepted("k", put(&n.to_string())).await;
+        cluster.nodes[replicas[0]].update_ok("k", put(&n.to_string())).await;
     }
-    assert_eq!(follower.local("k").await.unwrap().value, Value::from("19"));
+    assert_eq!(follower.read_local("k").await.unwrap().value, Value::from("19"));
 }
 
 /// An open watch keeps a copy in use. Regression: a watch that outlasted the timeout for unused copies got no more events once the peers
@@ -263,15 +268,15 @@ async fn to_watch_a_shard_is_to_use_it() {
     let cluster =
         Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
     let (replicas, others) = cluster.split();
-    cluster.nodes[replicas[0]].accepted("k", put("v")).await;
+    cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
     let watch = follower.watch("");
-    until("fetched", async || follower.stored("k").await.is_some()).await;
+    wait_until("fetched", async || follower.stored("k").await.is_some()).await;
     // Three times as long as an unused copy is kept.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(follower.replicator.copies.is_used(&shard()) && follower.holds_file());
-    cluster.nodes[replicas[0]].accepted("later", put("w")).await;
-    until("told", async || follower.stored("later").await.is_some()).await;
+    cluster.nodes[replicas[0]].update_ok("later", put("w")).await;
+    wait_until("told", async || follower.stored("later").await.is_some()).await;
     drop(watch);
-    until("given up", async || !follower.holds_file()).await;
+    wait_until("given up", async || !follower.holds_file()).await;
 }

@@ -20,30 +20,30 @@ impl Cluster {
 
 impl Node {
     /// Waits until this node is at `LEVEL`.
-    async fn is_raised(&self) {
-        until("the level is raised", async || self.replicator.protocol_level() == LEVEL).await;
+    async fn wait_until_raised(&self) {
+        wait_until("the level is raised", async || self.replicator.protocol_level() == LEVEL).await;
     }
 
     /// Asserts that raising the level is refused, with a reason that starts with `obstacle`.
-    async fn is_held_back_by(&self, obstacle: &str) {
+    async fn assert_raise_refused(&self, obstacle: &str) {
         let refused = self.replicator.raise_protocol(LEVEL).await;
         assert!(matches!(&refused, Err(Rejection::Refused(why)) if why.starts_with(obstacle)), "{refused:?}");
         assert_eq!(self.replicator.protocol_level(), ProtocolLevel::BASE);
     }
 
     /// Waits until this node reports the peer as connected if `live`, and as disconnected otherwise.
-    async fn sees(&self, name: &str, live: bool) {
-        let is_so = |peer: &PeerStatus| peer.node == node(name) && peer.live == live;
-        self.wait_for_status(name, |status| status.peers.iter().any(is_so)).await;
+    async fn wait_for_peer(&self, name: &str, live: bool) {
+        let condition = |peer: &PeerStatus| peer.node == node(name) && peer.live == live;
+        self.wait_for_status(name, |status| status.peers.iter().any(condition)).await;
     }
 
     /// Waits until this older node has recorded a refused connection whose reason names level 4.
-    async fn refuses_for_the_level(&self) {
+    async fn wait_until_refused(&self) {
         let has_refused = async || {
             let mut reasons = self.transport.refusals().into_iter().map(|refusal| refusal.reason);
             reasons.any(|why| why.contains("protocol level 4") || why.contains("versions 4 to"))
         };
-        until("the older node is refused", has_refused).await;
+        wait_until("the older node is refused", has_refused).await;
     }
 }
 
@@ -55,14 +55,14 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
     cluster.restart(1).await;
     // The observer d has never met the stopped voter c. Only a and b, which have restarted, can tell it c's version.
     let d = cluster.join("d", &NAMES).await;
-    cluster.nodes[d].ready().await;
+    cluster.nodes[d].wait_ready().await;
     // The level does not rise by itself.
     assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
     cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
     // Start c again, with a correct clock. All nodes learn the level, and raising it has begun no new epoch.
-    cluster.start_with_skew(2, 0).await;
+    cluster.start_node(2).await;
     for node in &cluster.nodes {
-        node.is_raised().await;
+        node.wait_until_raised().await;
         assert_eq!(node.replicator.membership().borrow().epoch(), 1);
     }
 }
@@ -71,18 +71,18 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
 async fn an_older_observer_holds_the_level_back_while_it_is_connected_and_is_refused_then() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
-    a.sees("d", true).await;
-    a.is_held_back_by("d speaks version 3;").await;
+    a.wait_for_peer("d", true).await;
+    a.assert_raise_refused("d speaks version 3;").await;
     // A transaction of 129 keys needs the higher level, so it is refused.
     let reads = |count: usize| Transaction::read((0..count).map(|n| key(&n.to_string())));
     assert!(matches!(a.transact(reads(128), TEST_TIMEOUT).await, Decision::Accept(_)));
     assert!(matches!(a.transact(reads(129), TEST_TIMEOUT).await, Decision::Reject(Rejection::Refused(_))));
     // Once the observer has stopped, the level can be raised. When it returns, it is refused.
-    older.ready().await;
+    older.wait_ready().await;
     older.stop().await;
-    a.sees("d", false).await;
+    a.wait_for_peer("d", false).await;
     a.replicator.raise_protocol(LEVEL).await.unwrap();
-    cluster.start_older(dir.path(), "d").await.refuses_for_the_level().await;
+    cluster.start_older(dir.path(), "d").await.wait_until_refused().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -91,25 +91,25 @@ async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
     // c is rolled back to version 3 while it is cut off from a, so only b sees that. a must refuse the raise all the same.
     cluster.cut("a", "c");
     cluster.stop(2).await;
-    cluster.nodes[0].sees("c", false).await;
-    cluster.nodes[1].sees("c", false).await;
+    cluster.nodes[0].wait_for_peer("c", false).await;
+    cluster.nodes[1].wait_for_peer("c", false).await;
     let _older = cluster.start_older(cluster.dirs[2].path(), "c").await;
-    cluster.nodes[1].sees("c", true).await;
-    cluster.nodes[0].is_held_back_by("c speaks version 3;").await;
+    cluster.nodes[1].wait_for_peer("c", true).await;
+    cluster.nodes[0].assert_raise_refused("c speaks version 3;").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_older_node_that_connected_just_before_the_raise_is_disconnected() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
-    a.sees("d", true).await;
+    a.wait_for_peer("d", true).await;
     // Write the raised level straight into the configuration, as a node would that had checked the versions before d connected.
     let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
     let proposal =
         Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(TEST_TIMEOUT) };
     assert!(matches!(a.replicator.propose(proposal).await, Decision::Accept(_)));
-    a.sees("d", false).await;
-    until("its next hello is refused", async || !older.transport.refusals().is_empty()).await;
+    a.wait_for_peer("d", false).await;
+    wait_until("its next hello is refused", async || !older.transport.refusals().is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,5 +124,5 @@ async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its
     assert!(!lone.replicator.membership().borrow().is_written());
     let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
     peer.dial([&lone]);
-    peer.is_raised().await;
+    peer.wait_until_raised().await;
 }

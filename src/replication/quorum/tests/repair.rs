@@ -1,8 +1,8 @@
 //! Tests of repairing rows that a node missed while it was connected. Nodes notice them because their *roots*, one hash over
 //! all rows, differ. "In step" means that a comparison found the same rows on both.
 //!
-//! `manager` is a node's store. Calling its `on_commit` directly gives a row to that node alone, without a Paxos round. The string passed
-//! to `until` only labels the wait if it times out.
+//! Calling `on_commit` on a node's store directly gives a row to that node alone, without a Paxos round. The string passed
+//! to `wait_until` only labels the wait if it times out.
 
 use super::*;
 use crate::replication::wire::{Answer, Request};
@@ -12,27 +12,28 @@ use crate::transport::CALL_ANSWERS_MAX;
 impl Node {
     /// Writes all committed frames to the shard files, and returns the node's root.
     pub(super) fn root(&self) -> Option<Root> {
-        self.manager.sync_all().unwrap();
-        self.manager.root()
+        self.store.sync_all().unwrap();
+        self.store.root()
     }
 }
 
 impl Cluster {
     /// Gives each node the roots of all nodes, as gossip does about once a second.
-    pub(super) fn look(&self) {
+    pub(super) fn exchange_digests(&self) {
         let roots: Vec<_> = self.nodes.iter().zip(NAMES).map(|(each, name)| (node(name), each.root())).collect();
         for (each, (name, root)) in self.nodes.iter().zip(&roots) {
-            each.replicator.look(*root, roots.iter().filter(|(other, _)| other != name).cloned().collect());
+            each.replicator
+                .compare_root_digests(*root, roots.iter().filter(|(other, _)| other != name).cloned().collect());
         }
     }
 
     pub(super) async fn roots_agree(&self) {
-        until("all agree", async || self.nodes.iter().all(|node| node.root() == self.nodes[0].root())).await;
+        wait_until("all agree", async || self.nodes.iter().all(|node| node.root() == self.nodes[0].root())).await;
     }
 
     pub(super) async fn all_in_sync(&self) {
         for node in &self.nodes {
-            node.in_step().await;
+            node.wait_in_sync().await;
         }
     }
 }
@@ -41,25 +42,25 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_missed_commit_is_found_by_comparing_root_digests() {
     let cluster = Cluster::start().await;
-    cluster.written("k", "old").await;
+    cluster.put_everywhere("k", "old").await;
     cluster.all_in_sync().await;
     // Simulate a write and a deletion that were chosen, but whose commits the third node missed.
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     for node in &cluster.nodes[..2] {
-        node.manager.on_commit(&frame("k", Op::Put("new".into()), upd));
-        node.manager.on_commit(&frame("gone", Op::Del, upd));
+        node.store.on_commit(&frame("k", Op::Put("new".into()), upd));
+        node.store.on_commit(&frame("gone", Op::Del, upd));
     }
     // The differing roots make the third node fetch the rows.
-    until("its copy is brought up to date", async || {
-        cluster.look();
-        cluster.nodes[2].local("k").await.is_some_and(|row| row.value == Value::from("new"))
+    wait_until("its copy is brought up to date", async || {
+        cluster.exchange_digests();
+        cluster.nodes[2].read_local("k").await.is_some_and(|row| row.value == Value::from("new"))
     })
     .await;
     cluster.roots_agree().await;
     // Every node ends up reporting all its peers as in step.
-    until("and know it", async || {
-        cluster.look();
-        cluster.nodes.iter().all(|node| is_in_step(&node.replicator.status()))
+    wait_until("and know it", async || {
+        cluster.exchange_digests();
+        cluster.nodes.iter().all(|node| is_in_sync(&node.replicator.status()))
     })
     .await;
 }
@@ -70,26 +71,26 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
     cluster.all_in_sync().await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
-    cluster.nodes[0].manager.on_commit(&frame("k", Op::Put(Value::from("here alone")), upd));
+    cluster.nodes[0].store.on_commit(&frame("k", Op::Put(Value::from("here alone")), upd));
     // Only this node checks the roots, so only it compares.
     let first = &cluster.nodes[0];
     let root = cluster.nodes[1].root();
     let theirs: Vec<_> = ["b", "c"].map(|name| (node(name), root)).into();
     // The first node finds that both peers lack its row, and reports them as not in step.
-    until("it is found out", async || {
-        first.replicator.look(first.root(), theirs.clone());
+    wait_until("it is found out", async || {
+        first.replicator.compare_root_digests(first.root(), theirs.clone());
         first.replicator.status().peers.iter().all(|peer| !peer.in_step)
     })
     .await;
     // It stays ready, because it lacks nothing itself.
     assert!(first.replicator.status().ready().is_ok(), "it has what they have");
     // Once the peers check the roots too, they fetch the row.
-    until("they have it, and are in step", async || {
-        cluster.look();
-        is_in_step(&first.replicator.status())
+    wait_until("they have it, and are in step", async || {
+        cluster.exchange_digests();
+        is_in_sync(&first.replicator.status())
     })
     .await;
-    cluster.has_everywhere("k", "here alone").await;
+    cluster.wait_for_value_everywhere("k", "here alone").await;
 }
 
 /// A *listing* is a call for a shard's keys and versions (`Request::Pairs`), and a peer fetches rows while it is still reading one.
@@ -101,9 +102,9 @@ async fn rows_are_served_while_listings_wait_for_their_readers() {
     let (server, upd) = (node("a"), Ballot(cluster.nodes[0].clock.now().wall));
     // Write enough keys that a listing has more answers than a call's channels hold. It then stalls until it is read.
     for n in 0..(3 * CALL_ANSWERS_MAX + 4) * wire::PAIRS_PER_ANSWER_MAX {
-        cluster.nodes[0].manager.on_commit(&frame(&n.to_string(), Op::Put("v".into()), upd));
+        cluster.nodes[0].store.on_commit(&frame(&n.to_string(), Op::Put("v".into()), upd));
     }
-    cluster.nodes[0].manager.sync_all().unwrap();
+    cluster.nodes[0].store.sync_all().unwrap();
     // Calls `a` from `b`, and reads only the first answer. The call stays open as long as the returned receiver is kept.
     let call = async |request: Request| {
         let mut answers = cluster.nodes[1].transport.call(&server, wire::encode(&request).unwrap()).await.unwrap();

@@ -3,8 +3,8 @@
 //! The ordinary comparison between nodes looks only at keys and versions. A *scrub* also reads the values, compares them with the other
 //! replicas', and repairs this node's rows by the majority. Its status counts the rows that it repaired (`mended`), and those on which no
 //! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new". `upd` is a row's version, which
-//! the tests move a little up or down. `cluster.written` writes a key and waits until all nodes have it, `accepted` runs an update through
-//! a quorum, and `has` waits until a local read returns the value.
+//! the tests move a little up or down. `cluster.written` writes a key and waits until all nodes have it, `update_ok` runs an update through
+//! a quorum, and `wait_for_value` waits until a local read returns the value.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -12,12 +12,12 @@ use crate::store::feed::Cut;
 impl Node {
     /// Runs SQL on this node's file of the shard, as another program might.
     fn tamper(&self, shard: &ShardId, sql: &str) {
-        self.manager.sync_all().unwrap();
-        let file = rusqlite::Connection::open(self.manager.shard_path(shard)).unwrap();
+        self.store.sync_all().unwrap();
+        let file = rusqlite::Connection::open(self.store.shard_path(shard)).unwrap();
         file.busy_timeout(TEST_TIMEOUT).unwrap();
         assert!(file.execute(sql, []).unwrap() > 0, "{sql} changes nothing");
         // Otherwise the node would answer from its cache.
-        self.manager.forget_cached(shard);
+        self.store.forget_cached(shard);
     }
 
     /// Scrubs one shard, and waits until that is done.
@@ -43,10 +43,10 @@ impl Node {
 impl Cluster {
     /// Exchanges root digests (one hash over all of a node's rows) as gossip would, until all are equal and all nodes report being in sync.
     async fn agree(&self) {
-        until("all agree, and know it", async || {
-            self.look();
+        wait_until("all agree, and know it", async || {
+            self.exchange_digests();
             let agrees = |node: &Node| node.root().is_some() && node.root() == self.nodes[0].root();
-            self.nodes.iter().all(|node| agrees(node) && is_in_step(&node.replicator.status()))
+            self.nodes.iter().all(|node| agrees(node) && is_in_sync(&node.replicator.status()))
         })
         .await;
     }
@@ -57,21 +57,21 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_changed_is_set_right_by_the_others() {
     let cluster = Cluster::start().await;
-    let written = cluster.written("k", "good").await;
-    cluster.written("other", "v").await;
+    let written = cluster.put_everywhere("k", "good").await;
+    cluster.put_everywhere("other", "v").await;
     cluster.agree().await;
     let victim = &cluster.nodes[0];
     let watch = victim.watch("");
     victim.tamper(&shard(), "UPDATE kv SET value = x'626164' WHERE key = 'k'");
     // Before the scrub, even a quorum read returns the changed value. That is a documented limit.
-    let read = victim.accepted("k", Update::read()).await.before.unwrap();
+    let read = victim.update_ok("k", Update::read()).await.before.unwrap();
     assert_eq!(read.value, Value::from("bad"), "what is not promised: docs/reliability.md says so");
     // Another node's scrub repairs nothing, because a node repairs only its own file.
     cluster.nodes[1].scrub(&shard()).await;
     assert_eq!((cluster.nodes[1].scrubbed().mended, victim.scrubbed().mended), (0, 0), "each mends its own");
     victim.scrub(&shard()).await;
-    assert_eq!(victim.local("k").await, Some(written.clone()));
-    assert_eq!(victim.accepted("k", Update::read()).await.before, Some(written));
+    assert_eq!(victim.read_local("k").await, Some(written.clone()));
+    assert_eq!(victim.update_ok("k", Update::read()).await.before, Some(written));
     assert_eq!((victim.scrubbed().mended, victim.scrubbed().unclear), (1, 0));
     // The repair ends the watch, because the watcher may have seen the wrong value.
     assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
@@ -87,7 +87,7 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
 async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     let cluster = Cluster::start().await;
     for name in ["deleted", "lowered", "raised", "stuck"] {
-        cluster.written(name, "v").await;
+        cluster.put_everywhere(name, "v").await;
     }
     cluster.agree().await;
     let victim = &cluster.nodes[2];
@@ -102,11 +102,11 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     cluster.agree().await;
     for node in &cluster.nodes {
         for name in ["deleted", "lowered", "stuck"] {
-            node.has(name, "v").await;
+            node.wait_for_value(name, "v").await;
         }
         // A version above all others cannot be told from a write that the other nodes missed, so these two rows spread.
-        node.has("raised", "new").await;
-        node.has("added", "new").await;
+        node.wait_for_value("raised", "new").await;
+        node.wait_for_value("added", "new").await;
     }
     // Only "stuck" counts as repaired by the scrub. The ordinary comparison of versions has fetched "deleted" and "lowered".
     assert_eq!(victim.scrubbed().mended, 1, "the others were brought by the comparison of versions");
@@ -117,19 +117,19 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
 #[tokio::test(start_paused = true)]
 async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes() {
     let cluster = Cluster::start_with_grace(Duration::from_millis(200)).await;
-    let kept = cluster.written("kept", "v").await;
+    let kept = cluster.put_everywhere("kept", "v").await;
     // Collecting the tombstone of "k" raises the GC floor above the version of "kept".
-    cluster.nodes[0].accepted("k", put("v")).await;
-    cluster.nodes[0].accepted("k", Update::del()).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", Update::del()).await;
     let forgotten = async || {
         let mut all = true;
         for node in &cluster.nodes {
-            let open = node.open().await;
+            let open = node.open_shard().await;
             all &= open.gc_floor() > kept.upd && open.tombstones().unwrap().count == 0;
         }
         all
     };
-    until("the deletion is forgotten", forgotten).await;
+    wait_until("the deletion is forgotten", forgotten).await;
     cluster.nodes[0].tamper(&shard(), "DELETE FROM kv WHERE key = 'kept'");
     cluster.nodes[1].tamper(&shard(), &format!("INSERT INTO kv VALUES('added', 'v', {})", kept.upd.0 + 4096));
     for node in &cluster.nodes {
@@ -137,17 +137,17 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
     }
     assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.scrubbed().mended)), [1, 1, 0]);
     for node in &cluster.nodes {
-        assert_eq!(node.local("kept").await, Some(kept.clone()));
-        assert_eq!(node.local("added").await, None);
+        assert_eq!(node.read_local("kept").await, Some(kept.clone()));
+        assert_eq!(node.read_local("added").await, None);
     }
     cluster.agree().await;
     // Garbage collection works again: a new tombstone is removed on all nodes.
-    cluster.nodes[2].accepted("l", put("v")).await;
-    cluster.nodes[2].accepted("l", Update::del()).await;
-    until("the next deletion is forgotten", async || {
+    cluster.nodes[2].update_ok("l", put("v")).await;
+    cluster.nodes[2].update_ok("l", Update::del()).await;
+    wait_until("the next deletion is forgotten", async || {
         let mut all = true;
         for node in &cluster.nodes {
-            let open = node.open().await;
+            let open = node.open_shard().await;
             all &= node.stored("l").await.is_none() && open.tombstones().unwrap().count == 0;
         }
         all
@@ -159,11 +159,11 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
 #[tokio::test(start_paused = true)]
 async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     let cluster = Cluster::start().await;
-    cluster.written("k", "v").await;
+    cluster.put_everywhere("k", "v").await;
     cluster.agree().await;
     cluster.nodes[0].tamper(&shard(), "DELETE FROM kv WHERE key = 'k'");
     // Node 0 finds no old row to subtract from its digest, which then counts both the old row and the new one.
-    cluster.written("k", "w").await;
+    cluster.put_everywhere("k", "w").await;
     assert_ne!(cluster.nodes[0].root(), cluster.nodes[1].root());
     cluster.agree().await;
     assert!(cluster.nodes.iter().all(|node| node.scrubbed().done == 0));
@@ -172,7 +172,7 @@ async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
 #[tokio::test(start_paused = true)]
 async fn without_a_majority_a_row_is_left_and_reported() {
     let cluster = Cluster::start().await;
-    cluster.written("k", "v").await;
+    cluster.put_everywhere("k", "v").await;
     cluster.agree().await;
     // Each node gets another value under the same version: "a", "b" and "c".
     for (node, value) in cluster.nodes.iter().zip(["61", "62", "63"]) {
@@ -181,12 +181,12 @@ async fn without_a_majority_a_row_is_left_and_reported() {
     for (node, value) in cluster.nodes.iter().zip(["a", "b", "c"]) {
         node.scrub(&shard()).await;
         assert_eq!((node.scrubbed().unclear, node.scrubbed().mended), (1, 0));
-        node.has("k", value).await;
+        node.wait_for_value("k", value).await;
     }
     // A new write replaces all three values, so the row is no longer unclear.
-    cluster.nodes[0].accepted("k", put("again")).await;
+    cluster.nodes[0].update_ok("k", put("again")).await;
     for node in &cluster.nodes {
-        node.has("k", "again").await;
+        node.wait_for_value("k", "again").await;
         node.scrub(&shard()).await;
         assert_eq!(node.scrubbed().unclear, 0, "a write settles it");
     }
@@ -196,17 +196,17 @@ async fn without_a_majority_a_row_is_left_and_reported() {
 #[tokio::test(start_paused = true)]
 async fn the_system_shard_is_scrubbed_too() {
     let cluster = Cluster::start().await;
-    cluster.written("k", "v").await;
+    cluster.put_everywhere("k", "v").await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     for node in &cluster.nodes {
-        node.manager.on_commit(&Frame { shard: ShardId::system(), ..frame("x", Op::Put("v".into()), upd) });
+        node.store.on_commit(&Frame { shard: ShardId::system(), ..frame("x", Op::Put("v".into()), upd) });
     }
     let victim = &cluster.nodes[1];
     victim.tamper(&ShardId::system(), "UPDATE kv SET value = x'626164' WHERE key = 'x'");
     // `None` scrubs all shards. There are two: the system shard and that of "k".
     victim.replicator.scrub(None).unwrap();
-    until("every shard is scrubbed", async || victim.scrubbed().last_pass.is_some()).await;
+    wait_until("every shard is scrubbed", async || victim.scrubbed().last_pass.is_some()).await;
     assert_eq!((victim.scrubbed().done, victim.scrubbed().mended), (2, 1), "{:?}", victim.scrubbed());
-    let open = victim.manager.get(&ShardId::system()).await.unwrap();
+    let open = victim.store.get(&ShardId::system()).await.unwrap();
     assert_eq!(open.read(&key("x")).unwrap().unwrap().value, Value::from("v"));
 }

@@ -2,11 +2,11 @@
 //! deleted.
 //!
 //! After a grace period the replicas raise the shard's *GC floor*, a ballot, and drop the tombstones up to it. From then on, a row at or
-//! below the floor that the peers lack counts as deleted. There is no gossip here: `cluster.look()` exchanges the nodes' digests in its
-//! place, which makes nodes that differ compare their rows.
+//! below the floor that the peers lack counts as deleted. There is no gossip here: `cluster.exchange_digests()` exchanges the nodes'
+//! digests in its place, which makes nodes that differ compare their rows.
 //!
-//! Of the shared helpers, `accepted` runs an update through a quorum, `local` is a local read, and `stored` returns a key's row even if it
-//! is a tombstone. `roots_agree` waits until all nodes have the same digest of their rows. *Forgotten* means garbage-collected.
+//! Of the shared helpers, `update_ok` runs an update through a quorum, `read_local` is a local read, and `stored` returns a key's row even
+//! if it is a tombstone. `roots_agree` waits until all nodes have the same digest of their rows. *Forgotten* means garbage-collected.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -17,13 +17,13 @@ const SHORT: Duration = Duration::from_millis(200);
 impl Node {
     /// The shard's GC floor: the ballot up to which its tombstones are dropped.
     async fn floor(&self) -> Ballot {
-        self.open().await.gc_floor()
+        self.open_shard().await.gc_floor()
     }
 
     /// Waits until the key has no row here, and the shard no tombstones.
-    async fn has_forgotten(&self, name: &str) {
-        until(&format!("{name} is forgotten"), async || {
-            self.stored(name).await.is_none() && self.open().await.tombstones().unwrap().count == 0
+    async fn wait_collected(&self, name: &str) {
+        wait_until(&format!("{name} is forgotten"), async || {
+            self.stored(name).await.is_none() && self.open_shard().await.tombstones().unwrap().count == 0
         })
         .await;
     }
@@ -33,7 +33,7 @@ impl Cluster {
     /// Waits until every node has the key's tombstone.
     async fn deleted_everywhere(&self, name: &str) {
         for node in &self.nodes {
-            until("it is deleted", async || node.stored(name).await.is_some_and(|row| row.op == Op::Del)).await;
+            wait_until("it is deleted", async || node.stored(name).await.is_some_and(|row| row.op == Op::Del)).await;
         }
     }
 }
@@ -54,16 +54,16 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     let mut cluster = Cluster::start_with_grace(SHORT).await;
     let watch = cluster.nodes[1].watch("");
     for n in 0..20 {
-        cluster.nodes[n % 3].accepted(&format!("k{n}"), put("v")).await;
-        cluster.nodes[n % 2].accepted(&format!("k{n}"), Update::del()).await;
+        cluster.nodes[n % 3].update_ok(&format!("k{n}"), put("v")).await;
+        cluster.nodes[n % 2].update_ok(&format!("k{n}"), Update::del()).await;
     }
-    let kept = cluster.nodes[2].accepted("kept", put("v")).await.after.unwrap();
+    let kept = cluster.nodes[2].update_ok("kept", put("v")).await.after.unwrap();
     for node in &cluster.nodes {
         for n in 0..20 {
-            node.has_forgotten(&format!("k{n}")).await;
+            node.wait_collected(&format!("k{n}")).await;
         }
     }
-    let floors = [0, 1, 2].map(|n| cluster.nodes[n].open());
+    let floors = [0, 1, 2].map(|n| cluster.nodes[n].open_shard());
     let floors: Vec<_> = futures_util::future::join_all(floors).await.iter().map(|open| open.gc_floor()).collect();
     assert!(floors.iter().all(|floor| *floor > Ballot::ZERO));
     // Take up to 1,000 events, of any size.
@@ -74,46 +74,46 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     // After a restart each node still has its floor, and neither a quorum read nor a local read finds a deleted key.
     for (n, floor) in floors.into_iter().enumerate() {
         cluster.restart(n).await;
-        cluster.nodes[n].ready().await;
+        cluster.nodes[n].wait_ready().await;
         assert!(cluster.nodes[n].floor().await >= floor, "a floor outlives the process");
-        let read = cluster.nodes[n].accepted("k7", Update::read()).await;
-        assert_eq!((read.before, cluster.nodes[n].local("k7").await), (None, None));
+        let read = cluster.nodes[n].update_ok("k7", Update::read()).await;
+        assert_eq!((read.before, cluster.nodes[n].read_local("k7").await), (None, None));
     }
-    cluster.has_everywhere("kept", "v").await;
-    assert_eq!(cluster.nodes[0].local("kept").await, Some(kept));
+    cluster.wait_for_value_everywhere("kept", "v").await;
+    assert_eq!(cluster.nodes[0].read_local("kept").await, Some(kept));
     // A key whose tombstone is gone counts as absent, and can be created again, but only once.
-    let again = cluster.nodes[0].accepted("k7", put_if_absent("again")).await;
+    let again = cluster.nodes[0].update_ok("k7", put_if_absent("again")).await;
     assert_eq!(again.verdict, Verdict::Written);
-    assert_eq!(cluster.nodes[1].accepted("k7", put_if_absent("later")).await.verdict, Verdict::ConditionFailed);
-    cluster.has_everywhere("k7", "again").await;
+    assert_eq!(cluster.nodes[1].update_ok("k7", put_if_absent("later")).await.verdict, Verdict::ConditionFailed);
+    cluster.wait_for_value_everywhere("k7", "again").await;
 }
 
 /// One node holds the row and misses its deletion. The others must keep the tombstone until that node is back, however late.
 #[tokio::test(start_paused = true)]
 async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
     let mut cluster = Cluster::start_with_grace(SHORT).await;
-    cluster.written("k", "old").await;
+    cluster.put_everywhere("k", "old").await;
     // Cut off the third node, and wait until each of the others reaches only two voters, itself included.
     cluster.isolate(2);
     for node in &cluster.nodes[..2] {
         node.wait_reachable(2).await;
     }
-    cluster.nodes[0].accepted("k", Update::del()).await;
+    cluster.nodes[0].update_ok("k", Update::del()).await;
     let deleted = cluster.nodes[0].clock.now().wall;
-    until("many times the grace has passed", async || {
+    wait_until("many times the grace has passed", async || {
         assert!(cluster.nodes[0].stored("k").await.is_some(), "the deletion was forgotten while a replica is away");
         cluster.nodes[0].clock.now().wall - deleted > 15 * i64::try_from(SHORT.as_nanos()).unwrap()
     })
     .await;
     // The third node still has the old value. Once it is back, it learns of the deletion, and all three collect the tombstone.
-    assert_eq!(cluster.nodes[2].local("k").await.unwrap().value, Value::from("old"));
+    assert_eq!(cluster.nodes[2].read_local("k").await.unwrap().value, Value::from("old"));
     cluster.restart(2).await;
     cluster.rejoin(2);
     for node in &cluster.nodes {
-        node.has_forgotten("k").await;
-        assert_eq!(node.local("k").await, None);
+        node.wait_collected("k").await;
+        assert_eq!(node.read_local("k").await, None);
     }
-    let read = cluster.nodes[2].accepted("k", Update::read()).await;
+    let read = cluster.nodes[2].update_ok("k", Update::read()).await;
     assert_eq!(read.before, None);
 }
 
@@ -121,24 +121,24 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     let cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("kept", put("v")).await;
-    cluster.nodes[0].accepted("k", put("v")).await;
-    cluster.nodes[0].accepted("k", Update::del()).await;
+    cluster.nodes[0].update_ok("kept", put("v")).await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
+    cluster.nodes[0].update_ok("k", Update::del()).await;
     cluster.deleted_everywhere("k").await;
-    cluster.has_everywhere("kept", "v").await;
+    cluster.wait_for_value_everywhere("kept", "v").await;
     cluster.all_in_sync().await;
     // Raise the floor on two nodes only. The empty list says that no live rows are to be removed with it.
     let floor = floor_above(&cluster.nodes[0], "k").await;
     for node in &cluster.nodes[..2] {
-        node.open().await.raise_floor(floor, &[]).unwrap();
+        node.open_shard().await.raise_floor(floor, &[]).unwrap();
     }
-    until("the third has it, too", async || {
-        cluster.look();
+    wait_until("the third has it, too", async || {
+        cluster.exchange_digests();
         cluster.nodes[2].floor().await == floor
     })
     .await;
-    cluster.nodes[2].has_forgotten("k").await;
-    cluster.has_everywhere("kept", "v").await;
+    cluster.nodes[2].wait_collected("k").await;
+    cluster.wait_for_value_everywhere("kept", "v").await;
     cluster.roots_agree().await;
 }
 
@@ -147,31 +147,31 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
 #[tokio::test(start_paused = true)]
 async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     let cluster = Cluster::start().await;
-    cluster.written("kept", "v").await;
+    cluster.put_everywhere("kept", "v").await;
     cluster.all_in_sync().await;
     // Give the third node alone a row that is older than "kept". Then raise the other nodes' floor above both.
     // The 4096 is only a small distance between ballots.
     let upd = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 - 4096);
     let stale = &cluster.nodes[2];
-    stale.manager.on_commit(&frame("k", Op::Put(Value::from("stale")), upd));
-    stale.has("k", "stale").await;
+    stale.store.on_commit(&frame("k", Op::Put(Value::from("stale")), upd));
+    stale.wait_for_value("k", "stale").await;
     let watch = stale.watch("k");
     let floor = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 + 4096).overwritten();
     for node in &cluster.nodes[..2] {
-        node.open().await.raise_floor(floor, &[]).unwrap();
+        node.open_shard().await.raise_floor(floor, &[]).unwrap();
     }
-    until("it is gone", async || {
-        cluster.look();
-        stale.local("k").await.is_none()
+    wait_until("it is gone", async || {
+        cluster.exchange_digests();
+        stale.read_local("k").await.is_none()
     })
     .await;
     assert_eq!(stale.floor().await, floor);
     // The row vanished without an event, so its watcher is cut off and has to start again from a snapshot.
     assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
     for node in &cluster.nodes {
-        assert_eq!(node.local("k").await, None);
+        assert_eq!(node.read_local("k").await, None);
     }
-    cluster.has_everywhere("kept", "v").await;
+    cluster.wait_for_value_everywhere("kept", "v").await;
     cluster.roots_agree().await;
 }
 
@@ -181,9 +181,9 @@ async fn a_single_node_collects_its_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let opts = NodeOptions { voters: &["a"], grace: SHORT, ..NodeOptions::default() };
     let only = Node::start_as(&Network::new(), dir.path(), "a", opts).await;
-    only.accepted("k", put("v")).await;
-    only.accepted("k", Update::del()).await;
-    only.has_forgotten("k").await;
-    assert_eq!(only.accepted("k", put_if_absent("again")).await.verdict, Verdict::Written);
+    only.update_ok("k", put("v")).await;
+    only.update_ok("k", Update::del()).await;
+    only.wait_collected("k").await;
+    assert_eq!(only.update_ok("k", put_if_absent("again")).await.verdict, Verdict::Written);
     only.stop().await;
 }

@@ -1,8 +1,8 @@
 //! Tests of multi-key transactions on complete drivers.
 //!
-//! `Cluster` and `Node` are in `mod.rs`. A cluster starts with three voters. `local` is a local read, `has` waits until one returns the
-//! value, and `accepted` runs an update that must succeed. `isolate(n)` cuts voter `n` off from the others, and `rejoin(n)` undoes that.
-//! `join_apart` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
+//! `Cluster` and `Node` are in `mod.rs`. A cluster starts with three voters. `read_local` is a local read, `wait_for_value` waits until one
+//! returns the value, and `update_ok` runs an update that must succeed. `isolate(n)` cuts voter `n` off from the others, and `rejoin(n)`
+//! undoes that. `join_apart` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
 
 use super::*;
 
@@ -47,14 +47,14 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
     let mut cluster = Cluster::start().await;
     let put = cluster.nodes[0].puts_both(["k", "l"], "v", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
-    assert!(cluster.nodes[0].local("k").await.is_some() && cluster.nodes[0].local("l").await.is_some());
+    assert!(cluster.nodes[0].read_local("k").await.is_some() && cluster.nodes[0].read_local("l").await.is_some());
     for n in 0..NAMES.len() {
         cluster.restart(n).await;
     }
     for node in &cluster.nodes {
-        node.ready().await;
-        node.has("k", "v").await;
-        node.has("l", "v").await;
+        node.wait_ready().await;
+        node.wait_for_value("k", "v").await;
+        node.wait_for_value("l", "v").await;
         assert_eq!(node.reads_both(["k", "l"]).await, [(); 2].map(|()| Some("v".into())));
     }
 }
@@ -62,7 +62,7 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
 /// The proposer is cut off at an arbitrary moment. The other nodes then commit its transaction completely or not at all.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
-    let cluster = Cluster::start_with_latency(3).await;
+    let cluster = Cluster::start_with_latency_ms(3).await;
     // Round `n` cuts the proposer off after `n` ms, on links with a latency of 3 ms. `half_way` counts the unknown outcomes.
     let mut half_way = 0;
     for round in 0..24 {
@@ -72,16 +72,19 @@ async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
             tokio::time::sleep(Duration::from_millis(round)).await;
             cluster.isolate(0);
         });
-        let is_made = match made {
+        let is_committed = match made {
             Decision::Accept(_) => Some(true),
             Decision::Reject(_) => Some(false),
             Decision::Timeout => None,
         };
-        half_way += u32::from(is_made.is_none());
+        half_way += u32::from(is_committed.is_none());
         // The majority sees both writes or neither, and agrees with the answer that the proposer gave, if any.
         let found = cluster.nodes[1].reads_both(names).await;
         assert_eq!(found[0], found[1], "round {round}: a half of it");
-        assert!(is_made.is_none_or(|made| made == found[0].is_some()), "round {round}: {is_made:?}, and {found:?}");
+        assert!(
+            is_committed.is_none_or(|made| made == found[0].is_some()),
+            "round {round}: {is_committed:?}, and {found:?}"
+        );
         cluster.rejoin(0);
         cluster.nodes[0].wait_reachable(NAMES.len()).await;
         // The proposer's return does not change the outcome.
@@ -102,8 +105,8 @@ async fn observers_hear_of_each_other_s_transactions() {
             let names = [format!("k{n}"), format!("l{n}")];
             let put = cluster.nodes[d].puts_both(names.each_ref().map(String::as_str), "w", TEST_TIMEOUT).await;
             assert!(matches!(put, Decision::Accept(_)), "{put:?}");
-            cluster.nodes[e].has(&names[0], "w").await;
-            cluster.nodes[e].has(&names[1], "w").await;
+            cluster.nodes[e].wait_for_value(&names[0], "w").await;
+            cluster.nodes[e].wait_for_value(&names[1], "w").await;
         }
     });
     told.await.expect("told at once");
@@ -115,15 +118,15 @@ async fn observers_hear_of_each_other_s_transactions() {
 async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let mut cluster = Cluster::start().await;
     cluster.join_apart().await;
-    cluster.nodes[0].accepted("known", Update::put("v".into())).await;
+    cluster.nodes[0].update_ok("known", Update::put("v".into())).await;
     for node in &cluster.nodes[1..] {
-        node.has("known", "v").await;
-        node.manager.close_shard(&node.open().await).await.unwrap();
+        node.wait_for_value("known", "v").await;
+        node.store.close_shard(&node.open_shard().await).await.unwrap();
     }
     let put = cluster.nodes[0].puts_both(["known", "new"], "w", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     for node in &cluster.nodes {
-        let is_there = async || node.manager.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());
-        until("it is everywhere", is_there).await;
+        let is_there = async || node.store.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());
+        wait_until("it is everywhere", is_there).await;
     }
 }

@@ -2,7 +2,7 @@
 //! it guards against.
 //!
 //! In a node's status, `pending` counts its undecided votes, and `barred` says why it has stopped voting. `in_step` means that a comparison
-//! has found the same rows on a peer. A node's `manager` is its store.
+//! has found the same rows on a peer.
 
 use super::*;
 
@@ -14,17 +14,18 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     // The journal has 599 undecided votes. The shard file already holds all but the last ten as committed.
     let name = |n: i64| format!("k{n}");
     let mut journal = journal_at(dir.path());
-    let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(at(&name(n)), record(Ballot(n << 12), "v"))).collect();
+    let entries: Vec<_> =
+        (1..600).map(|n| Entry::Accepted(address_of(&name(n)), record(Ballot(n << 12), "v"))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
+    let store = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
     for n in 1..590 {
-        manager.on_commit(&frame(&name(n), Op::Put("v".into()), Ballot(n << 12)));
+        store.on_commit(&frame(&name(n), Op::Put("v".into()), Ballot(n << 12)));
     }
-    manager.close().await.unwrap();
+    store.close().await.unwrap();
     let node = Node::ready_alone(dir.path()).await;
     node.wait_for_status("nothing pending", |status| status.pending == 0).await;
-    node.has("k599", "v").await;
+    node.wait_for_value("k599", "v").await;
     node.stop().await;
 }
 
@@ -34,25 +35,25 @@ async fn slow_files_are_read_ahead() {
     let cluster = Cluster::start().await;
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
     for n in 0..20 {
-        first.accepted(&format!("k{n}"), put("v")).await;
+        first.update_ok(&format!("k{n}"), put("v")).await;
     }
     for node in &cluster.nodes {
-        node.open().await.checkpoint().await.unwrap();
-        node.manager.forget_cached(&shard());
-        node.manager.slow_down();
+        node.open_shard().await.checkpoint().await.unwrap();
+        node.store.forget_cached(&shard());
+        node.store.slow_down();
     }
     // The row is not cached and the file counts as slow, so the driver would have to wait, until the row is read ahead.
     let keys = || vec![key("k1")];
-    assert!(first.manager.has_to_wait(&shard(), keys));
-    first.manager.read_ahead(&shard(), keys()).await.unwrap();
-    assert!(!first.manager.has_to_wait(&shard(), keys));
+    assert!(first.store.has_to_wait(&shard(), keys));
+    first.store.read_ahead(&shard(), keys()).await.unwrap();
+    assert!(!first.store.has_to_wait(&shard(), keys));
     // Reads, writes and quorum reads still give the right results while the files count as slow.
-    let row = second.open().await.read_elsewhere(&key("k2")).await.unwrap();
+    let row = second.open_shard().await.read_elsewhere(&key("k2")).await.unwrap();
     assert_eq!(row.unwrap().value, Value::from("v"));
     let writes = (0..20).map(|n| async move {
         let name = format!("k{n}");
-        second.accepted(&name, put("w")).await;
-        assert_eq!(first.accepted(&name, Update::read()).await.after.unwrap().value, Value::from("w"));
+        second.update_ok(&name, put("w")).await;
+        assert_eq!(first.update_ok(&name, Update::read()).await.after.unwrap().value, Value::from("w"));
     });
     futures_util::future::join_all(writes).await;
 }
@@ -63,11 +64,11 @@ async fn slow_files_are_read_ahead() {
 async fn a_shard_file_locked_by_another_program_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::start_alone(dir.path()).await;
-    only.accepted("k", put("v")).await;
+    only.update_ok("k", put("v")).await;
     only.stop().await;
     let again = Node::ready_alone(dir.path()).await;
     let other = other_shard();
-    let path = again.manager.shard_path(&other);
+    let path = again.store.shard_path(&other);
     // Lock the file of a shard that the node has not opened yet. A write is refused as busy, but the node keeps voting, and the write
     // succeeds once the lock is gone.
     let locker = rusqlite::Connection::open(path).unwrap();
@@ -81,12 +82,12 @@ async fn a_shard_file_locked_by_another_program_is_waited_for() {
     drop(locker);
     let accepted = again.replicator.propose(proposal).await;
     assert!(matches!(accepted, Decision::Accept(_)), "{accepted:?}");
-    again.accepted("k", put("w")).await;
+    again.update_ok("k", put("w")).await;
     again.stop().await;
 }
 
 /// Checks that the node is not ready, says why, and refuses writes that it could not keep.
-async fn gives_up(node: &Node, why: &str) {
+async fn assert_fenced(node: &Node, why: &str) {
     node.wait_for_status("given up", |status| status.barred.is_some()).await;
     let told = node.replicator.status().ready().unwrap_err();
     assert!(told.contains("must not vote") && told.contains(why), "{told}");
@@ -110,7 +111,7 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     };
     tokio::select! {
         () = writes => {}
-        () = gives_up(&only, "journal") => {}
+        () = assert_fenced(&only, "journal") => {}
     }
 }
 
@@ -160,15 +161,15 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     let cluster = Cluster { network, opts: NodeOptions::default(), dirs, nodes };
     cluster.dial();
     let [first, _, small] = &cluster.nodes[..] else { panic!("three nodes") };
-    first.ready().await;
-    small.ready().await;
-    first.accepted("k", put("v")).await;
-    small.has("k", "v").await;
+    first.wait_ready().await;
+    small.wait_ready().await;
+    first.update_ok("k", put("v")).await;
+    small.wait_for_value("k", "v").await;
     // Fill the third node's disk while the others write on. It must not pile their commits up in memory.
     let ballast = disk.fill();
     let big = Update::put(Value::from(vec![b'x'; 40 * 1024]));
     for n in 0..150 {
-        first.accepted(&format!("k{n}"), big.clone()).await;
+        first.update_ok(&format!("k{n}"), big.clone()).await;
     }
     small.wait_for_status("full", |status| status.full.is_some()).await;
     let held = small.replicator.status().pending;
@@ -177,16 +178,16 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     // With free space again, it catches up.
     std::fs::remove_file(&ballast).unwrap();
     small.wait_for_status("room", |status| status.full.is_none()).await;
-    small.ready().await;
+    small.wait_ready().await;
     for n in 0..150 {
         let name = format!("k{n}");
-        until(&name, async || small.local(&name).await.is_some()).await;
+        wait_until(&name, async || small.read_local(&name).await.is_some()).await;
     }
     // Fill the disk again, repeatedly, since the journal frees space as it goes. The node must still be able to stop.
     let mut n = 0;
-    until("full again", async || {
+    wait_until("full again", async || {
         disk.fill();
-        first.accepted(&format!("m{n}"), big.clone()).await;
+        first.update_ok(&format!("m{n}"), big.clone()).await;
         n += 1;
         small.replicator.status().full.is_some()
     })
@@ -203,13 +204,13 @@ async fn long_keys_are_fetched_in_parts() {
     cluster.nodes[0].wait_reachable(2).await;
     let long = |n: usize| format!("{n:02}{}", "k".repeat(crate::types::KEY_BYTES_LIMIT - 2));
     for n in 0..20 {
-        cluster.nodes[0].accepted(&long(n), put("v")).await;
+        cluster.nodes[0].update_ok(&long(n), put("v")).await;
     }
     cluster.rejoin(2);
     let late = &cluster.nodes[2];
-    late.in_step().await;
+    late.wait_in_sync().await;
     for n in 0..20 {
-        assert!(late.local(&long(n)).await.is_some(), "{n} was missed");
+        assert!(late.read_local(&long(n)).await.is_some(), "{n} was missed");
     }
 }
 
@@ -255,8 +256,8 @@ async fn one_node_alone_follows_its_own_clock() {
     journal.append(&[Entry::Ceiling(Ballot(now() + hour))], Lsn(1)).unwrap();
     drop(journal);
     let only = Node::ready_alone(dir.path()).await;
-    only.accepted("k", put("v")).await;
-    only.accepted("k", Update::read()).await;
+    only.update_ok("k", put("v")).await;
+    only.update_ok("k", Update::read()).await;
     only.stop().await;
 }
 
@@ -265,22 +266,22 @@ async fn one_node_alone_follows_its_own_clock() {
 async fn replicas_with_too_many_open_votes_complete_them() {
     let opts = NodeOptions { memory: MemoryBounds::of(Some(64 << 20)), ..NodeOptions::default() };
     let mut cluster = Cluster::start_unconnected(Network::new(), opts).await.connected().await;
-    cluster.nodes[0].accepted("k", put("before")).await;
+    cluster.nodes[0].update_ok("k", put("before")).await;
     cluster.stop_all().await;
     // Give a and b eleven large undecided votes each, more than their memory bound allows. c stays down, so both are needed.
     for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
         let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
         // b's values have expired already, so settling them writes deletions.
         let value = Value::from(vec![0; 512 << 10]).expiring((n == 1).then(|| crate::types::Expiry(now())));
-        let vote = |key| Entry::Accepted(at(&format!("{n}.{key}")), record(ballot, value.clone()));
+        let vote = |key| Entry::Accepted(address_of(&format!("{n}.{key}")), record(ballot, value.clone()));
         let mut journal = journal_at(dir.path());
         (1..=11).for_each(|key| _ = journal.append(&[vote(key)], Lsn(key)).unwrap());
     }
     for n in 0..2 {
-        cluster.start_with_skew(n, 0).await;
+        cluster.start_node(n).await;
     }
     for node in &cluster.nodes[..2] {
         node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
     }
-    cluster.nodes[0].accepted("k", put("after")).await;
+    cluster.nodes[0].update_ok("k", put("after")).await;
 }

@@ -2,7 +2,7 @@
 //! may hold only part of a transaction it is *inconsistent*, and lists, watches and backups must not use it.
 //!
 //! Node `a` is real, and the test scripts its peers `b` (slot 1) and `c` (slot 2). `RealNode::start` takes the configuration, here that of
-//! epoch 1 (`first()`), and the entries that the node's journal begins with.
+//! epoch 1 (`epoch_one()`), and the entries that the node's journal begins with.
 
 use super::*;
 use crate::replication::register::{Bundle, BundleBody, BundleMessage};
@@ -28,7 +28,7 @@ fn two_transactions() -> [Bundle; 2] {
 impl ScriptedPeer {
     /// Connects as `b`, which fails every call, so that the real node cannot repair its copy from it.
     async fn join_mute(real: &RealNode) -> Self {
-        Self::join_as(real, 1, PeerScript { is_mute: true, ..PeerScript::default() }).await
+        Self::join_as(real, 1, PeerScript { fails_calls: true, ..PeerScript::default() }).await
     }
 
     /// Announces the bundle to the real node as chosen.
@@ -42,7 +42,7 @@ impl ScriptedPeer {
 impl RealNode {
     /// The listed keys joined into one string, or `None` if the copy is inconsistent.
     async fn listed(&self) -> Option<String> {
-        match self.node.open().await.page(&PageQuery::prefix("")) {
+        match self.node.open_shard().await.page(&PageQuery::prefix("")) {
             Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),
             Err(store::Error::Rejected(why)) if why == Rejection::inconsistent(&shard()) => None,
             Err(other) => panic!("{other}"),
@@ -58,16 +58,16 @@ impl RealNode {
 /// Regression: a node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
 #[tokio::test(start_paused = true)]
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
-    let (real, [one, two]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
+    let (real, [one, two]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
     let b = ScriptedPeer::join_mute(&real).await;
     // With only the second transaction, lists and backups (`copy`) fail, and watches get nothing. `salvage`, which copies whatever is
     // there, reports the gap as `Torn`. The arguments of `take` are just limits on events and bytes.
     b.announce(&two);
-    real.node.has("m", "v").await;
+    real.node.wait_for_value("m", "v").await;
     assert_eq!(real.listed().await, None);
-    assert!(real.node.open().await.copy(&|| true).is_err());
-    assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
+    assert!(real.node.open_shard().await.copy(&|| true).is_err());
+    assert_eq!(real.node.store.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
     // The first transaction closes the gap. The watch then gets an event for each of the three keys.
     b.announce(&one);
@@ -80,27 +80,27 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majority() {
-    let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
+    let (real, [one, _]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
     let b = ScriptedPeer::join_mute(&real).await;
     // Only one row of the transaction arrives. Its ballot shows that it is part of a bundle.
-    b.sends(at("k"), Body::Chosen { record: record(one.ballot, "v") });
-    real.node.has("k", "v").await;
+    b.send(address_of("k"), Body::Chosen { record: record(one.ballot, "v") });
+    real.node.wait_for_value("k", "v").await;
     let real = real.restart().await;
     assert_eq!(real.listed().await, None);
     // `c` has the complete transaction, and forms a majority with the real node.
-    let _c = ScriptedPeer::join_as(&real, 2, PeerScript { rows: one.records, ..PeerScript::default() }).await;
-    real.node.manager.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
+    let _c = ScriptedPeer::join_as(&real, C, PeerScript { rows: one.records, ..PeerScript::default() }).await;
+    real.node.store.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
 /// Regression: if the node had an undecided vote with a higher ballot on one key of a transaction, that key's row was left out.
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
-    let ([one, _], real) = (two_transactions(), RealNode::start(first(), Vec::new()).await);
+    let ([one, _], real) = (two_transactions(), RealNode::start(epoch_one(), Vec::new()).await);
     let mut b = ScriptedPeer::join_mute(&real).await;
     b.obtain_vote("l", "later").await;
     b.announce(&one);
-    real.node.has("k", "v").await;
+    real.node.wait_for_value("k", "v").await;
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
@@ -108,19 +108,23 @@ async fn a_later_vote_hides_no_part_of_a_transaction() {
 async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let [one, _] = two_transactions();
     // The journal has a vote for the whole bundle, but only the record of `k` as chosen. A backup (`copy`) must fail.
-    let part = Entry::Chosen(at("k"), one.records[0].1.clone());
-    let real = RealNode::start(first(), vec![Entry::Bundled(one), part]).await;
-    assert!(real.node.open().await.copy(&|| true).is_err());
+    let part = Entry::Chosen(address_of("k"), one.records[0].1.clone());
+    let real = RealNode::start(epoch_one(), vec![Entry::Bundled(one), part]).await;
+    assert!(real.node.open_shard().await.copy(&|| true).is_err());
 }
 
-/// A node of protocol version 1 (`is_older`) does not mark transactions in its ballots. So its write of a single key must not be taken for
-/// part of one, even if the ballot looks like a bundle's.
+/// A node of protocol version 1 (`speaks_v1_only`) does not mark transactions in its ballots. So its write of a single key must not be
+/// taken for part of one, even if the ballot looks like a bundle's.
 #[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
-    let (real, [one, _]) = (RealNode::start(first(), Vec::new()).await, two_transactions());
-    let b =
-        ScriptedPeer::join_as(&real, 1, PeerScript { is_mute: true, is_older: true, ..PeerScript::default() }).await;
-    b.sends(at("k"), Body::Chosen { record: record(one.ballot, "v") });
-    real.node.has("k", "v").await;
+    let (real, [one, _]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
+    let b = ScriptedPeer::join_as(
+        &real,
+        B,
+        PeerScript { fails_calls: true, speaks_v1_only: true, ..PeerScript::default() },
+    )
+    .await;
+    b.send(address_of("k"), Body::Chosen { record: record(one.ballot, "v") });
+    real.node.wait_for_value("k", "v").await;
     assert_eq!(real.listed().await.unwrap(), "k");
 }

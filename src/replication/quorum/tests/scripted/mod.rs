@@ -31,16 +31,33 @@ use crate::replication::wire::{Answer, Refused, Request};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::types::{Slot, StorageId};
 
+/// The indexes, and slots, of the scripted peers. The real node has index 0. A node's disk id is its index plus one.
+const B: usize = 1;
+const C: usize = 2;
+
 /// The configuration of epoch 1, with the disks of `a`, `b` and `c`.
-fn first() -> Membership {
+fn epoch_one() -> Membership {
     let disk = |of: &NodeId| NAMES.iter().position(|name| *name == of.as_str()).map(|n| StorageId(n as u64 + 1));
     Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
 }
 
 /// The configuration of epoch 2, in which `d` gets a vote. It is *joint*: decisions need a majority of the old voters and of the new.
-fn second() -> Membership {
-    let four = first().register(&node("d"), StorageId(4)).unwrap().unwrap();
+fn joint_epoch_two() -> Membership {
+    let four = epoch_one().register(&node("d"), StorageId(4)).unwrap().unwrap();
     four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
+}
+
+/// A ballot from long ago. Ballots are timestamps in nanoseconds, with other fields in their low bits. These are ordered by `n`.
+fn old_ballot(n: i64) -> Ballot {
+    Ballot(n << 20)
+}
+
+fn prepare(ballot: Ballot) -> Body {
+    Body::Prepare { ballot, holds: None }
+}
+
+fn accept(record: Record) -> Body {
+    Body::Accept { record, next: None }
 }
 
 /// The real node, `a`.
@@ -59,7 +76,7 @@ impl RealNode {
         let (mut journal, _) = Journal::open(config, 1).unwrap();
         journal.header_mut().set_peers(peers).unwrap();
         // Mark the disk as caught up, and journal the configuration as chosen, as if the node had long been a member.
-        journal.header_mut().set_level(membership.epoch()).unwrap();
+        journal.header_mut().set_caught_up(membership.epoch()).unwrap();
         let known = Entry::Chosen(configuration_address(), record(Ballot(1 << 12), membership.encode()));
         journal.append(&std::iter::once(known).chain(entries).collect::<Vec<_>>(), Lsn(1)).unwrap();
         drop(journal);
@@ -77,12 +94,12 @@ impl RealNode {
         Self::start_as(membership, entries, PeerMemory::default(), NodeOptions::default()).await
     }
 
-    /// Starts in the configuration `first()`, on a disk whose operations the test can delay.
+    /// Starts in the configuration `epoch_one()`, on a disk whose operations the test can delay.
     async fn start_with_disk(entries: Vec<Entry>) -> (Self, PausedDisk) {
         let disk = PausedDisk::default();
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
         let opts = NodeOptions { disk: Some(&shared), ..NodeOptions::default() };
-        (Self::start_as(first(), entries, PeerMemory::default(), opts).await, disk)
+        (Self::start_as(epoch_one(), entries, PeerMemory::default(), opts).await, disk)
     }
 }
 
@@ -92,9 +109,9 @@ struct PeerScript {
     /// Its hello says that its disk is new.
     is_new: bool,
     /// It speaks protocol version 1 alone.
-    is_older: bool,
+    speaks_v1_only: bool,
     /// It fails every call at first.
-    is_mute: bool,
+    fails_calls: bool,
     /// It delays its answers to calls at first.
     is_slow: bool,
     /// What its hello says that it last saw of the real node's disk.
@@ -115,7 +132,7 @@ struct ScriptedPeer {
     transport: Arc<MemoryTransport>,
     events: mpsc::Receiver<Event>,
     /// Messages that have arrived from the real node, and that the test has not read yet.
-    heard: VecDeque<Message>,
+    unread: VecDeque<Message>,
     behavior: Arc<PeerBehavior>,
     /// The real node's hello.
     node_hello: Arc<Mutex<Option<Hello>>>,
@@ -125,23 +142,23 @@ struct ScriptedPeer {
 #[derive(Default)]
 struct PeerBehavior {
     /// What it was asked for.
-    asked: Mutex<Vec<Request>>,
+    requests: Mutex<Vec<Request>>,
     /// It fails every call until this is cleared.
-    is_mute: AtomicBool,
+    fails_calls: AtomicBool,
     /// It delays its answers until this is cleared.
     is_slow: AtomicBool,
 }
 
 impl PeerBehavior {
-    async fn answer(self: Arc<Self>, call: Call, role: Arc<PeerScript>) {
+    async fn answer(self: Arc<Self>, call: Call, script: Arc<PeerScript>) {
         let request: Request = wire::decode(&call.request).unwrap();
-        let answer = role.answer(&request);
-        self.asked.lock().push(request);
+        let answer = script.answer(&request);
+        self.requests.lock().push(request);
         while self.is_slow.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let is_mute = self.is_mute.load(Ordering::SeqCst);
-        let last = if is_mute { Answer::Failed("not now".to_owned()) } else { Answer::Done };
+        let fails_calls = self.fails_calls.load(Ordering::SeqCst);
+        let last = if fails_calls { Answer::Failed("not now".to_owned()) } else { Answer::Done };
         for part in answer.into_iter().chain([last]) {
             // The caller may have gone.
             let _ = call.answers.send(wire::encode(&part).unwrap()).await;
@@ -149,8 +166,8 @@ impl PeerBehavior {
     }
 
     /// How many matching requests have arrived.
-    fn count_requests(&self, is: impl Fn(&Request) -> bool) -> usize {
-        self.asked.lock().iter().filter(|request| is(request)).count()
+    fn count_requests(&self, matches: impl Fn(&Request) -> bool) -> usize {
+        self.requests.lock().iter().filter(|request| matches(request)).count()
     }
 }
 
@@ -202,18 +219,18 @@ impl PeerScript {
 }
 
 impl ScriptedPeer {
-    /// Connects as the voter with index `n`: 1 is `b`, and 2 is `c`.
+    /// Connects as the voter with index `n`, which is `B` or `C`.
     async fn join(real: &RealNode, n: usize) -> Self {
         Self::join_as(real, n, PeerScript::default()).await
     }
 
-    /// Like `join`, for a peer that behaves as `role` says.
-    async fn join_as(real: &RealNode, n: usize, role: PeerScript) -> Self {
+    /// Like `join`, for a peer that behaves as `script` says.
+    async fn join_as(real: &RealNode, n: usize, script: PeerScript) -> Self {
         let slot = Slot::new(u16::try_from(n).unwrap()).unwrap();
         let epoch = real.membership.epoch();
         let node_hello = Arc::<Mutex<Option<Hello>>>::default();
         let hello = Hello {
-            versions: if role.is_older { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
+            versions: if script.speaks_v1_only { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
             cluster: "test".to_owned(),
             node: node(NAMES[n]),
             boot: 1,
@@ -226,26 +243,26 @@ impl ScriptedPeer {
             run: 7,
             ceiling: Ballot(1),
             position: 1,
-            is_new: role.is_new,
-            remembered: role.remembers,
+            is_new: script.is_new,
+            remembered: script.remembers,
         };
         let (transport, mut inbox) = real.network.join(node(NAMES[n]), Arc::new(FixedHello(hello, node_hello.clone())));
         let behavior = Arc::new(PeerBehavior {
-            is_mute: AtomicBool::new(role.is_mute),
-            is_slow: AtomicBool::new(role.is_slow),
+            fails_calls: AtomicBool::new(script.fails_calls),
+            is_slow: AtomicBool::new(script.is_slow),
             ..PeerBehavior::default()
         });
         // Answer the real node's calls in the background.
-        let (role, shown) = (Arc::new(role), behavior.clone());
+        let (script, shared_behavior) = (Arc::new(script), behavior.clone());
         tokio::spawn(async move {
             while let Some(call) = inbox.calls.recv().await {
-                tokio::spawn(shown.clone().answer(call, role.clone()));
+                tokio::spawn(shared_behavior.clone().answer(call, script.clone()));
             }
         });
         transport.dial(real.node.transport.local_addr());
-        let (events, heard) = (inbox.events, VecDeque::new());
-        let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, heard, behavior, node_hello };
-        until("it is connected", async || !peer.transport.links().is_empty()).await;
+        let (events, unread) = (inbox.events, VecDeque::new());
+        let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, unread, behavior, node_hello };
+        wait_until("it is connected", async || !peer.transport.links().is_empty()).await;
         peer
     }
 
@@ -256,53 +273,53 @@ impl ScriptedPeer {
     }
 
     /// Sends the real node one message.
-    fn sends(&self, address: Address, body: Body) {
-        self.sends_in_epoch(self.epoch, address, body);
+    fn send(&self, address: Address, body: Body) {
+        self.send_in_epoch(self.epoch, address, body);
     }
 
-    fn sends_in_epoch(&self, epoch: u64, address: Address, body: Body) {
+    fn send_in_epoch(&self, epoch: u64, address: Address, body: Body) {
         let batch = Batch { messages: vec![Message { address, body }], ..empty_batch(epoch, now()) };
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 
     /// Sends a `Prepare` with a fresh ballot for the key `name`.
-    fn prepares(&self, name: &str) {
-        self.sends(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
+    fn send_prepare(&self, name: &str) {
+        self.send(address_of(name), prepare(self.ballot()));
     }
 
-    /// Skips the real node's messages until `is` returns a value for one. `what` describes it if the wait times out.
-    async fn receive<T>(&mut self, what: &str, is: impl Fn(&Message) -> Option<T>) -> T {
-        let heard = tokio::time::timeout(TEST_TIMEOUT, async {
+    /// Skips the real node's messages until `matches` returns a value for one. `what` describes it if the wait times out.
+    async fn receive<T>(&mut self, what: &str, matches: impl Fn(&Message) -> Option<T>) -> T {
+        let received = tokio::time::timeout(TEST_TIMEOUT, async {
             loop {
-                while let Some(message) = self.heard.pop_front() {
-                    if let Some(found) = is(&message) {
+                while let Some(message) = self.unread.pop_front() {
+                    if let Some(found) = matches(&message) {
                         return found;
                     }
                 }
                 if let Event::Message { message, .. } = self.events.recv().await.unwrap() {
-                    self.heard.extend(wire::decode::<Batch>(&message).unwrap().messages);
+                    self.unread.extend(wire::decode::<Batch>(&message).unwrap().messages);
                 }
             }
         });
-        heard.await.unwrap_or_else(|_| panic!("never heard: {what}"))
+        received.await.unwrap_or_else(|_| panic!("never heard: {what}"))
     }
 
     /// The next answer to a Prepare, an Accept or a Read.
     async fn next_answer(&mut self) -> (Key, Body) {
-        let is = |message: &Message| {
+        let matches = |message: &Message| {
             let is_answer = matches!(
                 message.body,
                 Body::Promised { .. } | Body::Accepted { .. } | Body::Refused { .. } | Body::Held { .. }
             );
             is_answer.then(|| (message.address.key.clone(), message.body.clone()))
         };
-        self.receive("an answer", is).await
+        self.receive("an answer", matches).await
     }
 
     /// Makes the real node vote for this value. Returns the record, which stays undecided until the test commits it.
     async fn obtain_vote(&mut self, name: &str, value: &str) -> Record {
         let record = record(self.ballot(), value.as_bytes().to_vec());
-        self.sends(at(name), Body::Accept { record: record.clone(), next: None });
+        self.send(address_of(name), accept(record.clone()));
         let answer = self.next_answer().await;
         assert!(matches!(answer.1, Body::Accepted { .. }), "{answer:?}");
         record
@@ -312,7 +329,7 @@ impl ScriptedPeer {
     async fn install_config(&mut self, real: &RealNode, membership: &Membership) {
         self.epoch = membership.epoch();
         let record = record(self.ballot(), membership.encode());
-        self.sends(configuration_address(), Body::Chosen { record });
+        self.send(configuration_address(), Body::Chosen { record });
         real.node.wait_for_config(|installed| installed == membership).await;
     }
 
@@ -321,12 +338,12 @@ impl ScriptedPeer {
         // This is longer than a simulated sync. The clock is paused, so the sleep ends only once all other tasks are idle.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for _ in 0..3 {
-            self.asks(Request::Settle(other_shard())).await.unwrap();
+            self.call(Request::Settle(other_shard())).await.unwrap();
         }
     }
 
     /// Makes a request as a peer that compares rows would. Returns an error if it is refused.
-    async fn asks(&self, request: Request) -> Result<Vec<Answer>, String> {
+    async fn call(&self, request: Request) -> Result<Vec<Answer>, String> {
         let mut parts = self.transport.call(&node("a"), wire::encode(&request).unwrap()).await.unwrap();
         let mut answers = Vec::new();
         loop {

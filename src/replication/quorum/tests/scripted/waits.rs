@@ -1,23 +1,52 @@
 //! Tests of effects that must wait for the disk, and of what happens to them when the disk answers.
 //!
 //! One real node, `a`, talks to a scripted peer, `b`. `disk.hold_syncs()` stalls the real node's syncs until its guard is dropped.
-//! `ScriptedPeer::join(&real, 1)` connects `b`, the voter with index 1.
 
 use super::*;
 use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
 use crate::replication::register::Refusal;
 
+impl ScriptedPeer {
+    /// Sends the message as this peer's first patch, which has number 0. `base` is an earlier record of the message's key.
+    fn send_as_patch(&self, message: Message, base: &Record) {
+        let bases = Vec::from_iter(PatchBase::new(&message.address.key, base.upd, &base.op));
+        let patched = Patcher::default().patch(|| AnyMessage::OfKey(message.clone()), &bases).map(Arc::new);
+        let mut link = PatchLink::default();
+        link.agree(true);
+        let index_in_batch = 0;
+        link.offer(index_in_batch, patched.as_ref());
+        let batch = Batch { messages: vec![message], ..empty_batch(self.epoch, now()) };
+        let (bytes, _) = link.encode(&batch, 0).unwrap();
+        self.transport.send(&node("a"), bytes).unwrap();
+    }
+
+    /// Waits until the real node reports patches that it has not expanded, and returns their numbers.
+    async fn next_rejected_patches(&mut self) -> Vec<u64> {
+        let report = async {
+            loop {
+                // Such a report comes in a prefix before a batch.
+                if let Some(Event::Message { message, .. }) = self.events.recv().await
+                    && let (Some(prefix), _) = patch::open(&message).unwrap()
+                {
+                    break prefix.lacked;
+                }
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, report).await.expect("the node must report the patch")
+    }
+}
+
 /// Regression: a peer's vote counted before its disk ID was saved, so after a crash a disk that had lost state passed for new.
 #[tokio::test(start_paused = true)]
 async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
-    let held = disk.hold_syncs();
-    let _b = ScriptedPeer::join(&real, 1).await;
+    let stall = disk.hold_syncs();
+    let _b = ScriptedPeer::join(&real, B).await;
     // b is connected, but does not count as reachable until its disk ID is synced.
     let is_live = |status: &QuorumStatus| status.peers.iter().any(|peer| peer.live);
-    real.node.wait_for_status("b is there", is_live).await;
+    real.node.wait_for_status("connected to b", is_live).await;
     assert_eq!(real.node.replicator.status().reachable, 1);
-    drop(held);
+    drop(stall);
     real.node.wait_reachable(2).await;
 }
 
@@ -26,67 +55,51 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
 #[tokio::test(start_paused = true)]
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
-    let mut b = ScriptedPeer::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, B).await;
     real.node.wait_reachable(2).await;
-    let held = disk.hold_syncs();
-    // Announce the configuration of epoch 2 (`second()`). It waits for the disk, so the next Accept is still taken in epoch 1.
-    b.sends(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
+    let stall = disk.hold_syncs();
+    // Announce the configuration of epoch 2. It waits for the disk, so the next Accept is still taken in epoch 1.
+    b.send(configuration_address(), Body::Chosen { record: record(b.ballot(), joint_epoch_two().encode()) });
     real.node.wait_for_status("the configuration waits for the disk", |status| status.pending == 1).await;
-    b.sends(at("before"), Body::Accept { record: record(b.ballot(), "v"), next: None });
+    b.send(address_of("before"), accept(record(b.ballot(), "v")));
     real.node.wait_for_status("the vote waits, too", |status| status.pending == 2).await;
-    drop(held);
+    drop(stall);
     b.epoch = 2;
     // This vote is journalled after "before". If that one were answered at all, its answer would come first.
-    b.sends(at("after"), Body::Accept { record: record(b.ballot(), "v"), next: None });
+    b.send(address_of("after"), accept(record(b.ballot(), "v")));
     assert_eq!(b.next_answer().await.0, key("after"));
 }
 
-/// Regression: a node whose disk stalled kept every version of the same few keys in memory. A paused node expanded all patches at once.
+/// The entries that wait for a stalled journal are bounded in two steps. At a small backlog the node stops expanding *patches*, messages
+/// that are sent as their difference to a value that it has, because few bytes of them may expand to many. At a large one it refuses votes.
+///
+/// Regression: a node whose disk stalled kept every version of the same few keys in memory.
 #[tokio::test(start_paused = true)]
 async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
-    let mut b = ScriptedPeer::join(&real, 1).await;
+    let mut b = ScriptedPeer::join(&real, B).await;
     let base = b.obtain_vote("k", &"v".repeat(1_000)).await;
-    let (_held, large) = (disk.hold_syncs(), Value::from(vec![0; 1 << 20]));
+    let (_stall, large) = (disk.hold_syncs(), Value::from(vec![0; 1 << 20]));
     // Sends up to `count` writes of 1 MiB to the stalled node. True once the node refuses because its backlog is full.
     let writes_until_refused = async |b: &mut ScriptedPeer, count: usize| {
         for _ in 0..count {
-            b.sends(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
+            b.send(address_of("large"), accept(record(b.ballot(), large.clone())));
             // A probe with a stale ballot. It is refused without waiting for the disk, and the reason shows whether the backlog is full.
-            b.sends(at("k"), Body::Prepare { ballot: base.ballot, holds: None });
+            b.send(address_of("k"), prepare(base.ballot));
             if let (_, Body::Refused { why: Refusal::Full, .. }) = b.next_answer().await {
                 return true;
             }
         }
         false
     };
-    // With a backlog of 20 MiB, the node still takes votes.
+    // 20 MiB is above the limit for patches (16 MiB), but the node still takes votes.
     assert!(!writes_until_refused(&mut b, 20).await);
 
-    // But it no longer expands a patch (a message sent as its difference to `base`), and reports it, number 0, as not restored.
-    let accept = Message {
-        address: at("k"),
-        body: Body::Accept { record: record(b.ballot(), "v".repeat(1_001).into_bytes()), next: None },
-    };
-    let (name, mut link) = (key("k"), PatchLink::default());
-    let bases = Vec::from_iter(PatchBase::new(&name, base.upd, &base.op));
-    // Enable patches on the link, and have message 0 of the next batch sent as one.
-    link.agree(true);
-    link.offer(0, Patcher::default().patch(|| AnyMessage::OfKey(accept.clone()), &bases).map(Arc::new).as_ref());
-    let (bytes, _) = link.encode(&Batch { messages: vec![accept], ..empty_batch(b.epoch, now()) }, 0).unwrap();
-    b.transport.send(&node("a"), bytes).unwrap();
-    // The node's answer comes in an enclosure before a batch. `lacked` has the numbers of the patches that it did not expand.
-    let lacked = async {
-        loop {
-            if let Some(Event::Message { message, .. }) = b.events.recv().await
-                && let (Some(enclosure), _) = patch::open(&message).unwrap()
-            {
-                break enclosure.lacked;
-            }
-        }
-    };
-    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, lacked).await.unwrap(), [0]);
+    // But it no longer expands a patch.
+    let grown = record(b.ballot(), "v".repeat(1_001).into_bytes());
+    b.send_as_patch(Message { address: address_of("k"), body: accept(grown) }, &base);
+    assert_eq!(b.next_rejected_patches().await, [0]);
 
-    // With a much larger backlog, it refuses votes too.
+    // Before the backlog has grown by another 300 MiB, it refuses votes too.
     assert!(writes_until_refused(&mut b, 300).await);
 }

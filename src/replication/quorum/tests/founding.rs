@@ -1,0 +1,93 @@
+//! Tests of founding a cluster. The initial voters, `NAMES`, are a, b and c. They write the first configuration only once all three are
+//! connected on new disks. `recover()` is the operator's command to go on without the missing ones.
+
+use super::changes::add;
+use super::*;
+
+impl Node {
+    /// Waits until the node reports that it cannot found the cluster without these initial voters.
+    async fn wait_for_missing_founders(&self, names: &[&str]) {
+        self.wait_not_member(&format!(": waiting for {}, or", names.join(", "))).await;
+    }
+}
+
+/// Regression: two of three nodes that came back with empty disks took themselves for a new cluster, until they met the third.
+#[tokio::test(start_paused = true)]
+async fn a_majority_with_empty_disks_founds_no_cluster_while_a_voter_is_away() {
+    let mut cluster = Cluster::start().await;
+    cluster.nodes[0].update_ok("k", put("v")).await;
+    cluster.nodes[2].wait_for_value("k", "v").await;
+    cluster.isolate(2);
+    for n in [0, 1] {
+        cluster.stop(n).await;
+        cluster.dirs[n] = tempfile::tempdir().unwrap();
+    }
+    for n in [0, 1] {
+        cluster.start_node(n).await;
+    }
+    for n in [0, 1] {
+        // Founding a cluster needs all initial voters, and the status names the missing one.
+        cluster.nodes[n].wait_for_missing_founders(&["c"]).await;
+        assert!(matches!(cluster.nodes[n].update("k", put("w")).await, Decision::Reject(Rejection::NoQuorum(_))));
+        assert!(!cluster.nodes[n].replicator.has_copy(&shard()), "an empty disk must not serve local reads");
+    }
+
+    cluster.rejoin(2);
+    for n in [0, 1] {
+        // The node has learnt of the existing cluster from c. Its status now says that it waits to register, which takes a majority.
+        let waits_to_register = "registers";
+        cluster.nodes[n].wait_not_member(waits_to_register).await;
+    }
+    cluster.nodes[2].replicator.recover().await.unwrap();
+    for node in &cluster.nodes {
+        node.wait_until_member().await;
+        node.wait_for_value("k", "v").await;
+    }
+}
+
+/// Before the cluster is founded no disk has promised anything, so b may come back on another disk (directory 3).
+#[tokio::test(start_paused = true)]
+async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_disks() {
+    let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
+    let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
+    let (a, b) = (start(0, "a").await, start(1, "b").await);
+    a.wait_for_missing_founders(&["b", "c"]).await;
+    a.dial([&b]);
+    a.wait_for_missing_founders(&["c"]).await;
+    b.stop().await;
+    a.wait_for_missing_founders(&["b", "c"]).await;
+    let (b, c) = (start(3, "b").await, start(2, "c").await);
+    a.dial([&b, &c]);
+    // b and c are not connected to each other, and learn of the founding from a.
+    for node in [&a, &b, &c] {
+        node.wait_ready().await;
+    }
+    b.dial([&c]);
+    b.update_ok("k", put("v")).await;
+    c.wait_for_value("k", "v").await;
+
+    // Once the cluster is founded, a majority is enough after a restart: b and c do not wait for a.
+    a.stop().await;
+    b.stop().await;
+    c.stop().await;
+    let (b, c) = (start(3, "b").await, start(2, "c").await);
+    b.dial([&c]);
+    b.wait_reachable(2).await;
+    b.update_ok("k", put("w")).await;
+    c.wait_for_value("k", "w").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
+    let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
+    let (a, b) = (start(0, "a").await, start(1, "b").await);
+    a.dial([&b]);
+    b.wait_for_missing_founders(&["c"]).await;
+    b.replicator.recover().await.unwrap();
+    b.wait_ready().await;
+    a.wait_until_member().await;
+    b.replicator.change(add("a")).await.unwrap();
+    a.wait_for_voters(&["a", "b"]).await;
+    a.update_ok("k", put("v")).await;
+}
