@@ -129,10 +129,10 @@ impl Replicator for Unreplicated {
 /// Evaluates a proposal at Unix time `wall` in nanoseconds, and commits what it writes: to the shard, then to `also`.
 fn update(shard: &Shard, proposal: &Proposal, wall: i64, also: impl FnOnce(&Frame)) -> Decision<Outcome> {
     decide(shard, |counters| {
-        let (before, below) = row(shard, &proposal.key)?;
-        let upd = counters.version_above(below, wall)?;
+        let (before, floor) = row(shard, &proposal.key)?;
+        let upd = counters.version_above(floor, wall)?;
         let has_expired = before.as_ref().is_some_and(|row| row.value.has_expired(upd.nanos()));
-        let outcome = proposal.update.evaluate(before, below, upd, shard.config().value_bytes_max);
+        let outcome = proposal.update.evaluate(before, floor, upd, shard.config().value_bytes_max);
         // Even if the update writes nothing, an expired value is deleted: `after` is then `None`.
         if outcome.verdict == Verdict::Written || has_expired {
             let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
@@ -151,8 +151,8 @@ fn transact(shard: &Shard, transaction: &Transaction, wall: i64, also: impl FnOn
         for key in transaction.keys() {
             rows.insert(key.clone(), row(shard, key)?);
         }
-        let below = rows.values().map(|(_, version)| *version).max().unwrap_or_default();
-        let upd = counters.version_above(below, wall)?;
+        let floor = rows.values().map(|(_, version)| *version).max().unwrap_or_default();
+        let upd = counters.version_above(floor, wall)?;
         let transacted = transaction.evaluate(&rows, upd, shard.config().value_bytes_max);
         let frames: Vec<_> =
             transaction.writes(&transacted).map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
@@ -184,17 +184,17 @@ fn decide<T>(shard: &Shard, evaluate: impl FnOnce(&mut Counters) -> Result<T, St
 /// The row of a key, and the ballot that its next version has to exceed.
 fn row(shard: &Shard, key: &Key) -> Result<(Option<Row>, Ballot), String> {
     let stored = shard.stored(key).map_err(|error| error.to_string())?;
-    let below = stored.as_ref().map_or(Ballot::ZERO, |row| row.ballot).max(shard.gc_floor());
-    Ok((stored.and_then(StoredRow::into_row), below))
+    let floor = stored.as_ref().map_or(Ballot::ZERO, |row| row.ballot).max(shard.gc_floor());
+    Ok((stored.and_then(StoredRow::into_row), floor))
 }
 
 impl Counters {
-    /// Issues a version above `below` and above all that were issued before.
-    fn version_above(&mut self, below: Ballot, wall: i64) -> Result<Ballot, String> {
-        if below > BALLOT_LOCAL_MAX {
-            return Err(format!("the row's version {below} leaves no room for another; delete it by hand"));
+    /// Issues a version above `floor` and above all that were issued before.
+    fn version_above(&mut self, floor: Ballot, wall: i64) -> Result<Ballot, String> {
+        if floor > BALLOT_LOCAL_MAX {
+            return Err(format!("the row's version {floor} leaves no room for another; delete it by hand"));
         }
-        self.clock.merge(below, wall).map_err(|error| error.to_string())?;
+        self.clock.merge(floor, wall).map_err(|error| error.to_string())?;
         Ok(self.clock.issue(wall))
     }
 

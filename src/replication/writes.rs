@@ -33,7 +33,7 @@ pub(crate) async fn update(
     proposal: Proposal,
     by: AckBy,
 ) -> Result<Outcome, Error> {
-    let _room = shard.admit_update(&proposal.key, &proposal.update.change)?;
+    let _reservation = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
     // The file is needed if no other node or no journal keeps the write: a file that cannot be opened has to fail it now. It is also needed
     // if the key's row is not in memory (`recall`), because the round then reads it from the file.
@@ -68,7 +68,7 @@ pub(crate) async fn transact(
     timeout: Option<Duration>,
     on_loss: OnLoss,
 ) -> Result<Transacted, Error> {
-    let _room = shard.admit_transaction(&transaction)?;
+    let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = shard.opened().await?;

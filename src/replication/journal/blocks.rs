@@ -14,7 +14,7 @@ use crate::disk::BLOCK_BYTES;
 #[derive(Debug, Default)]
 pub(super) struct LastBlock {
     /// The bytes in it so far.
-    begun: Vec<u8>,
+    contents: Vec<u8>,
     /// The memory that `with` returns a part of, reused for each write.
     buffer: Vec<u8>,
 }
@@ -23,14 +23,14 @@ impl LastBlock {
     /// The bytes to write at the start of this block: its contents so far, `batch`, and at least this many `zeros`, up to a block boundary.
     /// The slice is aligned in memory.
     pub(super) fn with(&mut self, batch: &[u8], zeros: usize) -> &[u8] {
-        let length = (self.begun.len() + batch.len() + zeros).next_multiple_of(BLOCK_BYTES);
+        let length = (self.contents.len() + batch.len() + zeros).next_multiple_of(BLOCK_BYTES);
         self.buffer.clear();
         // Reserve first, so that the buffer does not move after it is aligned.
         self.buffer.reserve_exact(BLOCK_BYTES + length);
         // The distance from the buffer's start to the next aligned address.
         let start = self.buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         self.buffer.resize(start, 0);
-        self.buffer.extend_from_slice(&self.begun);
+        self.buffer.extend_from_slice(&self.contents);
         self.buffer.extend_from_slice(batch);
         self.buffer.resize(start + length, 0);
         self.buffer.get(start..).unwrap_or_default()
@@ -39,10 +39,10 @@ impl LastBlock {
     /// Advances past a batch that was written, whether through the page cache or not.
     pub(super) fn pass(&mut self, batch: &[u8]) {
         // The bytes in the new last block. The earlier ones stay only if the batch did not fill their block.
-        let left = (self.begun.len() + batch.len()) % BLOCK_BYTES;
-        if left <= batch.len() {
-            self.begun.clear();
+        let tail_len = (self.contents.len() + batch.len()) % BLOCK_BYTES;
+        if tail_len <= batch.len() {
+            self.contents.clear();
         }
-        self.begun.extend_from_slice(batch.get(batch.len().saturating_sub(left)..).unwrap_or_default());
+        self.contents.extend_from_slice(batch.get(batch.len().saturating_sub(tail_len)..).unwrap_or_default());
     }
 }

@@ -1,19 +1,17 @@
-//! The node header: a disk's identity and other small durable state, stored in two slots. A change is written to the older slot, synced,
-//! and then written to the other. So whatever was acknowledged is there twice, and survives a torn write or one damaged slot.
+//! The node header: a disk's identity and other small durable state.
+//!
+//! The file holds two *copies* of it. A change is written to the older copy, synced, and then written to the other. So whatever was
+//! acknowledged is there twice, and survives a torn write or one damaged copy.
 //!
 //! ```text
-//!   slot (64 KiB, twice):  magic · checksum · length · generation · body (MessagePack map)
+//!   copy (64 KiB, twice):  magic · checksum · length · generation · body (MessagePack map)
 //! ```
-//!
-//! Words of this file: a *barred* disk is fenced, and must not vote. A *displaced* disk has replaced its node's original one.
-//! A disk is *level* once it has caught up with the other replicas; that has nothing to do with the protocol level. A *slot* is a half
-//! of this file, not a member's number.
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::segment::{checksum, settle};
+use super::segment::{checksum, sync_and_drop_cache};
 use super::{JournalError, full_or_io, io};
 use crate::cluster::memory::PeerMemory;
 use crate::cluster::protocol::ProtocolLevel;
@@ -22,15 +20,15 @@ use crate::messagepack;
 use crate::types::{Ballot, StorageId};
 
 const MAGIC: &[u8; 8] = b"OUTRNODE";
-const SLOT_BYTES: usize = 64 * 1024;
-/// The size of a slot's magic (8), checksum (4), length (4) and generation (8).
+const COPY_BYTES: usize = 64 * 1024;
+/// The size of a copy's magic (8), checksum (4), length (4) and generation (8).
 const PREFIX_BYTES: usize = 24;
 const FIRST_FORMAT: u16 = 1;
 /// The format of a header whose protocol level has been raised. Builds without protocol levels refuse it. Until then a header keeps
 /// `FIRST_FORMAT`, so that they can still read it.
 const FORMAT: u16 = 2;
 
-/// What a slot stores. The field names are part of the file format.
+/// What a copy stores. The field names are part of the file format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct HeaderBody {
     format: u16,
@@ -49,19 +47,19 @@ struct HeaderBody {
     #[serde(default)]
     newest_segment: u64,
     /// Why this disk is fenced and must not vote, if it is.
-    #[serde(default)]
-    barred: Option<String>,
-    /// Why this disk is not the one that its node had in epoch 1.
-    #[serde(default)]
-    displaced: Option<String>,
+    #[serde(default, rename = "barred")]
+    fenced: Option<String>,
+    /// Set, with the evidence, if the node is known to have had another disk before this one.
+    #[serde(default, rename = "displaced")]
+    replaces_earlier_disk: Option<String>,
     /// The disk votes only under a configuration that the cluster has stored. With a header that predates this field, it
     /// also votes under that of the configuration file.
     #[serde(default)]
     needs_configuration: bool,
     /// The epoch as of which the disk was caught up on all shards that its node replicates. 0 if it never was, and `None` in a
     /// header that predates this field.
-    #[serde(default)]
-    level: Option<u64>,
+    #[serde(default, rename = "level")]
+    caught_up_epoch: Option<u64>,
     /// What this node remembers of its peers' disks, to detect one that comes back with less than it had.
     #[serde(default)]
     peers: PeerMemory,
@@ -74,7 +72,7 @@ struct HeaderBody {
 pub struct Header {
     path: PathBuf,
     file: Box<dyn File>,
-    /// Counts the slot writes. The slot with the higher generation is the newer.
+    /// Counts the copy writes. The copy with the higher generation is the newer.
     generation: u64,
     body: HeaderBody,
 }
@@ -102,9 +100,9 @@ impl Header {
 
     fn read(disk: &dyn Disk, path: PathBuf) -> Result<Self, JournalError> {
         let file = disk.open(&path).map_err(io("open", &path))?;
-        // Sync what a crashed process may have left unsynced, and drop the cached pages, so that the slots are read from the disk.
-        settle(&*file).map_err(io("sync", &path))?;
-        match [0, 1].into_iter().filter_map(|slot| read_slot(&*file, slot)).max_by_key(|(at, _)| *at) {
+        // Sync what a crashed process may have left unsynced, and drop the cached pages, so that the copies are read from the disk.
+        sync_and_drop_cache(&*file).map_err(io("sync", &path))?;
+        match [0, 1].into_iter().filter_map(|copy| read_copy(&*file, copy)).max_by_key(|(generation, _)| *generation) {
             Some((_, body)) if body.format > FORMAT => Err(JournalError::Newer { path, what: "the node header" }),
             Some((_, body)) if body.protocol_level > Some(ProtocolLevel::NEWEST) => {
                 Err(JournalError::Newer { path, what: "the protocol level" })
@@ -117,18 +115,18 @@ impl Header {
         }
     }
 
-    /// Creates the header of a new disk. If that replaces a disk which must not vote any more, `displaced` says why. The
+    /// Creates the header of a new disk. If that replaces a disk which must not vote any more, `replaces_earlier_disk` says why. The
     /// file has a temporary name until it is complete and durable, so a header that exists was once written in full.
     pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
         fresh_storage_id: u64,
-        displaced: Option<&str>,
+        replaces_earlier_disk: Option<&str>,
     ) -> Result<Self, JournalError> {
         let (path, unfinished) = (directory.join(Self::NAME), directory.join("node.new"));
         let file = disk.create(&unfinished).map_err(io("create", &unfinished))?;
         // Reserve all its space now: a full disk must not keep a node from recording that it may not vote.
-        file.reserve(2 * SLOT_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
+        file.reserve(2 * COPY_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
         let body = HeaderBody {
             format: FIRST_FORMAT,
             storage_id: StorageId(fresh_storage_id),
@@ -138,10 +136,10 @@ impl Header {
             position: 0,
             kept_from: 1,
             newest_segment: 0,
-            barred: None,
-            displaced: displaced.map(str::to_owned),
+            fenced: None,
+            replaces_earlier_disk: replaces_earlier_disk.map(str::to_owned),
             needs_configuration: true,
-            level: Some(0),
+            caught_up_epoch: Some(0),
             peers: PeerMemory::default(),
             protocol_level: None,
         };
@@ -163,7 +161,7 @@ impl Header {
         self.body.boot += 1;
         self.body.ceiling = self.body.ceiling.max(ceiling);
         self.body.position = self.body.position.max(position);
-        self.body.barred = damage;
+        self.body.fenced = damage;
         self.write()
     }
 
@@ -218,14 +216,14 @@ impl Header {
 
     /// Why this disk must not vote, if so.
     #[must_use]
-    pub fn barred(&self) -> Option<&str> {
-        self.body.barred.as_deref()
+    pub(crate) fn fenced(&self) -> Option<&str> {
+        self.body.fenced.as_deref()
     }
 
-    /// Why this disk is not the one that its node had in epoch 1, if it is not.
+    /// The evidence that the node had another disk before this one, if there is any.
     #[must_use]
-    pub fn displaced(&self) -> Option<&str> {
-        self.body.displaced.as_deref()
+    pub(crate) fn replaces_earlier_disk(&self) -> Option<&str> {
+        self.body.replaces_earlier_disk.as_deref()
     }
 
     /// Whether the disk votes only under a configuration that the cluster has stored, and not under that of the configuration file.
@@ -234,27 +232,27 @@ impl Header {
         self.body.needs_configuration
     }
 
-    /// Records durably that this disk is not the one that its node had in epoch 1.
-    pub fn displace(&mut self, why: &str) -> Result<(), JournalError> {
-        self.body.displaced = Some(why.to_owned());
+    /// Records durably that the node had another disk before this one, and how that is known.
+    pub(crate) fn mark_as_replacement(&mut self, why: &str) -> Result<(), JournalError> {
+        self.body.replaces_earlier_disk = Some(why.to_owned());
         self.write()
     }
 
     /// Whether this disk was caught up as of `epoch` when the previous process stopped.
     #[must_use]
-    pub fn was_level(&self, epoch: u64) -> bool {
+    pub(crate) fn was_caught_up(&self, epoch: u64) -> bool {
         // A header that predates this field has long been in use, unless this is its first start.
-        self.body.level.map_or(self.body.boot > 1, |level| level == epoch)
+        self.body.caught_up_epoch.map_or(self.body.boot > 1, |recorded| recorded == epoch)
     }
 
     /// The epoch as of which the disk was caught up. 0 if it never was, and `None` if the header does not say.
-    pub(in crate::replication) fn level(&self) -> Option<u64> {
-        self.body.level
+    pub(in crate::replication) fn caught_up_epoch(&self) -> Option<u64> {
+        self.body.caught_up_epoch
     }
 
     /// Records durably that the disk is caught up as of this epoch.
-    pub fn set_level(&mut self, epoch: u64) -> Result<(), JournalError> {
-        self.body.level = Some(epoch);
+    pub(crate) fn set_caught_up(&mut self, epoch: u64) -> Result<(), JournalError> {
+        self.body.caught_up_epoch = Some(epoch);
         self.write()
     }
 
@@ -274,49 +272,80 @@ impl Header {
     }
 
     /// Fences this disk: records durably that it must not vote.
-    pub fn bar(&mut self, why: &str) -> Result<(), JournalError> {
-        self.body.barred = Some(why.to_owned());
+    pub(crate) fn fence(&mut self, why: &str) -> Result<(), JournalError> {
+        self.body.fenced = Some(why.to_owned());
         self.write()
     }
 
-    /// Writes both slots, the older first. The second is written only once the first is on disk.
+    /// Writes both copies, the older first. The second is written only once the first is on disk.
     fn write(&mut self) -> Result<(), JournalError> {
         let body = rmp_serde::to_vec_named(&self.body).map_err(|error| JournalError::Encoding(error.to_string()))?;
-        if body.len() > SLOT_BYTES - PREFIX_BYTES {
+        if body.len() > COPY_BYTES - PREFIX_BYTES {
             return Err(JournalError::Encoding(format!("a node header of {} bytes", body.len())));
         }
-        self.write_older_slot(&body)?;
-        self.write_older_slot(&body)
+        self.write_older_copy(&body)?;
+        self.write_older_copy(&body)
     }
 
-    fn write_older_slot(&mut self, body: &[u8]) -> Result<(), JournalError> {
+    fn write_older_copy(&mut self, body: &[u8]) -> Result<(), JournalError> {
         let generation = self.generation + 1;
-        let mut slot = Vec::with_capacity(PREFIX_BYTES + body.len());
-        slot.extend_from_slice(MAGIC);
+        let mut copy = Vec::with_capacity(PREFIX_BYTES + body.len());
+        copy.extend_from_slice(MAGIC);
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        slot.extend_from_slice(&checksum(generation, body).to_le_bytes());
-        slot.extend_from_slice(&length.to_le_bytes());
-        slot.extend_from_slice(&generation.to_le_bytes());
-        slot.extend_from_slice(body);
-        let at = (generation % 2) * SLOT_BYTES as u64;
-        self.file.write_at(&slot, at).map_err(full_or_io("write", &self.path))?;
-        // Advance only after the write: a retry after a torn write must not touch the other slot.
+        copy.extend_from_slice(&checksum(generation, body).to_le_bytes());
+        copy.extend_from_slice(&length.to_le_bytes());
+        copy.extend_from_slice(&generation.to_le_bytes());
+        copy.extend_from_slice(body);
+        let at = (generation % 2) * COPY_BYTES as u64;
+        self.file.write_at(&copy, at).map_err(full_or_io("write", &self.path))?;
+        // Advance only after the write: a retry after a torn write must not touch the other copy.
         self.generation = generation;
         self.file.sync().map_err(io("sync", &self.path))
     }
 }
 
-/// The generation and body of slot 0 or 1. `None` if the slot is unreadable or damaged.
-fn read_slot(file: &dyn File, slot: u64) -> Option<(u64, HeaderBody)> {
+/// The names under which some of the methods above were released.
+#[doc(hidden)]
+impl Header {
+    #[must_use]
+    pub fn barred(&self) -> Option<&str> {
+        self.fenced()
+    }
+
+    pub fn bar(&mut self, why: &str) -> Result<(), JournalError> {
+        self.fence(why)
+    }
+
+    #[must_use]
+    pub fn displaced(&self) -> Option<&str> {
+        self.replaces_earlier_disk()
+    }
+
+    pub fn displace(&mut self, why: &str) -> Result<(), JournalError> {
+        self.mark_as_replacement(why)
+    }
+
+    #[must_use]
+    pub fn was_level(&self, epoch: u64) -> bool {
+        self.was_caught_up(epoch)
+    }
+
+    pub fn set_level(&mut self, epoch: u64) -> Result<(), JournalError> {
+        self.set_caught_up(epoch)
+    }
+}
+
+/// The generation and body of copy 0 or 1. `None` if the copy is unreadable or damaged.
+fn read_copy(file: &dyn File, copy: u64) -> Option<(u64, HeaderBody)> {
     let mut prefix = [0; PREFIX_BYTES];
-    let at = slot * SLOT_BYTES as u64;
+    let at = copy * COPY_BYTES as u64;
     file.read_at(&mut prefix, at).ok()?;
     let (magic, rest) = prefix.split_first_chunk::<8>()?;
     let (sum, rest) = rest.split_first_chunk::<4>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (generation, _) = rest.split_first_chunk::<8>()?;
     let length = u32::from_le_bytes(*length) as usize;
-    if magic != MAGIC || length > SLOT_BYTES - PREFIX_BYTES {
+    if magic != MAGIC || length > COPY_BYTES - PREFIX_BYTES {
         return None;
     }
     let mut body = vec![0; length];
@@ -337,28 +366,28 @@ mod tests {
         Header::open(&OsDisk, dir.path(), 8, false)
     }
 
-    /// Overwrites a few bytes in the body of a slot.
-    fn harm(header: &Header, slot: u64) {
-        header.file.write_at(b"harm", slot * SLOT_BYTES as u64 + 30).unwrap();
+    /// Overwrites a few bytes in the body of a copy.
+    fn corrupt(header: &Header, copy: u64) {
+        header.file.write_at(b"harm", copy * COPY_BYTES as u64 + 30).unwrap();
     }
 
-    /// Regression: the last change was in one slot only, so damage to that slot restored older state, such as the right to vote.
+    /// Regression: the last change was in one copy only, so damage to that copy restored older state, such as the right to vote.
     #[test]
-    fn one_harmed_slot_loses_nothing() {
-        for slot in [0, 1] {
+    fn one_damaged_copy_loses_nothing() {
+        for copy in [0, 1] {
             let dir = tempfile::tempdir().unwrap();
             let mut header = Header::open(&OsDisk, dir.path(), 7, false).unwrap();
             header.begin_boot(Ballot(10), 1, None).unwrap();
-            header.bar("its disk forgot").unwrap();
-            harm(&header, slot);
+            header.fence("its disk forgot").unwrap();
+            corrupt(&header, copy);
             let mut again = open(&dir).unwrap();
             assert_eq!((again.storage_id(), again.ceiling(), again.boot()), (StorageId(7), Ballot(10), 1));
-            assert_eq!(again.barred(), Some("its disk forgot"));
-            // This write restores the damaged slot, so the other one may be damaged next. Only damage to both loses the header.
+            assert_eq!(again.fenced(), Some("its disk forgot"));
+            // This write restores the damaged copy, so the other one may be damaged next. Only damage to both loses the header.
             again.keep_from(5).unwrap();
-            harm(&header, 1 - slot);
+            corrupt(&header, 1 - copy);
             assert_eq!(open(&dir).unwrap().kept_from(), Some(5));
-            harm(&header, slot);
+            corrupt(&header, copy);
             assert!(matches!(open(&dir), Err(JournalError::HeaderLost(_))));
         }
     }
@@ -388,21 +417,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut header = open(&dir).unwrap();
         header.begin_boot(Ballot(10), 1, None).unwrap();
-        assert!(!header.was_level(1));
+        assert!(!header.was_caught_up(1));
         header.begin_boot(Ballot(10), 1, None).unwrap();
         // A second start does not make a disk count as caught up.
-        assert!(!open(&dir).unwrap().was_level(1), "never, whatever the number of the start");
-        header.set_level(3).unwrap();
-        assert_eq!([1, 3, 4].map(|epoch| open(&dir).unwrap().was_level(epoch)), [false, true, false]);
-        // A header from an earlier version has no `level`. It counts as caught up, except on its first start.
-        header.body.level = None;
+        assert!(!open(&dir).unwrap().was_caught_up(1), "a disk that never caught up must not count as caught up");
+        header.set_caught_up(3).unwrap();
+        assert_eq!([1, 3, 4].map(|epoch| open(&dir).unwrap().was_caught_up(epoch)), [false, true, false]);
+        // A header from an earlier version has no `caught_up_epoch`. It counts as caught up, except on its first start.
+        header.body.caught_up_epoch = None;
         header.write().unwrap();
-        assert!(open(&dir).unwrap().was_level(1));
+        assert!(open(&dir).unwrap().was_caught_up(1));
         header.body.boot = 1;
-        assert!(!header.was_level(1));
+        assert!(!header.was_caught_up(1));
         // A disk that replaces this one inherits nothing.
         let other = Header::create(&OsDisk, dir.path(), 9, Some("it has forgotten")).unwrap();
-        assert_eq!([1, 3].map(|epoch| other.was_level(epoch)), [false, false], "another disk");
+        assert_eq!(
+            [1, 3].map(|epoch| other.was_caught_up(epoch)),
+            [false, false],
+            "a new disk must not count as caught up"
+        );
     }
 
     #[test]

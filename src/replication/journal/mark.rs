@@ -1,10 +1,14 @@
-//! Format 2 of the journal: a marker in a data directory that has held expiring values, which keeps builds without expiry from starting.
+//! Format 2 of the journal: a marker in a data directory that has held expiring values. It keeps the builds from before release 0.1.0,
+//! which know no expiry, from starting there. They would serve expired values for ever.
 //!
-//! Such builds would serve these values for ever. They refuse a journal that contains one, but old segments get deleted. A
-//! higher format number in the node header or a shard file would also shut out 0.1.0, which reads all of this correctly.
+//! Two simpler ways do not work:
 //!
-//! So the marker is a vote for an expiring value, followed by an entry that drops that vote. Builds without expiry cannot decode it, report
-//! that the journal is of a later version, and do not start. On all later builds it has no effect. Every compaction writes it again.
+//! - Those builds refuse a journal that contains an expiring value. But the segment with that value is deleted sooner or later.
+//! - A higher format number in the node header or in a shard file would shut out 0.1.0 too, which handles expiry correctly.
+//!
+//! So the marker is a vote for an expiring value, followed by an entry that drops that vote. Builds without expiry cannot decode the vote,
+//! report that the journal is of a later version, and do not start. On all later builds the marker has no effect. Every compaction of the
+//! journal writes it again.
 
 use crate::replication::register::{Address, Entry, Lineage, Record};
 use crate::store::update::Op;

@@ -48,7 +48,8 @@ use crate::types::{Ballot, StorageId};
 /// The journal's directory within the data directory. It is not a valid org name.
 pub const DIRECTORY: &str = ".outrigger";
 
-/// Bytes of a segment on a disk too full for one of the configured size.
+/// The size at which a segment is tried again if the disk is too full for a larger one. It is no lower bound: with little free space,
+/// segments are made smaller from the start.
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
 /// A new segment takes at most the free space divided by this: several segments exist at once, and the shard files need space too.
@@ -187,7 +188,7 @@ impl Journal {
         let files = segment::find(&*config.disk, &directory)?;
         let mut header = Header::open(&*config.disk, &directory, fresh_storage_id, !files.is_empty())?;
         let found = read_needed(&*config.disk, &directory, files, &header)?;
-        let mut damage = header.barred().map(str::to_owned);
+        let mut damage = header.fenced().map(str::to_owned);
         if let Some(found) = find_damage(&directory, &found, &header) {
             damage.get_or_insert(found);
         }
@@ -306,34 +307,34 @@ impl Journal {
         Ok(Durable::synced(lsn))
     }
 
-    /// Begins a new segment with at least `room` bytes, so that the earlier segments can be deleted once nothing in them is needed.
-    pub fn rotate(&mut self, room: usize) -> Result<(), JournalError> {
-        self.begin_segment(room).map(drop)
+    /// Begins a new segment with at least `bytes_min` bytes, so that the earlier segments can be deleted once nothing in them is needed.
+    pub fn rotate(&mut self, bytes_min: usize) -> Result<(), JournalError> {
+        self.begin_segment(bytes_min).map(drop)
     }
 
-    /// Makes an empty segment with at least `room` bytes the current one, and closes the previous one.
-    fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
+    /// Makes an empty segment with at least `bytes_min` bytes the current one, and closes the previous one.
+    fn begin_segment(&mut self, bytes_min: usize) -> Result<&mut segment::Segment, JournalError> {
         // Reuse the current segment if it is still empty, and large enough.
-        let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(room));
+        let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(bytes_min));
         // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there
         // is no space for the new one, because the new one's name may be on the disk from now on.
         let last = self.current.take().filter(|last| !last.is_empty());
         self.segments.extend(last.map(segment::Segment::close));
         let next = match fresh {
             Some(fresh) => fresh,
-            None => self.create_segment(room)?,
+            None => self.create_segment(bytes_min)?,
         };
         Ok(self.current.insert(next))
     }
 
-    /// Creates the next segment's file, with at least `room` bytes. It is smaller than configured if free space is short.
-    fn create_segment(&mut self, room: usize) -> Result<segment::Segment, JournalError> {
+    /// Creates the next segment's file, with at least `bytes_min` bytes. It is smaller than configured if free space is short.
+    fn create_segment(&mut self, bytes_min: usize) -> Result<segment::Segment, JournalError> {
         let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_SPACE;
-        let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(room as u64);
+        let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(bytes_min as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // A small segment lasts for a while, and leaves some of the remaining space to the shard files.
-            Err(JournalError::Full { .. }) => create(SEGMENT_BYTES_MIN.min(bytes).max(room as u64)),
+            Err(JournalError::Full { .. }) => create(SEGMENT_BYTES_MIN.min(bytes).max(bytes_min as u64)),
             created => created,
         }?;
         self.header.begin_segment(self.next_number)?;

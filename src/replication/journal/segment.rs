@@ -219,13 +219,13 @@ pub(super) fn find(disk: &dyn Disk, directory: &Path) -> Result<Vec<(u64, PathBu
 /// Reads a segment from the disk, after syncing whatever a dead process left in the page cache.
 pub(super) fn read(disk: &dyn Disk, path: PathBuf, first: u64) -> Result<Scanned, JournalError> {
     let file = disk.open(&path).map_err(io("open", &path))?;
-    settle(&*file).map_err(io("sync", &path))?;
+    sync_and_drop_cache(&*file).map_err(io("sync", &path))?;
     let bytes = disk::read(&*file).map_err(io("read", &path))?;
     scan(path, first, &bytes)
 }
 
 /// Syncs what a dead process may have written to a file without a sync, and drops the cached pages so that reads come from the disk.
-pub(super) fn settle(file: &dyn File) -> std::io::Result<()> {
+pub(super) fn sync_and_drop_cache(file: &dyn File) -> std::io::Result<()> {
     file.sync()?;
     file.forget_cached();
     Ok(())
@@ -259,7 +259,7 @@ fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError
 }
 
 /// A batch whose checksum is right.
-struct SoundBatch<'a> {
+struct ValidBatch<'a> {
     number: u64,
     body: &'a [u8],
     /// Its size in the file, with prefix and padding.
@@ -267,7 +267,7 @@ struct SoundBatch<'a> {
 }
 
 /// The batch at offset `at`, if a complete one with the right checksum is there.
-fn find_at(bytes: &[u8], at: usize) -> Option<SoundBatch<'_>> {
+fn find_at(bytes: &[u8], at: usize) -> Option<ValidBatch<'_>> {
     let (magic, rest) = bytes.get(at..)?.split_first_chunk::<4>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (sum, rest) = rest.split_first_chunk::<4>()?;
@@ -282,7 +282,7 @@ fn find_at(bytes: &[u8], at: usize) -> Option<SoundBatch<'_>> {
     if number > NUMBER_MAX || checksum(number, body) != u32::from_le_bytes(*sum) {
         return None;
     }
-    Some(SoundBatch { number, body, length: (PREFIX_BYTES + length).next_multiple_of(ALIGNMENT) })
+    Some(ValidBatch { number, body, length: (PREFIX_BYTES + length).next_multiple_of(ALIGNMENT) })
 }
 
 /// The numbers of the nearest and the highest good batch at or after `at` that are not before `expected`.
@@ -293,7 +293,7 @@ fn later_batches(bytes: &[u8], mut at: usize, expected: u64) -> Option<(u64, u64
     while let Some(next) = bytes.get(at..).and_then(|rest| magic.find(rest)) {
         at += next;
         let batch = if at.is_multiple_of(ALIGNMENT) { find_at(bytes, at) } else { None };
-        if let Some(SoundBatch { number, length, .. }) = batch.filter(|batch| batch.number >= expected) {
+        if let Some(ValidBatch { number, length, .. }) = batch.filter(|batch| batch.number >= expected) {
             found = Some(found.map_or((number, number), |(nearest, highest)| (nearest, highest.max(number))));
             at += length;
         } else {

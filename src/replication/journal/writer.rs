@@ -123,7 +123,7 @@ impl WriterThread {
                     // may hold data that the disk does not, so it must not vote either. If even this write fails, the new process will
                     // probably run into the same failure.
                     if self.journal.poisoned.is_some()
-                        && let Err(also) = self.journal.header_mut().bar(&error.to_string())
+                        && let Err(also) = self.journal.header_mut().fence(&error.to_string())
                     {
                         tracing::error!(%also, "the failure of the journal could not be written down");
                     }
@@ -172,9 +172,9 @@ impl WriterThread {
             Submission::Remember(peers) => {
                 self.journal.header_mut().set_peers(peers.clone()).map(|()| Some(WriterEvent::Remembered))
             }
-            Submission::Displace(why) => self.journal.header_mut().displace(why).map(|()| None),
-            Submission::Level(epoch) => self.journal.header_mut().set_level(*epoch).map(|()| None),
-            Submission::Bar(why) => self.journal.header_mut().bar(why).map(|()| None),
+            Submission::Displace(why) => self.journal.header_mut().mark_as_replacement(why).map(|()| None),
+            Submission::Level(epoch) => self.journal.header_mut().set_caught_up(*epoch).map(|()| None),
+            Submission::Bar(why) => self.journal.header_mut().fence(why).map(|()| None),
         }
     }
 

@@ -2,7 +2,7 @@
 //! kept in case the peer cannot restore them and asks for them in full.
 //!
 //! A *patch* is a message encoded as its difference to values that the peer should have, its *bases* (`mod.rs`). Patches are numbered, and
-//! the peer reports the numbers of those whose bases it *lacked*. They are sent again in full if they are still kept. If not, they are
+//! the peer reports the numbers of those that it could not restore. They are sent again in full if they are still kept. If not, they are
 //! lost, which Paxos tolerates for votes. But a *settled* bundle (a finished transaction) is announced only once, so the peer is then told
 //! to compare rows.
 
@@ -15,22 +15,22 @@ use super::{AnyMessage, Enclosure, MARKER, PatchedMessage};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
 /// The limit on the messages kept for a peer. If it asks for an older one, that message is lost, as if a queue had been full.
-const KEPT_BYTES_MAX: usize = 8 << 20;
+pub(super) const KEPT_BYTES_MAX: usize = 8 << 20;
 /// For how many of the driver's slow ticks (its periodic maintenance timer) a message is kept.
-const KEPT_TICKS: u64 = 20;
+pub(super) const KEPT_TICKS: u64 = 20;
 /// For how many ticks a peer that lacked a base gets full messages. Each patch may build on the last, so it would lack the next base too.
-const PAUSE_TICKS: u64 = 2;
+pub(super) const PAUSE_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(in crate::replication) struct PatchLink {
     /// The peer's version of the protocol has patches.
-    is_agreed: bool,
+    peer_supports_patches: bool,
     /// The number of slow ticks so far.
     tick: u64,
     /// Until this tick, messages are sent in full.
     paused_until: u64,
     /// The patches for the next batch, each with its index among the messages of its kind.
-    due: Vec<(usize, Arc<PatchedMessage>)>,
+    queued: Vec<(usize, Arc<PatchedMessage>)>,
     /// The latest patched messages that were sent, oldest first, each with the tick at which it was sent.
     kept: VecDeque<(u64, Arc<PatchedMessage>)>,
     kept_bytes: usize,
@@ -40,25 +40,25 @@ pub(in crate::replication) struct PatchLink {
     lacked: Vec<u64>,
     /// One above the number of the latest dropped patch that announced a settled bundle. If the peer lacks any patch below this, it may
     /// have missed such a bundle, and has to compare rows.
-    settled_gone_below: u64,
+    settled_dropped_below: u64,
     /// The peer may have missed a settled bundle, and has yet to be told to compare rows.
     has_missed: bool,
 }
 
 impl PatchLink {
     /// Sets whether the peer's version of the protocol has patches.
-    pub(in crate::replication) fn agree(&mut self, is_agreed: bool) {
-        self.is_agreed = is_agreed;
+    pub(in crate::replication) fn agree(&mut self, peer_supports_patches: bool) {
+        self.peer_supports_patches = peer_supports_patches;
     }
 
     pub(in crate::replication) fn takes_patches(&self) -> bool {
-        self.is_agreed && self.tick >= self.paused_until
+        self.peer_supports_patches && self.tick >= self.paused_until
     }
 
-    /// Marks the message at index `place` of the next batch to be sent as a patch, if it has one and the peer takes patches.
-    pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<PatchedMessage>>) {
+    /// Marks the message at index `position` of the next batch to be sent as a patch, if it has one and the peer takes patches.
+    pub(in crate::replication) fn offer(&mut self, position: usize, patched: Option<&Arc<PatchedMessage>>) {
         let patched = patched.filter(|_| self.takes_patches());
-        self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
+        self.queued.extend(patched.map(|patched| (position, Arc::clone(patched))));
     }
 
     /// Queues these numbers of unrestorable patches, to be reported with the next batch.
@@ -69,7 +69,7 @@ impl PatchLink {
 
     /// Records that the peer may have missed a settled bundle. The next batch tells it to compare rows, if its version has patches.
     pub(in crate::replication) fn note_missed(&mut self) {
-        self.has_missed |= self.is_agreed;
+        self.has_missed |= self.peer_supports_patches;
     }
 
     /// Whether there is something to report to the peer, even without messages to send.
@@ -82,32 +82,32 @@ impl PatchLink {
         self.paused_until = self.tick + PAUSE_TICKS;
         let first = self.first_kept();
         let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
-        self.has_missed |= numbers.iter().any(|number| *number < self.settled_gone_below);
+        self.has_missed |= numbers.iter().any(|number| *number < self.settled_dropped_below);
         let numbers: BTreeSet<_> = numbers.iter().collect();
-        numbers.into_iter().filter_map(|number| Some(kept(number)?.1.whole.clone())).collect()
+        numbers.into_iter().filter_map(|number| Some(kept(number)?.1.full.clone())).collect()
     }
 
     /// Encodes the next batch. `batch` has all its messages in full, in about this many `bytes`. Also returns how many go as patches.
     pub(in crate::replication) fn encode(&mut self, batch: &Batch, bytes: usize) -> Result<(Bytes, usize), Malformed> {
-        if self.due.is_empty() && !self.has_to_tell() {
+        if self.queued.is_empty() && !self.has_to_tell() {
             return Ok((batch.encode(bytes)?, 0));
         }
-        // The result is a marker byte, an `Enclosure` with the patches and reports, and then the batch without the patched messages.
+        // The result is a marker byte, a prefix with the patches and reports, and then the batch without the patched messages.
         let Self { next_number: first_number, has_missed, .. } = *self;
-        let mut enclosure = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
+        let mut prefix = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
         // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
         let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
-        for (place, patched) in std::mem::take(&mut self.due) {
-            let places = if matches!(patched.whole, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
+        for (position, patched) in std::mem::take(&mut self.queued) {
+            let positions = if matches!(patched.full, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
             // The receiver needs the number of full messages before this one: its index, less the patches before it.
-            enclosure.patches.push((place - places.len(), patched.patch.clone()));
-            places.push(place);
+            prefix.patches.push((position - positions.len(), patched.patch.clone()));
+            positions.push(position);
             self.keep(patched);
         }
         let (messages, bundles) = (without(&batch.messages, &of_keys), without(&batch.bundles, &of_bundles));
         let mut encoded = vec![MARKER];
-        rmp_serde::encode::write(&mut encoded, &enclosure).map_err(Malformed::because)?;
-        Ok((Batch { messages, bundles, ..*batch }.encode_behind(encoded)?, enclosure.patches.len()))
+        rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
+        Ok((Batch { messages, bundles, ..*batch }.encode_behind(encoded)?, prefix.patches.len()))
     }
 
     /// The transport has taken the batch that was encoded last.
@@ -118,20 +118,20 @@ impl PatchLink {
     /// Gives a patch the next number, and keeps its message in case the peer asks for it in full.
     fn keep(&mut self, patched: Arc<PatchedMessage>) {
         self.next_number += 1;
-        self.kept_bytes += patched.whole.weight();
+        self.kept_bytes += patched.full.weight();
         self.kept.push_back((self.tick, patched));
         self.evict_while(|link, _| link.kept_bytes > KEPT_BYTES_MAX);
     }
 
-    /// Drops the oldest messages as long as `is_due` holds for the tick at which they were sent.
-    fn evict_while(&mut self, is_due: impl Fn(&Self, u64) -> bool) {
-        while self.kept.front().is_some_and(|(tick, _)| is_due(self, *tick))
+    /// Drops the oldest messages as long as `should_drop` holds for the tick at which they were sent.
+    fn evict_while(&mut self, should_drop: impl Fn(&Self, u64) -> bool) {
+        while self.kept.front().is_some_and(|(tick, _)| should_drop(self, *tick))
             && let Some((_, patched)) = self.kept.pop_front()
         {
-            self.kept_bytes -= patched.whole.weight();
+            self.kept_bytes -= patched.full.weight();
             // Requests and votes are tied to an epoch (`is_of_epoch`). A bundle message that is not announces a settled bundle.
-            if matches!(&patched.whole, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
-                self.settled_gone_below = self.first_kept();
+            if matches!(&patched.full, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
+                self.settled_dropped_below = self.first_kept();
             }
         }
     }
@@ -149,13 +149,13 @@ impl PatchLink {
 
     /// Handles a new epoch: queued messages go in full, and no vote of the old epoch is sent again.
     pub(in crate::replication) fn forget_votes(&mut self) {
-        self.due.clear();
+        self.queued.clear();
         self.evict_while(|_, _| true);
     }
 }
 
-/// `all` without the elements at the indexes `places`, which are sorted.
-fn without<T: Clone>(all: &[T], places: &[usize]) -> Vec<T> {
-    let others = all.iter().enumerate().filter(|(place, _)| places.binary_search(place).is_err());
+/// `all` without the elements at the indexes `positions`, which are sorted.
+fn without<T: Clone>(all: &[T], positions: &[usize]) -> Vec<T> {
+    let others = all.iter().enumerate().filter(|(position, _)| positions.binary_search(position).is_err());
     others.map(|(_, one)| one.clone()).collect()
 }

@@ -1,10 +1,10 @@
 //! Delta compression of messages. A *patch* encodes a message as its difference to values that the receiver has, the *bases*. Pure.
 //!
 //! The sender compresses the encoded message with zstd, using the bases as the dictionary, and names each base by key and version. The
-//! receiver looks the bases up, decompresses, and verifies a checksum. If that fails, it reports the patch's number as *lacked*, and gets
+//! receiver looks the bases up, decompresses, and verifies a checksum. If that fails, it reports the patch's number as unrestored, and gets
 //! the message in full (`link.rs`). So to Paxos, a patch is just a message that may arrive late.
 //!
-//! On the wire, a batch with patches is the byte `MARKER`, an `Enclosure` with the patches and such reports, and then an ordinary batch
+//! On the wire, a batch with patches is the byte `MARKER`, a prefix with the patches and such reports, and then an ordinary batch
 //! with the remaining messages. Each patch records its position, so that the receiver can restore the original order.
 
 mod link;
@@ -111,7 +111,7 @@ impl<'a> PatchBase<'a> {
 #[derive(Debug)]
 pub(super) struct PatchedMessage {
     /// The full message, which is sent if the receiver cannot restore the patch.
-    pub(super) whole: AnyMessage,
+    pub(super) full: AnyMessage,
     patch: Patch,
 }
 
@@ -121,7 +121,8 @@ struct Patch {
     #[serde(deserialize_with = "at_most::<_, _, BASES_MAX>")]
     bases: Vec<(Key, Ballot)>,
     /// The round whose request the message answers, if it is an answer.
-    answers: Option<Ballot>,
+    #[serde(rename = "answers")]
+    answered_round: Option<Ballot>,
     /// The length of the encoded message.
     length: usize,
     checksum: u32,
@@ -139,12 +140,14 @@ pub(super) struct Enclosure {
     patches: Vec<(usize, Patch)>,
     /// The numbers of the receiver's patches that the sender could not restore.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
+    #[serde(rename = "lacked")]
     pub(super) lacked: Vec<u64>,
-    /// The receiver may have lacked a settled bundle (a finished transaction) that will not come again, and should compare rows.
+    /// The receiver may have missed a settled bundle (a finished transaction) that will not come again, and should compare rows.
+    #[serde(rename = "has_missed")]
     pub(super) has_missed: bool,
 }
 
-/// Decodes a batch from a peer, and the enclosure before it if there is one.
+/// Decodes a batch from a peer, and the prefix before it if there is one.
 pub(super) fn open(bytes: &[u8]) -> Result<(Option<Enclosure>, Batch), Malformed> {
     let [MARKER, rest @ ..] = bytes else { return Ok((None, Batch::decode(bytes)?)) };
     let mut rest = rest;
@@ -159,73 +162,82 @@ pub(super) struct Patcher {
 }
 
 impl Patcher {
-    /// Makes a patch of the message that `whole` builds. Returns `None` if a size is out of bounds, or it would save less than a quarter.
+    /// Makes a patch of the message from `build_message`. Returns `None` if a size is out of bounds, or it would save less than a quarter.
     pub(super) fn patch(
         &mut self,
-        whole: impl FnOnce() -> AnyMessage,
+        build_message: impl FnOnce() -> AnyMessage,
         bases: &[PatchBase<'_>],
     ) -> Option<PatchedMessage> {
         let sizes = PATCHED_BYTES_MIN..=PATCHED_BYTES_MAX;
         let base_bytes = bases.iter().map(PatchBase::bytes).sum();
-        let whole = sizes.contains(&base_bytes).then(whole)?;
-        let plain =
-            whole.encode().filter(|plain| sizes.contains(&plain.len()) && plain.len() <= GROWTH_MAX * base_bytes)?;
+        if !sizes.contains(&base_bytes) {
+            return None;
+        }
+        let full = build_message();
+        let plain = full.encode()?;
+        if !sizes.contains(&plain.len()) || plain.len() > GROWTH_MAX * base_bytes {
+            return None;
+        }
         let level = if base_bytes < THOROUGH_BYTES_MIN { QUICK_LEVEL } else { THOROUGH_LEVEL };
         // zstd fails if the output exceeds this capacity.
         let mut frame = Vec::with_capacity(3 * plain.len() / 4);
         self.compressor.compress_using_dict(&mut frame, &plain, &dictionary(bases), level).ok()?;
         let patch = Patch {
-            shard: whole.shard().clone(),
+            shard: full.shard().clone(),
             bases: bases.iter().map(|base| (base.key.clone(), base.upd)).collect(),
-            answers: whole.answered_round(),
+            answered_round: full.answered_round(),
             length: plain.len(),
             checksum: crc32c::crc32c(&plain),
             frame: Bytes::copy_from_slice(&frame),
         };
-        Some(PatchedMessage { whole, patch })
+        Some(PatchedMessage { full, patch })
     }
 
-    /// Restores the enclosed patches and inserts their messages into the batch. Returns the numbers of those that could not be
-    /// restored. `held` looks up a version of a key's value among this node's votes and rows. A slow peer's answer may use bases
-    /// that the finished round has replaced since. So an answer that cannot be restored is reported only if its round still `is_awaited`.
+    /// Restores the prefix's patches and inserts their messages into the batch. Returns the numbers of those that could not be restored.
+    ///
+    /// `find_base` looks up a version of a key's value among this node's votes and rows.
+    ///
+    /// A slow peer's answer may use bases that its round, which has finished, has replaced since. So an answer that cannot be restored is
+    /// reported only if `is_awaited` says that its round still waits.
     pub(super) fn restore(
         &mut self,
-        enclosure: &Enclosure,
+        prefix: &Enclosure,
         batch: &mut Batch,
-        held: impl Fn(&Address, Ballot) -> Option<Value>,
+        find_base: impl Fn(&Address, Ballot) -> Option<Value>,
         is_awaited: impl Fn(Ballot) -> bool,
     ) -> Vec<u64> {
-        if enclosure.patches.is_empty() {
+        if prefix.patches.is_empty() {
             return Vec::new();
         }
         // A base may also be a value that arrives in this same batch, in full or in an earlier patch.
         let mut proposed = ProposedValues::default();
         batch.messages.iter().for_each(|message| proposed.add_message(message));
         batch.bundles.iter().for_each(|message| proposed.add_bundle(message));
-        let (mut messages, mut bundles, mut lacked, mut budget) =
-            (Vec::new(), Vec::new(), Vec::new(), RESTORED_BYTES_MAX);
-        for (count, (place, patch)) in (0..).zip(&enclosure.patches) {
-            let base = |address: Address, upd| held(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
+        let (mut messages, mut bundles, mut unrestored) = (Vec::new(), Vec::new(), Vec::new());
+        let mut budget = RESTORED_BYTES_MAX;
+        for (offset, (position, patch)) in (0..).zip(&prefix.patches) {
+            let base =
+                |address: Address, upd| find_base(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
             match self.restore_one(patch, &mut budget, base) {
                 Some(AnyMessage::OfKey(message)) => {
                     proposed.add_message(&message);
-                    messages.push((*place, message));
+                    messages.push((*position, message));
                 }
                 Some(AnyMessage::OfBundle(message)) => {
                     proposed.add_bundle(&message);
-                    bundles.push((*place, message));
+                    bundles.push((*position, message));
                 }
                 // An answer to a round that is over need not be sent again.
-                None if patch.answers.is_some_and(|round| !is_awaited(round)) => {}
-                None => lacked.push(enclosure.first_number.wrapping_add(count)),
+                None if patch.answered_round.is_some_and(|round| !is_awaited(round)) => {}
+                None => unrestored.push(prefix.first_number.wrapping_add(offset)),
             }
         }
         insert_all(&mut batch.messages, messages);
         insert_all(&mut batch.bundles, bundles);
-        lacked
+        unrestored
     }
 
-    /// Restores one message, and takes its size and its bases' from the byte budget `budget`. `None` if a base is missing, the budget is used
+    /// Restores one message, and takes its size and its bases' from `budget`, in bytes. `None` if a base is missing, the budget is used
     /// up, or the result is not the original.
     fn restore_one(
         &mut self,
@@ -234,22 +246,27 @@ impl Patcher {
         base: impl Fn(Address, Ballot) -> Option<Value>,
     ) -> Option<AnyMessage> {
         // Takes bytes from the budget; `None` if too few are left.
-        let mut take = |bytes: usize| budget.checked_sub(bytes).map(|left| *budget = left);
+        let mut spend = |bytes: usize| budget.checked_sub(bytes).map(|left| *budget = left);
         let mut values = Vec::with_capacity(patch.bases.len());
         for (key, upd) in &patch.bases {
             let value = base(Address { shard: patch.shard.clone(), key: key.clone() }, *upd)?;
-            take(value.as_bytes().len())?;
+            spend(value.as_bytes().len())?;
             values.push(value);
         }
-        // Give up if the declared length exceeds the limit or the budget.
-        (patch.length <= PATCHED_BYTES_MAX).then(|| take(patch.length))??;
+        if patch.length > PATCHED_BYTES_MAX {
+            return None;
+        }
+        spend(patch.length)?;
         let bases = patch.bases.iter().zip(&values).map(|((key, upd), value)| PatchBase { key, upd: *upd, value });
         let mut plain = Vec::with_capacity(patch.length);
         self.decompressor
             .decompress_using_dict(&mut plain, &patch.frame, &dictionary(&bases.collect::<Vec<_>>()))
             .ok()?;
         // Another program may have changed a base in its file.
-        (crc32c::crc32c(&plain) == patch.checksum).then(|| AnyMessage::decode(&plain))?
+        if crc32c::crc32c(&plain) != patch.checksum {
+            return None;
+        }
+        AnyMessage::decode(&plain)
     }
 }
 
@@ -293,16 +310,16 @@ impl ProposedValues {
     }
 }
 
-/// Inserts each of `restored` after the given number of elements of `whole`.
-fn insert_all<T>(whole: &mut Vec<T>, restored: Vec<(usize, T)>) {
+/// Inserts each of `restored` after the given number of elements of `full`.
+fn insert_all<T>(full: &mut Vec<T>, restored: Vec<(usize, T)>) {
     if restored.is_empty() {
         return;
     }
-    let (mut rest, mut passed) = (std::mem::take(whole).into_iter(), 0);
-    for (place, message) in restored {
-        whole.extend(rest.by_ref().take(place.saturating_sub(passed)));
-        whole.push(message);
-        passed = passed.max(place);
+    let (mut rest, mut copied) = (std::mem::take(full).into_iter(), 0);
+    for (position, message) in restored {
+        full.extend(rest.by_ref().take(position.saturating_sub(copied)));
+        full.push(message);
+        copied = copied.max(position);
     }
-    whole.extend(rest);
+    full.extend(rest);
 }

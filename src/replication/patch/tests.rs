@@ -1,5 +1,5 @@
 //! Tests of patches, with sender and receiver together. A *patch* is a message encoded as its difference to a value that the receiver has,
-//! its *base*. A link numbers its patches from 0. The receiver reports the numbers that it could not restore (`lacked`), and the link sends
+//! its *base*. A link numbers its patches from 0. The receiver reports the numbers that it could not restore, and the link sends
 //! those messages again in full if it still keeps them.
 
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use super::link::{KEPT_BYTES_MAX, KEPT_TICKS, PAUSE_TICKS};
 use super::*;
 use crate::replication::register::{Bundle, Lineage, Record, Vote};
 
@@ -30,14 +31,16 @@ fn version(number: usize, length: usize) -> Record {
     Record { ballot, upd: ballot, op: Op::Put(bytes.into()), lineage: Lineage::default() }
 }
 
-/// An `Accept` of the record for the key "k", on its own or in a bundle.
-fn accept(record: Record, is_bundle: bool) -> AnyMessage {
-    let (address, ballot) = (address("k"), record.ballot);
-    if !is_bundle {
-        return AnyMessage::OfKey(Message { address, body: Body::Accept { record, next: None } });
-    }
-    let bundle = Bundle { shard: address.shard.clone(), id: ballot, ballot, records: vec![(address.key, record)] };
-    AnyMessage::OfBundle(BundleMessage { shard: address.shard, body: BundleBody::Accept(bundle) })
+/// An `Accept` of the record for the key "k".
+fn accept(record: Record) -> AnyMessage {
+    AnyMessage::OfKey(Message { address: address("k"), body: Body::Accept { record, next: None } })
+}
+
+/// A message about a bundle that has only this record, for the key "k". `kind` is a variant of `BundleBody`.
+fn bundle_message(kind: fn(Bundle) -> BundleBody, record: Record) -> AnyMessage {
+    let (Address { shard, key }, ballot) = (address("k"), record.ballot);
+    let bundle = Bundle { shard: shard.clone(), id: ballot, ballot, records: vec![(key, record)] };
+    AnyMessage::OfBundle(BundleMessage { shard, body: kind(bundle) })
 }
 
 /// The patch of `message` against `base`, or `None` if a patch would not save enough.
@@ -53,67 +56,106 @@ fn link() -> PatchLink {
     link
 }
 
-/// Sends these messages, each with its patch if it has one, as one batch. Returns the batch in full, and the bytes on the wire.
-fn send(link: &mut PatchLink, all: &[(AnyMessage, Option<Arc<PatchedMessage>>)]) -> (Batch, Bytes) {
+/// A message to send, with its patch if it is to go as one.
+#[derive(Clone)]
+struct Outgoing {
+    message: AnyMessage,
+    patch: Option<Arc<PatchedMessage>>,
+}
+
+impl Outgoing {
+    fn patched(message: AnyMessage, base: &Record) -> Self {
+        Self { patch: patch_on(base, &message), message }
+    }
+
+    fn in_full(message: AnyMessage) -> Self {
+        Self { message, patch: None }
+    }
+}
+
+struct SentBatch {
+    /// The batch with all its messages in full.
+    batch: Batch,
+    /// What goes over the wire.
+    bytes: Bytes,
+}
+
+struct ReceivedBatch {
+    batch: Batch,
+    /// The numbers of the patches that the receiver asks to have sent in full.
+    unrestored: Vec<u64>,
+}
+
+/// Sends these messages as one batch.
+fn send(link: &mut PatchLink, all: &[Outgoing]) -> SentBatch {
     let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
-    for (message, patched) in all {
+    for Outgoing { message, patch } in all {
         match message.clone() {
             AnyMessage::OfKey(message) => {
-                link.offer(batch.messages.len(), patched.as_ref());
+                link.offer(batch.messages.len(), patch.as_ref());
                 batch.messages.push(message);
             }
             AnyMessage::OfBundle(message) => {
-                link.offer(batch.bundles.len(), patched.as_ref());
+                link.offer(batch.bundles.len(), patch.as_ref());
                 batch.bundles.push(message);
             }
         }
     }
     let (bytes, _) = link.encode(&batch, 0).unwrap();
     link.on_sent();
-    (batch, bytes)
+    SentBatch { batch, bytes }
 }
 
-/// Restores a batch as a node would that holds this record of every key. Also returns the numbers of the patches that it cannot restore.
-fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
-    // The enclosure is the part before the batch that holds the patches.
-    let (enclosure, mut batch) = open(bytes).ok()?;
-    let base = |_: &Address, upd| held.op.value().filter(|_| upd == held.upd).cloned();
-    // The last argument says which rounds still wait for an answer: only the one with the ballot of `held`.
-    let lacked = enclosure
-        .map(|enclosure| Patcher::default().restore(&enclosure, &mut batch, base, |round| round == held.ballot));
-    Some((batch, lacked.unwrap_or_default()))
+/// Restores a batch as a node would that has the record `stored` for every key. `None` if the batch cannot be decoded.
+fn receive(bytes: &[u8], stored: &Record) -> Option<ReceivedBatch> {
+    receive_while_awaiting(bytes, stored, stored.ballot)
 }
 
-/// A message with version 1 of a value of this length, and its patch against version 0.
-fn one_patch(length: usize) -> [(AnyMessage, Option<Arc<PatchedMessage>>); 1] {
-    let message = accept(version(1, length), false);
-    [(message.clone(), patch_on(&version(0, length), &message))]
+/// Like `receive`, on a node where only the round with the ballot `awaited_round` waits for answers.
+fn receive_while_awaiting(bytes: &[u8], stored: &Record, awaited_round: Ballot) -> Option<ReceivedBatch> {
+    let (prefix, mut batch) = open(bytes).ok()?;
+    let find_base = |_: &Address, upd| stored.op.value().filter(|_| upd == stored.upd).cloned();
+    let unrestored = match prefix {
+        Some(prefix) => Patcher::default().restore(&prefix, &mut batch, find_base, |round| round == awaited_round),
+        None => Vec::new(),
+    };
+    Some(ReceivedBatch { batch, unrestored })
+}
+
+/// An `Accept` of version 1 of a value of this length, patched against version 0.
+fn patched_accept(length: usize) -> Outgoing {
+    Outgoing::patched(accept(version(1, length)), &version(0, length))
 }
 
 proptest! {
     /// Each message builds on the one before it, whether that was sent as a patch or in full.
     #[test]
-    fn a_batch_arrives_as_it_was_queued(ways in prop::collection::vec(any::<[bool; 3]>(), 0..12)) {
+    fn a_batch_arrives_as_it_was_queued(choices in prop::collection::vec(any::<[bool; 3]>(), 0..12)) {
         let mut all = Vec::new();
-        for (number, [is_bundle, is_patched, has_commit]) in ways.into_iter().enumerate() {
-            let (base, message) = (version(number, 600), accept(version(number + 1, 600), is_bundle));
-            all.push((message.clone(), is_patched.then(|| patch_on(&base, &message).unwrap())));
-            let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
-            all.extend(has_commit.then_some((AnyMessage::OfKey(commit), None)));
+        for (number, [is_bundle, is_patched, has_commit]) in choices.into_iter().enumerate() {
+            let (base, record) = (version(number, 600), version(number + 1, 600));
+            let message = if is_bundle { bundle_message(BundleBody::Accept, record) } else { accept(record) };
+            let patch = is_patched.then(|| patch_on(&base, &message).unwrap());
+            all.push(Outgoing { message, patch });
+            if has_commit {
+                let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
+                all.push(Outgoing::in_full(AnyMessage::OfKey(commit)));
+            }
         }
-        let (sent, bytes) = send(&mut link(), &all);
-        let (got, lacked) = receive(&bytes, &version(0, 600)).unwrap();
-        prop_assert_eq!((got.epoch, got.messages, got.bundles, lacked), (1, sent.messages, sent.bundles, vec![]));
+        let sent = send(&mut link(), &all);
+        let ReceivedBatch { batch, unrestored } = receive(&sent.bytes, &version(0, 600)).unwrap();
+        prop_assert_eq!((batch.epoch, batch.messages, batch.bundles), (1, sent.batch.messages, sent.batch.bundles));
+        prop_assert!(unrestored.is_empty());
     }
 
     /// After one byte is changed on the wire, the receiver gets the original message or nothing.
     #[test]
     fn a_damaged_patch_is_never_another_message(at in any::<prop::sample::Index>(), bits in 1_u8..) {
-        let (sent, bytes) = send(&mut link(), &one_patch(600));
-        let mut bytes = bytes.to_vec();
+        let sent = send(&mut link(), &[patched_accept(600)]);
+        let mut bytes = sent.bytes.to_vec();
         *at.get_mut(&mut bytes) ^= bits;
-        let got = receive(&bytes, &version(0, 600)).map(|(batch, _)| batch.messages).unwrap_or_default();
-        prop_assert!(got.is_empty() || got == sent.messages);
+        let messages = receive(&bytes, &version(0, 600)).map(|received| received.batch.messages).unwrap_or_default();
+        prop_assert!(messages.is_empty() || messages == sent.batch.messages);
     }
 }
 
@@ -121,64 +163,79 @@ proptest! {
 #[test]
 fn a_patch_takes_little_at_any_size() {
     for length in [PATCHED_BYTES_MIN, 16 << 10, 128 << 10, PATCHED_BYTES_MAX - 200] {
-        let (sent, bytes) = send(&mut link(), &one_patch(length));
-        assert!(bytes.len() < 200 + length / 1_000, "{} bytes for one more in {length}", bytes.len());
-        assert_eq!(receive(&bytes, &version(0, length)).unwrap().0.messages, sent.messages);
-        assert!(Batch::decode(&bytes).is_err(), "an older node reads nothing of it");
+        let SentBatch { batch, bytes } = send(&mut link(), &[patched_accept(length)]);
+        assert!(bytes.len() < 200 + length / 1_000, "the patch of a value of {length} bytes takes {}", bytes.len());
+        assert_eq!(receive(&bytes, &version(0, length)).unwrap().batch.messages, batch.messages);
+        assert!(Batch::decode(&bytes).is_err(), "a node without patches must reject the batch");
     }
 }
 
 #[test]
 fn a_message_that_is_small_or_large_or_all_new_is_sent_in_full() {
-    assert!(one_patch(PATCHED_BYTES_MIN - 1)[0].1.is_none() && one_patch(PATCHED_BYTES_MAX + 1)[0].1.is_none());
+    assert!(patched_accept(PATCHED_BYTES_MIN - 1).patch.is_none());
+    assert!(patched_accept(PATCHED_BYTES_MAX + 1).patch.is_none());
     let new = Record { op: Op::Put(noise(7, 600).into()), ..version(1, 600) };
-    assert!(patch_on(&version(0, 600), &accept(new, false)).is_none());
+    assert!(patch_on(&version(0, 600), &accept(new)).is_none());
     let grown = Record { op: Op::Put(vec![0; 6_000].into()), ..version(1, 600) };
-    assert!(patch_on(&version(0, 600), &accept(grown, false)).is_none());
+    assert!(patch_on(&version(0, 600), &accept(grown)).is_none());
 }
 
 #[test]
 fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
     let changed = Record { op: Op::Put(noise(7, 600).into()), ..version(0, 600) };
-    for held in [version(5, 600), changed] {
+    for stored in [version(5, 600), changed] {
         // The message is sent twice, as patches 0 and 1. The receiver gets only the second, and cannot restore it.
-        let (mut link, all) = (link(), one_patch(600));
-        send(&mut link, &all);
-        let (got, lacked) = receive(&send(&mut link, &all).1, &held).unwrap();
-        assert_eq!((got.messages, &lacked), (vec![], &vec![1]));
-        // A number that is reported twice is sent again once. The link then sends plain batches for a few slow ticks.
-        assert_eq!(link.on_lacked(&[1, 1]), [all[0].0.clone()]);
-        assert!(!link.has_to_tell() && Batch::decode(&send(&mut link, &all).1).is_ok(), "the next goes whole too");
-        (0..10).for_each(|_| link.on_slow_tick());
+        let mut link = link();
+        send(&mut link, &[patched_accept(600)]);
+        let second = send(&mut link, &[patched_accept(600)]);
+        let ReceivedBatch { batch, unrestored } = receive(&second.bytes, &stored).unwrap();
+        assert_eq!((batch.messages, unrestored), (vec![], vec![1]));
+
+        // A number that is reported twice is sent again once.
+        let resent = link.on_lacked(&[1, 1]);
+        assert_eq!(resent, [patched_accept(600).message]);
+        assert!(!link.has_to_tell());
+
+        // The link then sends no patches for a few slow ticks.
+        let third = send(&mut link, &[patched_accept(600)]);
+        assert!(Batch::decode(&third.bytes).is_ok(), "expected a batch without patches");
+        (0..PAUSE_TICKS).for_each(|_| link.on_slow_tick());
         assert!(link.takes_patches());
     }
 }
 
-/// If the peer lacks a patch that is no longer kept, it is told to compare rows only if that patch announced a settled bundle. A comparison
-/// makes a node unready, so a lost vote must not start one.
+/// If the peer cannot restore a patch that is no longer kept, it is told to compare rows only if that patch announced a settled bundle. A
+/// comparison makes a node unready, so a lost vote must not start one.
 #[test]
-fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() {
-    let large = one_patch(400 << 10);
-    // Three ways in which kept messages are dropped: by age, by size, and by a new epoch.
-    let ends: [&dyn Fn(&mut PatchLink); 3] = [
-        &|link| (0..100).for_each(|_| link.on_slow_tick()),
-        &|link| (0..25).for_each(|_| drop(send(link, &large))),
-        &PatchLink::forget_votes,
-    ];
-    let AnyMessage::OfBundle(BundleMessage { shard, body: BundleBody::Accept(bundle) }) = accept(version(1, 600), true)
-    else {
-        panic!("no bundle")
-    };
-    let settled = AnyMessage::OfBundle(BundleMessage { shard, body: BundleBody::Chosen(bundle) });
-    for end in ends {
+fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
+    const LARGE_BYTES: usize = 400 << 10;
+    let large = [patched_accept(LARGE_BYTES)];
+    // The three ways in which a link drops the messages that it keeps.
+    let by_age = |link: &mut PatchLink| (0..KEPT_TICKS).for_each(|_| link.on_slow_tick());
+    let by_size = |link: &mut PatchLink| (0..=KEPT_BYTES_MAX / LARGE_BYTES).for_each(|_| drop(send(link, &large)));
+    let by_new_epoch = |link: &mut PatchLink| link.forget_votes();
+    let ways_to_drop: [&dyn Fn(&mut PatchLink); 3] = [&by_age, &by_size, &by_new_epoch];
+    for drop_kept_messages in ways_to_drop {
+        // Patch 0 announces a settled bundle, and patch 1 is an `Accept`.
         let mut link = link();
-        // Patch 0 announces the settled bundle, and patch 1 is an `Accept`. `has_to_tell` is true while the peer has yet to be told.
-        send(&mut link, &[(settled.clone(), patch_on(&version(1, 600), &settled))]);
-        send(&mut link, &one_patch(600));
-        end(&mut link);
-        assert!(link.on_lacked(&[1, u64::MAX]).is_empty() && !link.has_to_tell());
-        assert!(link.on_lacked(&[0]).is_empty() && link.has_to_tell());
-        assert!(open(&send(&mut link, &[]).1).unwrap().0.unwrap().has_missed && !link.has_to_tell());
+        let settled = bundle_message(BundleBody::Chosen, version(1, 600));
+        send(&mut link, &[Outgoing::patched(settled, &version(1, 600))]);
+        send(&mut link, &[patched_accept(600)]);
+        drop_kept_messages(&mut link);
+
+        // The peer reports the `Accept`, and a number that was never sent.
+        let resent = link.on_lacked(&[1, u64::MAX]);
+        assert!(resent.is_empty());
+        assert!(!link.has_to_tell(), "a lost Accept must not start a comparison");
+
+        let resent = link.on_lacked(&[0]);
+        assert!(resent.is_empty());
+        assert!(link.has_to_tell(), "a lost settled bundle must start a comparison");
+
+        // The next batch tells the peer, even if it has no messages.
+        let (prefix, _) = open(&send(&mut link, &[]).bytes).unwrap();
+        assert!(prefix.unwrap().has_missed);
+        assert!(!link.has_to_tell());
     }
 }
 
@@ -186,25 +243,26 @@ fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() 
 #[test]
 fn a_small_batch_restores_no_more_than_its_bound() {
     let length = PATCHED_BYTES_MAX - 200;
-    let (_, bytes) = send(&mut link(), &vec![one_patch(length)[0].clone(); 100]);
-    let (got, lacked) = receive(&bytes, &version(0, length)).unwrap();
+    let sent = send(&mut link(), &vec![patched_accept(length); 100]);
+    let ReceivedBatch { batch, unrestored } = receive(&sent.bytes, &version(0, length)).unwrap();
     // Each patch takes about twice `PATCHED_BYTES_MAX` of the budget, for its base and its message.
-    assert_eq!((got.messages.len(), lacked.len()), (8, 92));
+    assert_eq!((batch.messages.len(), unrestored.len()), (8, 92));
 }
 
 /// Regression: the slower peer's promise arrived after its round had rewritten the rows. That peer then got only full messages for a while.
 #[test]
 fn an_answer_is_asked_for_only_while_its_round_waits() {
-    // The answer is a patch against `told`, which the receiver has replaced by `held`. It asks for the full answer only if the round is the
-    // one that still waits (see `receive`).
-    let (told, held) = (version(0, 600), version(5, 600));
-    for (round, is_lacked) in [(held.ballot, true), (told.ballot, false)] {
-        let Record { ballot, upd, op, lineage } = told.clone();
+    // The answer is a patch against `old`, which the receiver has replaced by `current`. So it cannot be restored.
+    let (old, current) = (version(0, 600), version(5, 600));
+    let (finished_round, awaited_round) = (old.ballot, current.ballot);
+    for (round, expected_requests) in [(awaited_round, 1), (finished_round, 0)] {
+        let Record { ballot, upd, op, lineage } = old.clone();
         let votes = vec![Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }];
-        let message =
-            AnyMessage::OfBundle(BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } });
-        let (_, bytes) = send(&mut link(), &[(message.clone(), patch_on(&told, &message))]);
-        assert_eq!(receive(&bytes, &held).unwrap().1.len(), usize::from(is_lacked));
+        // `Held` answers a read.
+        let answer = BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } };
+        let sent = send(&mut link(), &[Outgoing::patched(AnyMessage::OfBundle(answer), &old)]);
+        let received = receive_while_awaiting(&sent.bytes, &current, awaited_round).unwrap();
+        assert_eq!(received.unrestored.len(), expected_requests);
     }
 }
 
@@ -213,7 +271,7 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
 #[test]
 fn the_sample_of_version_7_is_read() {
     let sample = include_bytes!("../../../tests/fuzz/corpus/peers/patches");
-    let (batch, lacked) = receive(sample, &version(0, 600)).unwrap();
+    let ReceivedBatch { batch, unrestored } = receive(sample, &version(0, 600)).unwrap();
     let bodies: Vec<_> = batch.messages.into_iter().map(|message| message.body).collect();
-    assert_eq!((bodies, lacked), (vec![Body::Pull { ballot: Ballot(1) }], vec![6]));
+    assert_eq!((bodies, unrestored), (vec![Body::Pull { ballot: Ballot(1) }], vec![6]));
 }

@@ -23,7 +23,7 @@ const CAPACITY: usize = (1 << 20) + 1_000;
 struct FaultyBlocks {
     file: Box<dyn File>,
     /// Counts the calls of `write_blocks`.
-    asked: Arc<AtomicUsize>,
+    calls: Arc<AtomicUsize>,
     fault: fn(usize) -> Option<io::Result<bool>>,
 }
 
@@ -47,7 +47,7 @@ impl File for FaultyBlocks {
     fn write_blocks(&self, blocks: &[u8], at: u64) -> io::Result<bool> {
         // A direct write needs its length, its address in memory and its offset all aligned to blocks.
         assert_eq!([blocks.len(), blocks.as_ptr().addr(), at as usize].map(|number| number % BLOCK_BYTES), [0; 3]);
-        let fault = (self.fault)(self.asked.fetch_add(1, Ordering::Relaxed));
+        let fault = (self.fault)(self.calls.fetch_add(1, Ordering::Relaxed));
         let blocks = if fault.is_some() { &blocks[..BLOCK_BYTES] } else { blocks };
         // Fall back to an ordinary write, so that the tests run on file systems without direct writes too.
         if !self.file.write_blocks(blocks, at)? {
@@ -65,9 +65,9 @@ impl File for FaultyBlocks {
 
 /// Fills a segment to its last byte, and compares the file now and then. Returns the number of `write_blocks` calls.
 fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>>) -> usize {
-    let (mut random, asked) = (StdRng::seed_from_u64(seed), Arc::new(AtomicUsize::new(0)));
+    let (mut random, calls) = (StdRng::seed_from_u64(seed), Arc::new(AtomicUsize::new(0)));
     let segment = Segment::create(&OsDisk, directory, seed, CAPACITY as u64).unwrap();
-    let mut segment = segment.through(|file| Box::new(FaultyBlocks { file, asked: Arc::clone(&asked), fault }));
+    let mut segment = segment.through(|file| Box::new(FaultyBlocks { file, calls: Arc::clone(&calls), fault }));
     let path = directory.join(format!("journal-{seed:016x}.log"));
     let mut expected = Vec::new();
     while expected.len() < CAPACITY {
@@ -91,15 +91,15 @@ fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>
             assert!(batches == expected && rest == vec![0; CAPACITY - expected.len()], "seed {seed}");
         }
     }
-    asked.load(Ordering::Relaxed)
+    calls.load(Ordering::Relaxed)
 }
 
 #[test]
 fn a_segment_holds_its_batches_and_then_zeros() {
     let directory = tempfile::tempdir().unwrap();
-    let asked: usize = (0..3).map(|seed| fill(directory.path(), seed, |_| None)).sum();
+    let calls: usize = (0..3).map(|seed| fill(directory.path(), seed, |_| None)).sum();
     // Makes sure that direct writes were really used.
-    assert!(asked > 100, "{asked}");
+    assert!(calls > 100, "{calls}");
 }
 
 #[test]
@@ -122,9 +122,9 @@ fn ext4_and_xfs_take_blocks() {
     let kind = rustix::fs::statfs(directory.path()).unwrap().f_type;
     let file = OsDisk.create(&directory.path().join("file")).unwrap();
     file.reserve(BLOCK_BYTES as u64).unwrap();
-    let is_taken = file.write_blocks(LastBlock::default().with(b"batch", 0), 0).unwrap();
+    let is_supported = file.write_blocks(LastBlock::default().with(b"batch", 0), 0).unwrap();
     // The magic numbers of ext4 and XFS.
-    assert_eq!(is_taken, matches!(kind, 0xEF53 | 0x5846_5342));
+    assert_eq!(is_supported, matches!(kind, 0xEF53 | 0x5846_5342));
     // An unaligned write must still work after a direct one.
     file.write_at(b"of any length", 1).unwrap();
 }

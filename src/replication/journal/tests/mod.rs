@@ -1,11 +1,13 @@
 //! Tests of the journal. The crash tests are in [`crash`].
 //!
-//! Each `append` writes one batch; its `Lsn` is the caller's count of entries so far. Opening returns what was `Recovered`: the undecided
-//! votes (`restored.pending`), the chosen records, the local writes (`outbox`), and any `damage`. A damaged disk is *fenced*: it must not
-//! vote. The second argument of `Journal::open` is the id that a new disk gets. `rotate(0)` begins a new segment, with no minimum size.
+//! Each `append` writes one batch. The journal only echoes its `Lsn`, so the tests pass any. Opening returns what was `Recovered`:
+//! undecided votes (`restored.pending`), the chosen records, the local writes (`outbox`), and any `damage`. A damaged disk is *fenced*: it
+//! must not vote. The second argument of `Journal::open` is the id that a new disk gets. `rotate(0)` begins a new segment, with no minimum
+//! size.
 
 mod blocks;
 mod crash;
+mod disk_model;
 mod recorder;
 
 use std::collections::BTreeSet;
@@ -298,10 +300,10 @@ async fn a_disk_whose_write_failed_stays_fenced() {
     // Pretend that a sync has failed with EIO.
     let lost = std::io::Error::from_raw_os_error(5);
     journal.poisoned = Some(io("sync", dir.path())(lost));
-    let (events, mut told) = tokio::sync::mpsc::unbounded_channel();
-    let writer = JournalWriter::spawn(journal, crate::clock::OsClock::shared(), events).unwrap();
+    let (event_tx, mut events) = tokio::sync::mpsc::unbounded_channel();
+    let writer = JournalWriter::spawn(journal, crate::clock::OsClock::shared(), event_tx).unwrap();
     writer.submit(Submission::Append { entries: vec![accepted("a", 10)], lsn: Lsn(1), rotate: false });
-    assert!(matches!(told.recv().await, Some(WriterEvent::Failed(_))));
+    assert!(matches!(events.recv().await, Some(WriterEvent::Failed(_))));
     drop(writer);
     let (_, recovered) = open(dir.path());
     assert!(recovered.damage.unwrap().contains("sync"));
@@ -311,27 +313,27 @@ async fn a_disk_whose_write_failed_stays_fenced() {
 #[test]
 fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
     let (dir, mut journal) = fresh();
-    let was = journal.header().storage_id();
+    let old_id = journal.header().storage_id();
     let write = LocalWrite { upd: Ballot(30), op: Op::Del };
     let entries =
         [accepted("a", 10), Entry::Chosen(address("b"), record(20)), Entry::Local(address("c"), write.clone())];
     journal.append(&entries, Lsn(1)).unwrap();
     // Fence the disk, with this reason.
-    journal.header_mut().bar("it has forgotten").unwrap();
+    journal.header_mut().fence("it has forgotten").unwrap();
     drop(journal);
     let may_start_over = JournalConfig { may_start_over: true, ..config(dir.path()) };
-    let new = was.0 + 1;
+    let new = old_id.0 + 1;
     for (opened, storage_id) in [(1, new), (2, new)] {
         let (journal, recovered) = Journal::open(may_start_over.clone(), storage_id).unwrap();
         assert_eq!((journal.header().storage_id(), journal.header().boot()), (StorageId(new), opened));
-        assert_eq!(journal.header().displaced(), Some("it has forgotten"));
+        assert_eq!(journal.header().replaces_earlier_disk(), Some("it has forgotten"));
         assert_eq!((recovered.damage, recovered.restored.pending.len()), (None, 0));
         assert_eq!(recovered.outbox, [(address("c"), write.clone())]);
         // Only the first start returns the chosen record. A real node has written it to the shard's file before the second.
         assert_eq!(recovered.chosen.len(), usize::from(opened == 1), "it is in the shard's file by then");
     }
     // The old journal is kept in a subdirectory.
-    let aside = dir.path().join(DIRECTORY).join(format!("given-up-{was}"));
+    let aside = dir.path().join(DIRECTORY).join(format!("given-up-{old_id}"));
     assert!(aside.join(Header::NAME).is_file());
 }
 

@@ -20,21 +20,26 @@ pub(super) enum DiskOperation {
 }
 
 thread_local! {
-    // The operations recorded so far. `None` until `recorded` is first called.
-    static DONE: RefCell<Option<Vec<DiskOperation>>> = const { RefCell::new(None) };
+    // The operations recorded so far. `None` until `take_operations` is first called.
+    static OPERATIONS: RefCell<Option<Vec<DiskOperation>>> = const { RefCell::new(None) };
     /// The current name of each renamed file, by the name under which it was opened.
     static RENAMED: RefCell<BTreeMap<PathBuf, PathBuf>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Records this thread's operations from now on. Returns those since the last call.
-pub(super) fn recorded() -> Vec<DiskOperation> {
-    DONE.with_borrow_mut(|done| done.replace(Vec::new())).unwrap_or_default()
+pub(super) fn take_operations() -> Vec<DiskOperation> {
+    OPERATIONS.with_borrow_mut(|operations| operations.replace(Vec::new())).unwrap_or_default()
 }
 
-fn note(did: impl FnOnce() -> DiskOperation) {
-    DONE.with_borrow_mut(|done| {
-        if let Some(done) = done {
-            done.push(did());
+/// Records this thread's operations from now on, and discards the earlier ones.
+pub(super) fn start_recording() {
+    take_operations();
+}
+
+fn record(operation: impl FnOnce() -> DiskOperation) {
+    OPERATIONS.with_borrow_mut(|operations| {
+        if let Some(operations) = operations {
+            operations.push(operation());
         }
     });
 }
@@ -45,18 +50,18 @@ pub(super) struct Recorder;
 
 /// A file of that disk. `path` is the name under which it was opened.
 #[derive(Debug)]
-struct Recorded {
+struct RecordedFile {
     file: Box<dyn File>,
     path: PathBuf,
 }
 
 impl Recorder {
-    fn watch(path: &Path, file: Box<dyn File>) -> Box<dyn File> {
-        Box::new(Recorded { file, path: path.to_owned() })
+    fn wrap(path: &Path, file: Box<dyn File>) -> Box<dyn File> {
+        Box::new(RecordedFile { file, path: path.to_owned() })
     }
 }
 
-impl Recorded {
+impl RecordedFile {
     fn name(&self) -> PathBuf {
         RENAMED.with_borrow(|renamed| renamed.get(&self.path).unwrap_or(&self.path).clone())
     }
@@ -66,11 +71,11 @@ impl Disk for Recorder {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let file = OsDisk.create(path)?;
         RENAMED.with_borrow_mut(|renamed| renamed.remove(path));
-        note(|| DiskOperation::Create(path.to_owned()));
-        Ok(Self::watch(path, file))
+        record(|| DiskOperation::Create(path.to_owned()));
+        Ok(Self::wrap(path, file))
     }
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        Ok(Self::watch(path, OsDisk.open(path)?))
+        Ok(Self::wrap(path, OsDisk.open(path)?))
     }
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
         OsDisk.kind(path)
@@ -86,18 +91,18 @@ impl Disk for Recorder {
     }
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         OsDisk.sync_directory(path)?;
-        note(|| DiskOperation::SyncDirectory(path.to_owned()));
+        record(|| DiskOperation::SyncDirectory(path.to_owned()));
         Ok(())
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         OsDisk.remove(path)?;
-        note(|| DiskOperation::Remove(path.to_owned()));
+        record(|| DiskOperation::Remove(path.to_owned()));
         Ok(())
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         OsDisk.rename(from, to)?;
         RENAMED.with_borrow_mut(|renamed| renamed.insert(from.to_owned(), to.to_owned()));
-        note(|| DiskOperation::Rename(from.to_owned(), to.to_owned()));
+        record(|| DiskOperation::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
@@ -111,7 +116,7 @@ impl Disk for Recorder {
     }
 }
 
-impl File for Recorded {
+impl File for RecordedFile {
     fn bytes(&self) -> io::Result<u64> {
         self.file.bytes()
     }
@@ -120,7 +125,7 @@ impl File for Recorded {
     }
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.file.write_at(bytes, at)?;
-        note(|| DiskOperation::Write(self.name(), at, bytes.to_owned()));
+        record(|| DiskOperation::Write(self.name(), at, bytes.to_owned()));
         Ok(())
     }
     /// Always reports that direct writes of blocks are supported, as on ext4, whatever file system the test runs on. Disks that refuse them
@@ -130,12 +135,12 @@ impl File for Recorded {
     }
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.file.reserve(bytes)?;
-        note(|| DiskOperation::Resize(self.name(), bytes));
+        record(|| DiskOperation::Resize(self.name(), bytes));
         Ok(())
     }
     fn sync(&self) -> io::Result<()> {
         self.file.sync()?;
-        note(|| DiskOperation::Sync(self.name()));
+        record(|| DiskOperation::Sync(self.name()));
         Ok(())
     }
     fn forget_cached(&self) {
