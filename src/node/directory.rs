@@ -12,7 +12,7 @@ use crate::types::NodeId;
 
 /// Whether the directory is marked as this node's. Fails if it is another node's. The peers would detect that too, but only by fencing that
 /// other node permanently.
-pub(super) fn is_marked(disk: &dyn Disk, data_dir: &Path, node: &NodeId) -> Result<bool, Error> {
+pub(super) fn has_owner_file(disk: &dyn Disk, data_dir: &Path, node: &NodeId) -> Result<bool, Error> {
     let owner = disk.open(&name_file(data_dir)).and_then(|file| disk::read(&*file)).unwrap_or_default();
     // An invalid name is the remains of a power loss, and counts as no mark.
     match NodeId::parse(String::from_utf8_lossy(&owner).trim()) {
@@ -25,7 +25,7 @@ pub(super) fn is_marked(disk: &dyn Disk, data_dir: &Path, node: &NodeId) -> Resu
 }
 
 /// Marks the directory as this node's. Called once the node really starts, so that a mistake in the configuration claims no directory.
-pub(super) fn mark(disk: &dyn Disk, data_dir: &Path, node: &NodeId) {
+pub(super) fn write_owner_file(disk: &dyn Disk, data_dir: &Path, node: &NodeId) {
     let path = name_file(data_dir);
     // The mark is only a precaution, so failing to write it is not fatal: a full disk must not keep a node from serving reads.
     let write = || {
@@ -75,14 +75,14 @@ mod tests {
     fn a_partly_written_name_counts_as_no_owner() {
         let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
         std::fs::create_dir(dir.path().join(journal::DIRECTORY)).unwrap();
-        assert!(!is_marked(&OsDisk, dir.path(), &a).unwrap());
+        assert!(!has_owner_file(&OsDisk, dir.path(), &a).unwrap());
         for torn in [&b"\0\0"[..], b"", b"\xff\xfe"] {
             std::fs::write(name_file(dir.path()), torn).unwrap();
-            assert!(!is_marked(&OsDisk, dir.path(), &a).unwrap());
+            assert!(!has_owner_file(&OsDisk, dir.path(), &a).unwrap());
         }
-        mark(&OsDisk, dir.path(), &a);
-        assert!(is_marked(&OsDisk, dir.path(), &a).unwrap());
-        let other = is_marked(&OsDisk, dir.path(), &NodeId::parse("b").unwrap());
+        write_owner_file(&OsDisk, dir.path(), &a);
+        assert!(has_owner_file(&OsDisk, dir.path(), &a).unwrap());
+        let other = has_owner_file(&OsDisk, dir.path(), &NodeId::parse("b").unwrap());
         assert!(matches!(other, Err(Error::ForeignData { owner, .. }) if owner == "a"));
     }
 }

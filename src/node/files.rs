@@ -23,13 +23,13 @@ const PROBES_MIN: usize = 8;
 const REFUSALS_MIN: usize = 4;
 
 /// The fewest open files that a node starts with.
-pub const OPEN_FILES_MIN: usize = own(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + PROBES_MIN + REFUSALS_MIN;
+pub const OPEN_FILES_MIN: usize = reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + PROBES_MIN + REFUSALS_MIN;
 /// With this many, none of the node's limits has to be lowered.
 pub const OPEN_FILES_WANTED: usize =
-    own(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
+    reserved_files(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
 
 /// The files that a node needs with this many shards open. An applier may open one more shard.
-const fn own(open_shards: usize) -> usize {
+const fn reserved_files(open_shards: usize) -> usize {
     OWN_FILES + (open_shards + APPLIERS) * FILES_PER_SHARD_MAX
 }
 
@@ -68,7 +68,7 @@ impl FileBudget {
         // The admin port and the refusals each get a small fixed fraction of the limit.
         let probes = (limit / 32).clamp(PROBES_MIN, all.probes);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
-        let rest = limit.checked_sub(own(0) + probes + refusals).ok_or_else(too_few)?;
+        let rest = limit.checked_sub(reserved_files(0) + probes + refusals).ok_or_else(too_few)?;
         // Half of the rest is for shards and half for clients. Clients also get what shards do not need.
         let open_shards = (rest / 2 / FILES_PER_SHARD_MAX).clamp(OPEN_SHARDS_MIN, all.open_shards);
         let connections = rest.saturating_sub(open_shards * FILES_PER_SHARD_MAX).min(all.connections);
@@ -102,8 +102,8 @@ impl FileBudget {
 mod tests {
     use super::*;
 
-    fn needed(offer: FileBudget) -> usize {
-        own(offer.open_shards) + offer.connections + offer.refusals + offer.probes
+    fn needed(budget: FileBudget) -> usize {
+        reserved_files(budget.open_shards) + budget.connections + budget.refusals + budget.probes
     }
 
     #[test]
@@ -115,10 +115,10 @@ mod tests {
         let mut last = None;
         for limit in 0..=OPEN_FILES_WANTED {
             match FileBudget::within(Some(limit as u64)) {
-                Ok(offer) => {
-                    assert!(limit >= OPEN_FILES_MIN && needed(offer) <= limit, "{limit}: {offer:?}");
-                    assert!(offer.open_shards >= OPEN_SHARDS_MIN && offer.connections >= CONNECTIONS_MIN);
-                    last = Some(offer);
+                Ok(budget) => {
+                    assert!(limit >= OPEN_FILES_MIN && needed(budget) <= limit, "{limit}: {budget:?}");
+                    assert!(budget.open_shards >= OPEN_SHARDS_MIN && budget.connections >= CONNECTIONS_MIN);
+                    last = Some(budget);
                 }
                 Err(refusal) => {
                     assert!(limit < OPEN_FILES_MIN, "{limit}: {refusal}");

@@ -15,12 +15,14 @@
 mod builder;
 mod directory;
 mod files;
+mod housekeeping;
 mod kubernetes;
 mod member;
 mod rules;
 mod sampler;
 mod samples;
 mod scaling;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -50,7 +52,7 @@ use crate::backup::{BackupScheduler, give_up_fill};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
-use crate::config::Setup;
+use crate::config::{Config, Setup};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
@@ -65,7 +67,7 @@ use member::Start;
 use sampler::Sampler;
 
 /// How long workers, the Redis connections that have sent a blocking pop, get to finish their current jobs when their node stops.
-const LAME_DUCK: Duration = Duration::from_secs(2);
+const WORKER_GRACE: Duration = Duration::from_secs(2);
 /// How long the connections of each dialect may take to end.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
 
@@ -169,7 +171,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Prepares a node from a [`Setup`], or from a [`Config`](crate::config::Config) with the defaults of all further keys.
+    /// Prepares a node from a [`Setup`], or from a [`Config`] with the defaults of all further keys.
     ///
     /// ```no_run
     /// use outrigger::config::Setup;
@@ -192,80 +194,82 @@ impl Node {
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
-        // Divide the limit on open files among shards and connections, and log the resulting limits.
-        let budget = FileBudget::within(environment.open_files_max)?;
-        budget.log_limits(environment.open_files_max);
-        if let Some(bytes) = memory.limit {
-            let MemoryBounds { connections, open_shards, .. } = memory;
-            tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
-        }
-        // Join the cluster, and start the backup scheduler.
+        let file_budget = FileBudget::within(environment.open_files_max)?;
+        file_budget.log_limits(environment.open_files_max);
+        log_memory_bounds(&memory);
+
+        // 1. Join the cluster, and start the backup scheduler.
         let disk = Arc::clone(&environment.disk);
         let member = Member::start_as(start, &config, memory, setup.stateful_set, environment).await?;
-        // `restore_if_new` allows a *fill*, in which a new cluster restores itself from its backups.
-        let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
+        let may_restore_from_backups = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.start_backups(backup).await),
             None => None,
         };
-        // Configure the client socket, and log how well it is protected. `gate` checks each request against the access rules.
-        let socket = api::Config {
-            path: config.socket.path.clone(),
-            mode: config.socket.mode,
-            connections_max: budget.connections.min(memory.connections),
-            refusals_max: budget.refusals,
-            replies_bytes_max: config.socket.replies_size_max,
-            replies_total_bytes_max: config.socket.replies_total_size_max,
-            gate: authorizer,
-        };
-        if socket.gate.rules() > 0 && directory::is_open_to_others(&config.node.data_dir) {
-            let path = config.node.data_dir.display();
-            tracing::warn!(%path, "other users of this machine may look into the data directory, past all rules of [access]; chmod o-rwx it");
-        }
-        match socket.gate.rules() {
-            0 => tracing::info!(
-                "there are no rules in [access]: any process that can open the socket may read and write everything"
-            ),
-            rules => tracing::info!(rules, "what no rule of [access] allows is denied on the socket"),
-        }
-        let authorizer = Arc::clone(&socket.gate);
-        // Configure the service before any client can reach it: the web page for browsing keys, shard quotas and tracing.
+
+        // 2. Configure the service, before any client can reach it.
+        log_access_rules(&authorizer, &config);
         member.service().set_page(browser);
         member.service().quotas.set_limits(shard_limits);
-        let traces = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
-        let exporter = traces.map(|(tracer, exporter)| {
+        let started = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
+        let exporter = started.map(|(tracer, exporter)| {
             member.service().set_tracer(tracer);
             exporter
         });
-        // Open the listeners. The warm-up begins first: it makes early Redis clients wait until the node accepts writes.
+
+        // 3. Open the listeners. The warm-up begins first: it makes early Redis clients wait until the node accepts writes.
         let warm_up = member.warm_up();
-        let mut server = api::serve(socket, member.service()).await?;
+        let socket_config = socket_config(&config, &file_budget, &memory, Arc::clone(&authorizer));
+        let mut server = api::serve(socket_config, member.service()).await?;
         server.set_tls(tls);
-        // The node reports that it is not ready while clients cannot connect, as when the socket file was removed.
-        member.mind(server.obstacle());
-        let socket = Some(config.socket.path.clone());
-        let admin =
-            Admin::start_beside(socket, config.admin.listen, budget.probes, member.view(), metrics.clone()).await?;
-        // Start the background tasks.
-        let mut tasks = JoinSet::new();
-        tasks.spawn(warm_up);
+        // The server's `obstacle` says why clients cannot connect, as when the socket file was removed.
+        member.watch_socket_error(server.obstacle());
+        let (socket_path, admin_connections_max) = (Some(config.socket.path.clone()), file_budget.probes);
+        let admin = Admin::start_beside(
+            socket_path,
+            config.admin.listen,
+            admin_connections_max,
+            member.view(),
+            metrics.clone(),
+        )
+        .await?;
+
+        // 4. Start the background tasks.
+        member.view.samples.lock().orgs_max = org_metrics_max;
+        let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
+        let mut node = Self {
+            member,
+            server,
+            admin,
+            authorizer,
+            exporter,
+            backup_scheduler,
+            is_stopping: false,
+            tasks: JoinSet::new(),
+        };
+        node.tasks.spawn(warm_up);
+        node.spawn_background_tasks(sampler, may_restore_from_backups);
+        node.tasks.spawn(housekeeping::watch_directory(node.member.view.clone(), disk, config.node.data_dir.clone()));
+        Ok(node)
+    }
+
+    fn spawn_background_tasks(&mut self, sampler: Sampler, may_restore_from_backups: bool) {
+        let Self { tasks, member, authorizer, .. } = self;
+        let view = &member.view;
         // In Kubernetes, keeps the voters in line with the pods of the `StatefulSet`.
-        tasks.extend(member.view.scaling.clone().map(|scaling| scaling.run(member.view.replicator.clone())));
-        // Restarting without `restore_if_new` is how an operator cancels a fill in progress.
-        if !may_fill {
-            tasks.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
+        if let Some(scaling) = view.scaling.clone() {
+            tasks.spawn(scaling.run(view.replicator.clone()));
+        }
+        // With `restore_if_new`, a new cluster restores itself from its backups. An operator cancels that by restarting without it.
+        if !may_restore_from_backups {
+            tasks.spawn(give_up_fill(view.store.clone(), view.replicator.clone()));
         }
         // Maintenance of cache shards, and measurements for quotas and metrics.
         tasks.spawn(api::quota::watch_caches(member.service()));
-        tasks.spawn(api::quota::report_use(member.service(), Arc::clone(&authorizer)));
-        member.view.samples.lock().orgs_max = org_metrics_max;
-        let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
+        tasks.spawn(api::quota::report_use(member.service(), Arc::clone(authorizer)));
         tasks.spawn(sampler.run());
-        tasks.spawn(sampler::show_pools(member.service()));
-        tasks.spawn(sampler::count_stored(member.view.clone()));
-        // Stops the node from voting if its data directory disappears.
-        tasks.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, authorizer, exporter, backup_scheduler, is_stopping: false, tasks })
+        tasks.spawn(sampler::publish_pool_metrics(member.service()));
+        tasks.spawn(sampler::count_stored(view.clone()));
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -277,13 +281,21 @@ impl Node {
     /// as they were at startup.
     pub fn follow(&mut self, read: Reader) {
         let read = move || Ok((read()?, None));
-        self.tasks.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
+        self.tasks.spawn(rules::reload_periodically(
+            Arc::clone(&self.authorizer),
+            self.member.service(),
+            Arc::new(read),
+        ));
     }
 
     /// Like [`Node::follow`], but also applies changes to [`Setup::shard_limits`].
     pub fn follow_setup(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
-        self.tasks.spawn(rules::follow(Arc::clone(&self.authorizer), self.member.service(), Arc::new(read)));
+        self.tasks.spawn(rules::reload_periodically(
+            Arc::clone(&self.authorizer),
+            self.member.service(),
+            Arc::new(read),
+        ));
     }
 
     /// The node without its listeners.
@@ -305,17 +317,26 @@ impl Node {
         }
     }
 
-    /// The first step of [`Node::drain`], for a caller that wants its outcome. Ends the connections of Redis clients. With
+    /// Runs the first part of [`Node::drain`], for a caller that wants to know whether the backups are complete. An error says why they
+    /// may lack writes that this node has acknowledged.
+    ///
+    /// This begins the shutdown, with or without backups: the node becomes unready, and ends the connections of Redis clients. With
     /// [`Setup::backup`], it then refuses writes, and waits until the last ones are in the backup repository. It takes about 20 s at most.
-    /// An error says why the backups may lack writes that this node has acknowledged.
     pub async fn finish_backups(&mut self) -> Result<(), String> {
-        if !std::mem::replace(&mut self.is_stopping, true) {
-            self.member.become_unready();
-            self.server.dismiss_redis_clients(LAME_DUCK, DRAIN_CONNECTIONS).await;
-        }
+        self.begin_shutdown().await;
         let Some(backup_scheduler) = self.backup_scheduler.take() else { return Ok(()) };
         self.member.refuse_writes();
         backup_scheduler.stop().await
+    }
+
+    /// Makes the node unready, and closes the connections of Redis clients. Does nothing if it has run before.
+    async fn begin_shutdown(&mut self) {
+        if self.is_stopping {
+            return;
+        }
+        self.is_stopping = true;
+        self.member.become_unready();
+        self.server.dismiss_redis_clients(WORKER_GRACE, DRAIN_CONNECTIONS).await;
     }
 
     /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (within a time limit), leaves the
@@ -332,4 +353,45 @@ impl Node {
         }
         self.admin.shutdown().await;
     }
+}
+
+/// The settings of the client socket.
+fn socket_config(
+    config: &Config,
+    file_budget: &FileBudget,
+    memory: &MemoryBounds,
+    authorizer: Arc<Authorizer>,
+) -> api::Config {
+    api::Config {
+        path: config.socket.path.clone(),
+        mode: config.socket.mode,
+        connections_max: file_budget.connections.min(memory.connections),
+        refusals_max: file_budget.refusals,
+        replies_bytes_max: config.socket.replies_size_max,
+        replies_total_bytes_max: config.socket.replies_total_size_max,
+        gate: authorizer,
+    }
+}
+
+fn log_memory_bounds(memory: &MemoryBounds) {
+    if let Some(bytes) = memory.limit {
+        let MemoryBounds { connections, open_shards, .. } = *memory;
+        tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
+    }
+}
+
+/// Logs how well the data is protected from other processes.
+fn log_access_rules(authorizer: &Authorizer, config: &Config) {
+    let rules = authorizer.rules();
+    if rules == 0 {
+        tracing::info!(
+            "there are no rules in [access]: any process that can open the socket may read and write everything"
+        );
+        return;
+    }
+    if directory::is_open_to_others(&config.node.data_dir) {
+        let path = config.node.data_dir.display();
+        tracing::warn!(%path, "other users of this machine may look into the data directory, past all rules of [access]; chmod o-rwx it");
+    }
+    tracing::info!(rules, "what no rule of [access] allows is denied on the socket");
 }

@@ -21,10 +21,10 @@ const REREAD_EVERY: Duration = Duration::from_secs(2);
 
 /// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would
 /// be worse to open the socket to everybody, or to nobody, because of a typo.
-pub(super) async fn follow(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
+pub(super) async fn reload_periodically(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     // The error of the previous attempt, so that the same one is logged only once.
-    let mut complaint = None;
+    let mut last_error = None;
     loop {
         tokio::time::sleep(REREAD_EVERY).await;
         let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
@@ -42,9 +42,9 @@ pub(super) async fn follow(authorizer: Arc<Authorizer>, service: Arc<Service>, r
             tracing::info!("the rules of [access] and [limits] have changed");
         }
         let why = renewed.err();
-        if let Some(why) = why.as_ref().filter(|_| why != complaint) {
+        if let Some(why) = why.as_ref().filter(|_| why != last_error) {
             tracing::error!(%why, "the configuration has changed and cannot be used: the former rules of [access] and [limits] stay");
         }
-        complaint = why;
+        last_error = why;
     }
 }

@@ -1,7 +1,7 @@
 //! Samples the node's load, resource usage and stored data in the background, at no cost to requests.
 //!
 //! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `show_pools` publishes how full the memory pools are,
-//! and `count_stored` counts keys and bytes. They sample the node through its `NodeView`, whose `manager` is the store, or its `Service`.
+//! and `count_stored` counts keys and bytes. They sample the node through its `NodeView` or its `Service`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(2);
 /// the gossip.
 const VITALS_HEARD_PER_SAMPLE_MAX: usize = 32;
 /// After counting keys, the sampler pauses for this many times the count's duration, within the bounds below.
-const KEY_COUNT_REST_FACTOR: u32 = 100;
-const KEY_COUNT_REST_MIN: Duration = Duration::from_secs(5);
-const KEY_COUNT_REST_MAX: Duration = Duration::from_secs(600);
+const KEY_COUNT_PAUSE_FACTOR: u32 = 100;
+const KEY_COUNT_PAUSE_MIN: Duration = Duration::from_secs(5);
+const KEY_COUNT_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The unit of times in `/proc`, whatever the kernel's own tick is.
 const PROC_TICK_MS: u64 = 10;
 
@@ -46,7 +46,7 @@ struct RunningTotals {
 
 impl Sampler {
     pub(super) async fn run(self) {
-        let started = self.view.manager.clock().now();
+        let started = self.view.store.clock().now();
         metrics::gauge!(telemetry::START_TIME).set((started.wall / 1_000_000_000) as f64);
         let (view, sampler, mut before) = (self.view.clone(), Arc::new(self), None);
         for sample_number in 0_usize.. {
@@ -73,7 +73,7 @@ impl Sampler {
         // The recorder exposes its counts only as text.
         let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
         let now = RunningTotals {
-            at: self.view.manager.clock().monotonic(),
+            at: self.view.store.clock().monotonic(),
             requests: sum_of(&recorded, telemetry::REQUESTS),
             proposals: status.decisions.accept + status.decisions.reject + status.decisions.timeout,
             timeouts: status.decisions.timeout,
@@ -84,7 +84,7 @@ impl Sampler {
         let elapsed_ms = millis(now.at.saturating_sub(before.at)).max(1);
         // Rounded up: a single timeout is not shown as none.
         let rate = |now: u64, before: u64| (now.saturating_sub(before) * 1000).div_ceil(elapsed_ms);
-        let data_dir = self.view.manager.root_dir();
+        let data_dir = self.view.store.root_dir();
 
         let mut vitals = Vitals::default();
         vitals.admin = reachable(self.admin, self.view.advertise);
@@ -105,7 +105,7 @@ impl Sampler {
 }
 
 /// Periodically publishes, as metrics, how full the memory pools and other bounds on clients are.
-pub(super) async fn show_pools(service: Arc<Service>) {
+pub(super) async fn publish_pool_metrics(service: Arc<Service>) {
     loop {
         service.show_pools();
         tokio::time::sleep(SAMPLE_EVERY).await;
@@ -114,10 +114,10 @@ pub(super) async fn show_pools(service: Arc<Service>) {
 
 /// Counts the stored keys and bytes periodically.
 pub(super) async fn count_stored(view: Arc<NodeView>) {
-    let (clock, mut key_counter, mut rest) = (view.manager.clock(), KeyCounter::default(), KEY_COUNT_REST_MIN);
+    let (clock, mut key_counter, mut pause) = (view.store.clock(), KeyCounter::default(), KEY_COUNT_PAUSE_MIN);
     loop {
-        tokio::time::sleep(rest).await;
-        let (store, began) = (view.manager.clone(), clock.monotonic());
+        tokio::time::sleep(pause).await;
+        let (store, began) = (view.store.clone(), clock.monotonic());
         // `take` counts the keys and bytes of each org. The counter moves to the blocking thread, and comes back as `kept`.
         let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.take(&store), key_counter)).await else { return };
         key_counter = kept;
@@ -126,7 +126,7 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
             Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),
         }
         let took = clock.monotonic().saturating_sub(began);
-        rest = took.saturating_mul(KEY_COUNT_REST_FACTOR).clamp(KEY_COUNT_REST_MIN, KEY_COUNT_REST_MAX);
+        pause = took.saturating_mul(KEY_COUNT_PAUSE_FACTOR).clamp(KEY_COUNT_PAUSE_MIN, KEY_COUNT_PAUSE_MAX);
     }
 }
 

@@ -28,7 +28,7 @@ impl Samples {
         let keys = orgs.values().map(|org| org.keys).sum();
         self.stored = Some(StoredTotals { keys, bytes: orgs.values().map(|org| org.bytes).sum() });
         let mut orgs: Vec<_> = orgs.into_iter().collect();
-        orgs.sort_by_key(|(_, held)| Reverse(held.bytes));
+        orgs.sort_by_key(|(_, totals)| Reverse(totals.bytes));
         orgs.truncate(self.orgs_max);
         orgs.shrink_to_fit();
         self.largest_orgs = orgs;
@@ -36,17 +36,17 @@ impl Samples {
 
     /// In Prometheus' text format.
     pub(super) fn metrics(&self) -> String {
-        let total = |figure: fn(&StoredTotals) -> u64| self.stored.map(|held| format!(" {}", figure(&held)));
+        let total = |figure: fn(&StoredTotals) -> u64| self.stored.map(|totals| format!(" {}", figure(&totals)));
         // No character of an org's name needs an escape.
         let by_org = |figure: fn(&StoredTotals) -> u64| {
-            self.largest_orgs.iter().map(move |(org, held)| format!("{{org=\"{org}\"}} {}", figure(held)))
+            self.largest_orgs.iter().map(move |(org, totals)| format!("{{org=\"{org}\"}} {}", figure(totals)))
         };
         [
             family(telemetry::CPU_SECONDS, self.cpu.map(|cpu| format!(" {:.2}", cpu.as_secs_f64()))),
-            family(telemetry::STORED_KEYS, total(|held| held.keys)),
-            family(telemetry::STORED_BYTES, total(|held| held.bytes)),
-            family(telemetry::ORG_KEYS, by_org(|held| held.keys)),
-            family(telemetry::ORG_BYTES, by_org(|held| held.bytes)),
+            family(telemetry::STORED_KEYS, total(|totals| totals.keys)),
+            family(telemetry::STORED_BYTES, total(|totals| totals.bytes)),
+            family(telemetry::ORG_KEYS, by_org(|totals| totals.keys)),
+            family(telemetry::ORG_BYTES, by_org(|totals| totals.bytes)),
         ]
         .concat()
     }

@@ -73,11 +73,11 @@ impl PodScaling {
             let now = view.cluster();
             now.nodes.iter().any(|node| node.live && node.role == Role::Voter && node.epoch < Some(now.epoch))
         };
-        let shown = async {
+        let epoch_announced = async {
             while is_behind() {
                 tokio::time::sleep(EPOCH_CHECK_EVERY).await;
             }
         };
-        let _ = tokio::time::timeout(EPOCH_SHOWN_WITHIN, shown).await;
+        let _ = tokio::time::timeout(EPOCH_SHOWN_WITHIN, epoch_announced).await;
     }
 }

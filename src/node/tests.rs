@@ -54,7 +54,7 @@ impl NetworkModel for Distance {
 
 struct HotCluster {
     /// The network model, through which a test can silence a node.
-    weather: Arc<Distance>,
+    model: Arc<Distance>,
     network: Arc<memory::Network>,
     /// Each node, and its Redis server for in-memory connections.
     nodes: Vec<(Member, RespInMemory)>,
@@ -70,8 +70,8 @@ struct ClientWaits {
 
 impl HotCluster {
     async fn start(one_way_millis: u64) -> Self {
-        let weather = Arc::new(Distance { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
-        let (network, directory) = (memory::Network::under(weather.clone()), tempfile::tempdir().unwrap());
+        let model = Arc::new(Distance { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
+        let (network, directory) = (memory::Network::under(model.clone()), tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
         for name in NAMES {
             let overrides = Overrides::default()
@@ -83,14 +83,14 @@ impl HotCluster {
                 .text("cluster.key_file", Some("/key".to_owned()));
             let config = Config::load(None, &Environment::default(), overrides).unwrap();
             let network = Network::Memory(network.clone());
-            let around =
+            let environment =
                 NodeEnvironment { clock: paused::clock(), disk: paused::disk(), network, ..NodeEnvironment::default() };
-            let member = Box::pin(Member::start(&config, around)).await.unwrap();
+            let member = Box::pin(Member::start(&config, environment)).await.unwrap();
             let clients = RespInMemory::new(member.service());
             nodes.push((member, clients));
         }
         join_all(nodes.iter().map(|(member, _)| member.wait_ready())).await;
-        Self { weather, network, nodes, _directory: directory }
+        Self { model, network, nodes, _directory: directory }
     }
 
     /// Has clients of the nodes with the indexes `at` increment the counter for `time`. Each result must be unique, and no number may be
@@ -147,7 +147,7 @@ async fn clients_of_hot_keys_hardly_notice_that_another_node_is_killed_or_paused
             sleep(Duration::from_millis(500)).await;
             match is_killed {
                 true => cluster.network.kill(&node, Ending::Reset),
-                false => *cluster.weather.silent.lock() = Some(node),
+                false => *cluster.model.silent.lock() = Some(node),
             }
         };
         let others: Vec<_> = (0..NAMES.len()).filter(|node| *node != victim).collect();

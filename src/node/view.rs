@@ -18,6 +18,7 @@ use crate::cluster::gossip::{self, Gossip, GossipedState};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Scaling, Vitals};
+use crate::config::Config;
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
 use crate::store::Store;
@@ -31,25 +32,25 @@ pub(super) struct NodeView {
     pub(super) advertise: SocketAddr,
     /// What this node tells a peer when they connect: its disk, its slot and the membership that it knows.
     pub(super) handshake: Arc<NodeHandshake>,
-    pub(super) manager: Arc<Store>,
+    pub(super) store: Arc<Store>,
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
     /// The latest measurements of resource usage (`vitals`).
     pub(super) samples: parking_lot::Mutex<Samples>,
-    pub(super) replay: ReplayProgress,
+    replay: ReplayProgress,
     /// Set once the node is shutting down.
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupHealth>,
     /// Set if the voters follow the pods of a Kubernetes StatefulSet.
     pub(super) scaling: Option<Arc<PodScaling>>,
     /// Why clients cannot connect to the socket, if the node has one.
-    pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
+    pub(super) socket_error: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
 }
 
 /// At startup, the journal may hold more changes than may be queued for the shard files. Writes are refused until enough are applied.
 #[derive(Default)]
-pub(super) struct ReplayProgress {
+struct ReplayProgress {
     is_over: AtomicBool,
 }
 
@@ -57,115 +58,176 @@ impl ReplayProgress {
     /// Fails until the store has been seen without overload once. Only the overload at startup counts as unhealthy: otherwise a burst of
     /// writes would take all nodes out of service at once.
     fn check(&self, is_overloaded: bool) -> Result<(), String> {
-        if !self.is_over.fetch_or(!is_overloaded, Ordering::Relaxed) && is_overloaded {
-            return Err("changes from before the restart are being written to their shard files".to_owned());
+        if !is_overloaded {
+            self.is_over.store(true, Ordering::Relaxed);
         }
-        Ok(())
+        if self.is_over.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        Err("changes from before the restart are being written to their shard files".to_owned())
     }
 }
 
 impl NodeView {
+    /// A view without gossip and without a socket. Those are set once they are started.
+    pub(super) fn new(
+        config: &Config,
+        advertise: SocketAddr,
+        handshake: Arc<NodeHandshake>,
+        store: Arc<Store>,
+        replicator: Arc<QuorumReplicator>,
+        transport: Arc<dyn Transport>,
+        scaling: Option<Arc<PodScaling>>,
+    ) -> Self {
+        Self {
+            cluster: config.cluster.id.clone(),
+            node: config.node.name.clone(),
+            advertise,
+            handshake,
+            store,
+            replicator,
+            transport,
+            gossip: parking_lot::RwLock::new(None),
+            samples: parking_lot::Mutex::default(),
+            replay: ReplayProgress::default(),
+            draining: AtomicBool::new(false),
+            backups: Arc::default(),
+            scaling,
+            socket_error: parking_lot::RwLock::new(None),
+        }
+    }
+
     /// Waits until the changes from before the restart no longer cause writes to be refused.
-    pub(super) async fn replayed(&self) {
+    pub(super) async fn wait_replayed(&self) {
         // The appliers have no event for this, so poll.
         const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
-        while self.replay.check(self.manager.is_overloaded()).is_err() {
+        while self.replay.check(self.store.is_overloaded()).is_err() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// This node's state, as gossip announces it to the other nodes.
-    pub(super) fn card(&self) -> GossipedState {
-        // The figures of this node's disk and process, by which peers detect a disk that has lost data.
-        let figures = self.handshake.figures();
+    pub(super) fn gossiped_state(&self) -> GossipedState {
+        // By the disk's id, ceiling and journal position, peers detect a disk that has lost data.
+        let disk = self.handshake.figures();
         GossipedState {
             address: self.advertise,
-            storage_id: figures.storage_id,
+            storage_id: disk.storage_id,
             slot: self.handshake.slot(),
             epoch: self.handshake.membership().epoch(),
-            run: figures.run,
-            ceiling: figures.ceiling,
-            position: figures.position,
+            // A random id of this process.
+            run: disk.run,
+            ceiling: disk.ceiling,
+            position: disk.position,
             protocol: PROTOCOL_VERSIONS.max,
+            // How often the data directory was opened.
             boot: self.handshake.boot(),
-            open_shards: self.manager.open_shard_count() as u64,
+            open_shards: self.store.open_shard_count() as u64,
             pending_frames: self.replicator.status().pending as u64,
-            lag_frames: self.manager.apply_backlog(),
+            lag_frames: self.store.apply_backlog(),
             ready: self.ready().is_ok(),
-            root: self.manager.root(),
+            // One hash over all rows.
+            root: self.store.root(),
         }
     }
 
-    /// This node's own entry in the cluster's status. It is `barred` if it is fenced from voting, and its slot is its number in the
-    /// membership.
-    pub(super) fn me(&self, status: &QuorumStatus) -> NodeStatus {
+    /// This node's own entry in the cluster's status.
+    pub(super) fn own_status(&self, status: &QuorumStatus) -> NodeStatus {
         let membership = self.handshake.membership();
+        let is_fenced = status.barred.is_some();
+        let is_voter = self.handshake.slot().is_some_and(|slot| membership.is_voter(slot.replica()));
         NodeStatus {
             node: self.node.clone(),
             me: true,
             live: true,
-            role: match (&status.barred, self.handshake.slot()) {
-                (Some(_), _) => Role::Barred,
-                (None, Some(slot)) if membership.is_voter(slot.replica()) => Role::Voter,
-                (None, _) => Role::Observer,
-            },
-            storage_id: Some(self.handshake.figures().storage_id),
+            role: role(is_fenced, is_voter),
+            storage_id: Some(self.handshake.disk_id()),
             // A node that is alone listens for no peers.
             address: self.gossip.read().is_some().then(|| self.advertise.to_string()),
             round_trip_us: None,
             epoch: Some(membership.epoch()),
-            open_shards: Some(self.manager.open_shard_count() as u64),
+            open_shards: Some(self.store.open_shard_count() as u64),
             pending_frames: Some(status.pending as u64),
             clock_skew_us: Some(-status.clock_correction_us).filter(|skew| *skew != 0),
             in_step: status.ready().is_ok(),
-            lag_frames: Some(self.manager.apply_backlog()),
+            lag_frames: Some(self.store.apply_backlog()),
         }
     }
 
-    /// A note if some shards may lack a majority although the voters have one. A peer that `forgot` has lost data, and does not count.
+    /// A note if some shards may lack a majority although the voters have one.
     fn short_of_replicas(&self, status: &QuorumStatus) -> Option<String> {
         let me = self.handshake.slot().map(Slot::replica);
-        let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !peer.forgot);
+        let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !has_lost_data(peer));
         self.handshake.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
     }
 
     /// Adds a possible reason why peers are missing, such as a different cluster key.
-    fn with_refusal(&self, status: &QuorumStatus, why: String) -> String {
+    fn add_connection_hint(&self, status: &QuorumStatus, why: String) -> String {
         let is_cut_off = status.no_quorum.is_some() || status.not_joined.is_some();
         match self.transport.refusals().last().filter(|_| is_cut_off) {
-            Some(refusal) => format!("{why}; no connection to {}", refused(refusal)),
+            Some(refusal) => format!("{why}; no connection to {}", describe_refusal(refusal)),
             None => why,
         }
     }
 
+    /// The entries of all nodes in the cluster's status, sorted by name.
+    fn node_statuses(&self, status: &QuorumStatus, membership: &Membership) -> Vec<NodeStatus> {
+        let links = self.transport.links();
+        let gossiped = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
+        let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer_status(peer, &links, &gossiped)).collect();
+        if !membership.has_vote(&self.node) {
+            // Observers are not connected with each other, and in a large fleet they hear no gossip of each other.
+            for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
+                other.live |= gossiped.iter().any(|peer| peer.live && peer.node == other.node);
+            }
+            // In such a fleet, leave out the observers of which this node knows nothing, rather than show them as down.
+            if membership.observer_count() > gossip::MESH_OBSERVERS_MAX {
+                nodes.retain(|node| node.live || node.role != Role::Observer);
+            }
+        }
+        nodes.push(self.own_status(status));
+        nodes.sort_by(|a, b| a.node.cmp(&b.node));
+        nodes
+    }
+
     /// A peer's entry in the cluster's status, from what the driver, the transport and gossip each know of it.
-    fn peer(&self, peer: &PeerStatus, links: &[transport::Link], gossiped: &[gossip::Peer]) -> NodeStatus {
+    fn peer_status(&self, peer: &PeerStatus, links: &[transport::Link], gossiped: &[gossip::Peer]) -> NodeStatus {
         let link = links.iter().find(|link| link.node == peer.node);
-        let card = gossiped.iter().find(|gossiped| gossiped.node == peer.node).map(|gossiped| &gossiped.card);
+        let state = gossiped.iter().find(|known| known.node == peer.node).map(|known| &known.card);
         NodeStatus {
             node: peer.node.clone(),
             me: false,
             live: peer.live,
-            role: match (peer.forgot, peer.is_voter) {
-                (true, _) => Role::Barred,
-                (false, true) => Role::Voter,
-                (false, false) => Role::Observer,
-            },
-            storage_id: peer.storage_id.or(card.map(|card| card.storage_id)),
-            address: card.map(|card| card.address).or(link.map(|link| link.addr)).map(|addr| addr.to_string()),
+            role: role(has_lost_data(peer), peer.is_voter),
+            storage_id: peer.storage_id.or(state.map(|state| state.storage_id)),
+            address: state.map(|state| state.address).or(link.map(|link| link.addr)).map(|addr| addr.to_string()),
             round_trip_us: link.map(|link| u64::try_from(link.round_trip.as_micros()).unwrap_or(u64::MAX)),
-            epoch: card.map(|card| card.epoch),
-            open_shards: card.map(|card| card.open_shards),
-            pending_frames: card.map(|card| card.pending_frames),
+            epoch: state.map(|state| state.epoch),
+            open_shards: state.map(|state| state.open_shards),
+            pending_frames: state.map(|state| state.pending_frames),
             clock_skew_us: peer.clock_skew_us,
             in_step: peer.in_step,
-            lag_frames: card.map(|card| card.lag_frames),
+            lag_frames: state.map(|state| state.lag_frames),
         }
     }
 }
 
+/// A node is *fenced* (`Role::Barred`) if its disk has failed or lost data, and so must not vote.
+fn role(is_fenced: bool, is_voter: bool) -> Role {
+    match (is_fenced, is_voter) {
+        (true, _) => Role::Barred,
+        (false, true) => Role::Voter,
+        (false, false) => Role::Observer,
+    }
+}
+
+/// Whether the peer's disk has come back with less than it had.
+fn has_lost_data(peer: &PeerStatus) -> bool {
+    peer.forgot
+}
+
 /// Describes a refused peer connection: the peer, if known, and the reason.
-fn refused(refusal: &transport::Refusal) -> String {
+fn describe_refusal(refusal: &transport::Refusal) -> String {
     let node = refusal.node.as_ref().map_or_else(String::new, |node| format!("{node} at "));
     format!("{node}{}: {}", refusal.addr, refusal.reason)
 }
@@ -195,22 +257,7 @@ impl Observe for NodeView {
         let status = self.replicator.status();
         let membership = self.handshake.membership();
         let placement = membership.next_placement();
-        let links = self.transport.links();
-        let gossiped = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
-        let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer(peer, &links, &gossiped)).collect();
-        if !membership.has_vote(&self.node) {
-            // Observers are not connected with each other, and in a large fleet they hear no gossip of each other.
-            for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
-                other.live |= gossiped.iter().any(|peer| peer.live && peer.node == other.node);
-            }
-            // In such a fleet, leave out the observers of which this node knows nothing, rather than show them as down.
-            if membership.observer_count() > gossip::MESH_OBSERVERS_MAX {
-                nodes.retain(|node| node.live || node.role != Role::Observer);
-            }
-        }
-        nodes.push(self.me(&status));
-        nodes.sort_by(|a, b| a.node.cmp(&b.node));
-        let shown = ClusterStatus {
+        let cluster = ClusterStatus {
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -220,8 +267,8 @@ impl Observe for NodeView {
             pins: placement.pins.iter().map(|(shard, slots)| pin(shard, membership.names_of(slots))).collect(),
             joint: membership.is_joint(),
             change: self.replicator.change_status(),
-            nodes,
-            open_shards: self.manager.open_shard_count() as u64,
+            nodes: self.node_statuses(&status, &membership),
+            open_shards: self.store.open_shard_count() as u64,
             decisions: status.decisions,
             pending_frames: status.pending as u64,
             outbox: OutboxFigures {
@@ -236,15 +283,15 @@ impl Observe for NodeView {
             unready: self.ready().err(),
             notes: self.notes(),
             ahead_of_time_ms: status.ahead_of_time.map(|ahead| u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX)),
-            refusals: self.transport.refusals().iter().map(refused).collect(),
+            refusals: self.transport.refusals().iter().map(describe_refusal).collect(),
             degraded: None,
         };
         // A cluster that works although voters are missing is reported as degraded.
-        let mut shown = if status.health().is_ok() { shown.with_missing_votes() } else { shown };
-        if let (Some(degraded), Some(short)) = (&mut shown.degraded, self.short_of_replicas(&status)) {
+        let mut cluster = if status.health().is_ok() { cluster.with_missing_votes() } else { cluster };
+        if let (Some(degraded), Some(short)) = (&mut cluster.degraded, self.short_of_replicas(&status)) {
             *degraded = format!("{degraded}; {short}");
         }
-        shown
+        cluster
     }
 
     fn versions(&self) -> BTreeMap<NodeId, String> {
@@ -283,23 +330,22 @@ impl Observe for NodeView {
         let status = self.replicator.status();
         // A script that replaces disks one by one moves on as soon as this node is healthy, so a pending replacement counts as unhealthy.
         let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
-        let health = health.map_err(|why| self.with_refusal(&status, why));
-        // `check_filled` fails while the cluster is restoring itself from its backups, or may have to.
-        health.and(self.replay.check(self.manager.is_overloaded())).and(self.backups.check_filled())
+        let health = health.map_err(|why| self.add_connection_hint(&status, why));
+        health.and(self.replay.check(self.store.is_overloaded())).and(self.backups.check_filled())
     }
 
     fn ready(&self) -> Result<(), String> {
         if self.draining.load(Ordering::Relaxed) {
             return Err("this node is shutting down".to_owned());
         }
-        if let Some(why) = self.obstacle.read().as_ref().and_then(|obstacle| obstacle.borrow().clone()) {
+        if let Some(why) = self.socket_error.read().as_ref().and_then(|socket_error| socket_error.borrow().clone()) {
             return Err(why);
         }
         let status = self.replicator.status();
         status
             .ready()
-            .map_err(|why| self.with_refusal(&status, why))
-            .and(self.replay.check(self.manager.is_overloaded()))
+            .map_err(|why| self.add_connection_hint(&status, why))
+            .and(self.replay.check(self.store.is_overloaded()))
             .and(self.backups.check_filled())
             .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.handshake)))
     }
@@ -310,8 +356,9 @@ impl Observe for NodeView {
         notes.extend(self.replicator.lost_note());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
-        // A negative clock offset means that the cluster's time, which versions are made of, is behind the date.
-        if let Ok(seconds @ 1..) = u64::try_from(self.manager.clock_offset().seconds().saturating_neg()) {
+        // If the system clocks are set forward, the cluster's steady time does not jump along. Versions are made of that time, so they
+        // then lag the date. The clock offset is negative in that case.
+        if let Ok(seconds @ 1..) = u64::try_from(self.store.clock_offset().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
             notes.push(format!(
                 "versions are {behind} behind the date, as clocks were set ahead; they are not to be read as dates"

@@ -1,0 +1,159 @@
+//! A member's background tasks. They pass news between gossip, the driver and the service, and keep the gauges current.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::view::NodeView;
+use crate::api::{Peers, Service, messages};
+use crate::cluster::gossip::{self, Gossip};
+use crate::cluster::status::{Observe, Role};
+use crate::disk::Disk;
+use crate::replication::{QuorumReplicator, journal};
+use crate::transport::{Call, INBOX_CALLS_MAX};
+use crate::types::NodeId;
+use crate::{blocking, telemetry};
+
+/// How often the node's gossip state is refreshed, and idle shards are closed.
+const HOUSEKEEPING_EVERY: Duration = Duration::from_secs(1);
+/// How often a node checks that its data directory still exists.
+const DIRECTORY_CHECK_EVERY: Duration = Duration::from_millis(250);
+
+/// One stage in the chain through which peers' calls pass. It handles the calls of its own kind, and sends the others on.
+pub(super) struct CallStage {
+    calls: mpsc::Receiver<Call>,
+    to_next_stage: mpsc::Sender<Call>,
+}
+
+impl CallStage {
+    /// Puts a stage in front of `calls`, which from now on receives only what the stage sends on.
+    pub(super) fn intercept(calls: &mut mpsc::Receiver<Call>) -> Self {
+        let (to_next_stage, passed_on) = mpsc::channel(INBOX_CALLS_MAX);
+        Self { calls: std::mem::replace(calls, passed_on), to_next_stage }
+    }
+}
+
+/// Spawns the tasks, which end when the result is dropped. A node without peers has no stages.
+pub(super) fn spawn_tasks(
+    view: &Arc<NodeView>,
+    service: &Arc<Service>,
+    relay_stage: Option<CallStage>,
+    command_stage: Option<CallStage>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(run_housekeeping(view.clone()));
+    if let Some(CallStage { calls, to_next_stage }) = relay_stage {
+        tasks.spawn(messages::serve_peers(service.clone(), calls, to_next_stage));
+        tasks.spawn(messages::follow_peers(service.clone(), view.transport.clone(), view.handshake.connections()));
+    }
+    if let Some(CallStage { calls, to_next_stage }) = command_stage {
+        let peers = Peers::new(view.transport.clone(), view.handshake.clone());
+        service.set_peers(Arc::clone(&peers));
+        tasks.spawn(peers.serve(calls, to_next_stage));
+    }
+    if let Some(gossip) = view.gossip.read().clone() {
+        tasks.spawn(report_leaving_peers(gossip.clone(), view.replicator.clone()));
+        tasks.spawn(report_voters(view.node.clone(), gossip, service.clone(), view.replicator.clone()));
+    }
+    tasks
+}
+
+/// Stops this node from voting if its data directory is deleted or moved away.
+pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, data_dir: PathBuf) {
+    let journal_position = || view.handshake.figures().position;
+    let (first_position, mut misses) = (journal_position(), 0);
+    // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
+    while misses < 2 {
+        view.replicator.idle.sleep(DIRECTORY_CHECK_EVERY).await;
+        // Missing segments count only once the journal has written a batch since this watch began.
+        let has_batches = journal_position() > first_position;
+        let (disk, path) = (disk.clone(), data_dir.clone());
+        let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
+        misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
+    }
+    let why = "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
+    view.replicator.lose_journal(why.to_owned()).await;
+}
+
+/// Reports to the driver which peers are leaving or silent, as soon as gossip knows.
+async fn report_leaving_peers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
+    let mut peers = gossip.watch();
+    let mut reported = Vec::new();
+    while peers.changed().await.is_ok() {
+        let gone = |peer: &gossip::Peer| (!peer.live).then(|| peer.node.clone());
+        let leavers: Vec<_> = peers.borrow_and_update().iter().filter_map(gone).collect();
+        if leavers != reported {
+            replicator.avoid(leavers.clone()).await;
+            reported = leavers;
+        }
+    }
+}
+
+/// Reports the current voters to gossip and to the pub/sub relay.
+async fn report_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>, replicator: Arc<QuorumReplicator>) {
+    let mut membership = replicator.membership();
+    loop {
+        let current = membership.borrow_and_update().clone();
+        gossip.set_voters(current.voter_names());
+        service.messages.set_voters(&node, current.voter_names()).await;
+        if membership.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Publishes the state of the voters as metrics.
+fn update_voter_gauges(view: &NodeView) {
+    let (membership, role) = (view.handshake.membership(), view.own_status(&view.replicator.status()).role);
+    metrics::gauge!(telemetry::EPOCH).set(membership.epoch() as f64);
+    // Joint: a change of voters is under way, and both the old and the new ones must agree.
+    metrics::gauge!(telemetry::JOINT).set(f64::from(u8::from(membership.is_joint())));
+    metrics::gauge!(telemetry::VOTES).set(f64::from(u8::from(role == Role::Voter)));
+    metrics::gauge!(telemetry::MEMBERS).set(membership.members().len() as f64);
+    metrics::gauge!(telemetry::VOTERS).set(membership.voters().count() as f64);
+    let live_peers = view.replicator.watch().borrow().peers.iter().filter(|peer| peer.live && peer.is_voter).count();
+    metrics::gauge!(telemetry::VOTERS_LIVE).set((live_peers + usize::from(role == Role::Voter)) as f64);
+}
+
+/// Periodically refreshes this node's gossip state, has the peers' digests compared with its own, closes idle shards, and updates gauges.
+async fn run_housekeeping(view: Arc<NodeView>) {
+    let ready = metrics::gauge!(telemetry::READY);
+    loop {
+        ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });
+        update_voter_gauges(&view);
+        for link in view.transport.links() {
+            let Some(peer) = view.handshake.metric_label(&link.node) else { continue };
+            let seconds = link.round_trip.as_secs_f64();
+            metrics::gauge!(telemetry::PEER_ROUND_TRIP, "peer" => peer).set(seconds);
+        }
+        if let Some(gossip) = view.gossip.read().clone() {
+            exchange_gossip(&view, &gossip);
+        }
+        let store = view.store.clone();
+        // Closing a shard checkpoints it, which must not block this task's thread.
+        let evicting = blocking::spawn(move || store.evict_idle());
+        if evicting.await.is_err() {
+            tracing::error!("closing idle shards panicked; they stay open");
+        }
+        view.replicator.idle.sleep(HOUSEKEEPING_EVERY).await;
+    }
+}
+
+/// Publishes this node's state, and passes the peers' states on to the handshake and the driver. Gossip calls such a state a `card`.
+fn exchange_gossip(view: &NodeView, gossip: &Gossip) {
+    let own_state = view.gossiped_state();
+    let own_root_digest = own_state.root;
+    gossip.set_observers(view.handshake.observers_expected());
+    gossip.say(own_state);
+    let peers = gossip.peers();
+    // The handshake remembers how far each peer's disk has come, to notice if it later loses data.
+    for peer in &peers {
+        view.handshake.on_gossip(&peer.node, &peer.card.figures());
+    }
+    // A root digest is one hash over all rows of a node. The driver compares rows with the peers whose digests differ.
+    let peer_root_digests = peers.into_iter().filter(|peer| peer.live).map(|peer| (peer.node, peer.card.root));
+    view.replicator.compare_root_digests(own_root_digest, peer_root_digests.collect());
+}
