@@ -259,7 +259,8 @@ mod tests {
             assert_eq!(frames.len(), 4);
             assert_eq!(frames[3].op, Op::Del);
             for frame in frames {
-                assert!(last < Some((frame.seq, frame.upd)), "{last:?} then {frame:?}");
+                let both_rise = last.is_none_or(|(seq, upd)| seq < frame.seq && upd < frame.upd);
+                assert!(both_rise, "{last:?} then {frame:?}");
                 assert_eq!(frame.upd, frame.ballot);
                 last = Some((frame.seq, frame.upd));
             }

@@ -122,8 +122,9 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     {
         // The node must have b settle its votes before it asks for the rows that were voted for again (`Raised`), or it could miss some.
         let requests = b.behavior.requests.lock();
-        let fetches = requests.iter().position(|request| matches!(request, Request::Raised(_)));
-        assert!(requests.iter().position(is_settle_old_votes) < fetches, "what is settled first is among the rows");
+        let settled_at = requests.iter().position(is_settle_old_votes).expect("b must be asked to settle its votes");
+        let fetched_at = requests.iter().position(|request| matches!(request, Request::Raised(_)));
+        assert!(settled_at < fetched_at.expect("b must be asked for its higher ballots"), "{requests:?}");
     }
     // The node has adopted b's ceiling: it refuses ballots below it, and promises those above.
     b.send_prepare("below");
