@@ -1,6 +1,6 @@
 //! The model of a change of voters. In epoch 1 the old voters decide, and in epoch 3 the new ones. Epoch 2 is *joint*: a decision needs a
 //! majority of both. The register that holds the configuration is not modelled: an epoch is simply published, and each node installs it at
-//! an arbitrary time. Sets of nodes are bit masks.
+//! an arbitrary time.
 //!
 //! Epoch 3 is safe once the new voters have all that was chosen in epoch 1. So before it is published, each of a majority of the new voters
 //! compares rows with a majority of the old ones. A pair compares only after both have installed epoch 2, and the old voter has no open
@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use super::faults::Fault;
 use super::node::Node;
+use super::node_set::NodeSet;
 use super::scenario::Scenario;
 use super::world::World;
 use crate::cluster::membership::Quorums;
 use crate::cluster::placement::Electors;
 use crate::replication::register::proposer::Proposer;
-use crate::replication::register::tests::{Voters, nodes};
+use crate::replication::register::tests::Voters;
 use crate::types::Ballot;
 
 pub(super) const OLD: u8 = 1;
@@ -24,106 +25,109 @@ pub(super) const NEW: u8 = 3;
 
 /// What a node knows of the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Installed {
+pub(super) struct InstalledEpoch {
     /// The installed epoch. It is durable, as is everything that follows from it.
     pub(super) epoch: u8,
-    /// The ballot of the vote that was open when the node installed the epoch. `None` once something as new is committed here.
-    pub(super) inherited: Option<Ballot>,
+    /// The ballot of the vote that was open when the node installed the epoch. `None` once the node's row has at least that ballot.
+    pub(super) inherited_vote: Option<Ballot>,
 }
 
-impl Installed {
-    pub(super) const FIRST: Self = Self { epoch: OLD, inherited: None };
+impl InstalledEpoch {
+    pub(super) const FIRST: Self = Self { epoch: OLD, inherited_vote: None };
 }
 
 impl World {
-    /// Installs the latest epoch. An earlier vote stays open until something as new is committed on this node.
+    /// Installs the latest epoch. A vote that is open at that moment is *inherited* from the epoch before.
     pub(super) fn install_epoch(&mut self, n: usize) {
-        let epoch = self.published;
+        let epoch = self.latest_epoch;
         let quorums = quorums(&self.scenario, epoch);
         let node = self.node(n);
         let open = node.acceptor.keys.values().filter_map(|key| key.pending.as_ref()).find(|pending| !pending.chosen);
-        node.installed = Installed { epoch, inherited: open.map(|pending| pending.record.ballot) };
+        node.installed = InstalledEpoch { epoch, inherited_vote: open.map(|pending| pending.record.ballot) };
         let now = node.now();
+        // The *electorate* tells the proposer which quorums its rounds need from now on.
         node.proposer.set_electorate(now, quorums);
         node.proposer.on_tick(now);
     }
 
-    /// Clears the node's inherited vote if its row is now at least as new.
-    pub(super) fn settle_inherited(&mut self, n: usize) {
+    /// Clears the node's inherited vote if its row now has at least that ballot.
+    pub(super) fn clear_inherited_vote(&mut self, n: usize) {
         let row = self.nodes[n].row().map_or(Ballot::ZERO, |row| row.ballot);
-        if self.nodes[n].installed.inherited.is_some_and(|open| open <= row) {
-            self.node(n).installed.inherited = None;
+        if self.nodes[n].installed.inherited_vote.is_some_and(|open| open <= row) {
+            self.node(n).installed.inherited_vote = None;
         }
     }
 }
 
-/// Does `work` with these quorums in place of those that the proposer's rounds began with, and then puts those back.
+/// Calls `work` while the proposer's round, if it has one, counts its answers by these quorums instead of its own.
 /// `Fault::ReadsOnTheOldMajority` uses it to let the old voters alone decide a read in the joint epoch.
-pub(super) fn as_if_decided(proposer: &mut Proposer, quorums: Quorums, work: impl FnOnce(&mut Proposer)) {
-    let electors = Arc::new(Electors::from(quorums));
-    let rounds = |proposer: &mut Proposer| -> Vec<Arc<Electors>> {
-        let rounds = proposer.keys.values_mut().filter_map(|queue| queue.round.as_mut());
-        rounds.map(|round| std::mem::replace(&mut round.electors, electors.clone())).collect()
-    };
-    let joint = rounds(proposer).pop();
+pub(super) fn with_quorums(proposer: &mut Proposer, quorums: Quorums, work: impl FnOnce(&mut Proposer)) {
+    let original = swap_quorums(proposer, Arc::new(Electors::from(quorums)));
     work(proposer);
-    for round in proposer.keys.values_mut().filter_map(|queue| queue.round.as_mut()) {
-        round.electors = joint.clone().unwrap_or_else(|| round.electors.clone());
+    if let Some(original) = original {
+        swap_quorums(proposer, original);
     }
 }
 
-/// The old voters, as bits: the first nodes.
-fn old(scenario: &Scenario) -> u8 {
-    (1 << scenario.voters) - 1
+/// Replaces the `electors` of the proposer's round, which hold its quorums. Returns the previous ones, or `None` if no round is running.
+/// The model has one key, so there is at most one round.
+fn swap_quorums(proposer: &mut Proposer, electors: Arc<Electors>) -> Option<Arc<Electors>> {
+    let round = proposer.keys.values_mut().find_map(|queue| queue.round.as_mut())?;
+    Some(std::mem::replace(&mut round.electors, electors))
 }
 
-/// The old and the new voters of an epoch. They differ only in the joint one. `scenario.next` is the voters after the change.
+/// The old and the new voters of an epoch. They differ only in the joint one.
 fn voters(scenario: &Scenario, epoch: u8) -> Voters {
-    let (old, next) = (old(scenario), scenario.next.unwrap_or_default());
+    let (before, after) = (NodeSet::first(scenario.voters), scenario.voters_after.unwrap_or_default());
     let (old, new) = match epoch {
-        OLD => (old, old),
-        JOINT => (old, next),
-        _ => (next, next),
+        OLD => (before, before),
+        JOINT => (before, after),
+        _ => (after, after),
     };
-    Voters { epoch, old, new }
+    Voters { epoch, old: old.bits(), new: new.bits() }
 }
 
-/// The voters that decide in an epoch.
+/// The sets of voters that can decide in an epoch.
 pub(super) fn quorums(scenario: &Scenario, epoch: u8) -> Quorums {
     voters(scenario, epoch).quorums()
 }
 
-/// The epoch that may be published after `published`.
+/// The epoch that may be published now, if any.
 pub(super) fn next_epoch(world: &World) -> Option<u8> {
     let fault = world.scenario.fault;
-    world.scenario.next?;
-    // `DirectSwap` skips the joint epoch, and `NoScan` the comparisons. `is_level` says that enough pairs have compared their rows.
-    match world.published {
-        OLD if fault == Some(Fault::DirectSwap) => Some(NEW),
+    world.scenario.voters_after?;
+    match world.latest_epoch {
+        OLD if fault == Some(Fault::NoJointEpoch) => Some(NEW),
         OLD => Some(JOINT),
-        JOINT if fault == Some(Fault::NoScan) || voters(&world.scenario, JOINT).is_level(&world.compared) => Some(NEW),
+        JOINT if fault == Some(Fault::NoComparison) || have_enough_compared(world) => Some(NEW),
         _ => None,
     }
+}
+
+/// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
+fn have_enough_compared(world: &World) -> bool {
+    let compared: Vec<u8> = world.compared.iter().map(|nodes| nodes.bits()).collect();
+    voters(&world.scenario, JOINT).is_level(&compared)
 }
 
 /// Whether `new` may compare with `old`: everything that was chosen in the old epoch with the vote of `old` is a row on that node.
 pub(super) fn can_compare(world: &World, new: usize, old: usize) -> bool {
     let fault = world.scenario.fault;
     let may_answer = |node: &Node| match fault {
-        Some(Fault::ScanBeforeInstalling) => true,
-        Some(Fault::ScanBeforeSettling) => node.installed.epoch >= JOINT,
-        _ => node.installed.epoch >= JOINT && node.installed.inherited.is_none(),
+        Some(Fault::CompareBeforeInstalling) => true,
+        Some(Fault::CompareBeforeSettling) => node.installed.epoch >= JOINT,
+        _ => node.installed.epoch >= JOINT && node.installed.inherited_vote.is_none(),
     };
-    world.published == JOINT
+    world.latest_epoch == JOINT
         && world.nodes[new].installed.epoch >= JOINT
         && may_answer(&world.nodes[old])
-        && world.compared[new] & 1 << old == 0
+        && !world.compared[new].contains(old)
 }
 
-/// The pairs that are to compare rows: new with old.
-pub(super) fn pairs(scenario: &Scenario) -> impl Iterator<Item = (usize, usize)> + use<> {
-    // The scenario says which of the new voters, and which of the old, take part.
-    let (of_new, of_old) = scenario.scan;
-    let (old, new) = (old(scenario) & of_old, scenario.next.unwrap_or_default() & of_new);
-    nodes(new).flat_map(move |new| nodes(old).map(move |old| (new, old)))
+/// The pairs of a new and an old voter that the scenario allows to compare rows.
+pub(super) fn comparing_pairs(scenario: &Scenario) -> impl Iterator<Item = (usize, usize)> {
+    let new_voters =
+        scenario.voters_after.unwrap_or_default().iter().filter(|new| scenario.comparing_new.contains(*new));
+    let old_voters = || (0..scenario.voters).filter(|old| scenario.comparing_old.contains(*old));
+    new_voters.flat_map(move |new| old_voters().map(move |old| (new, old)))
 }

@@ -1,12 +1,12 @@
 //! Detects messages that can no longer change anything, whenever they arrive. Dropping them leaves far fewer states to search.
 //!
-//! `is_dead` judges answers to a proposer, and `is_moot` requests and announcements. The model has one key, so a proposer has at most one
-//! round. `node.known()` is what a node has stored of that key.
+//! The model has one key, so a proposer has at most one round.
 
 use std::rc::Rc;
 
 use super::faults::Fault;
-use super::world::{Packet, World};
+use super::messages::Packet;
+use super::world::World;
 use crate::replication::register::Body;
 use crate::replication::register::round::Phase;
 use crate::types::Ballot;
@@ -14,7 +14,7 @@ use crate::types::Ballot;
 impl World {
     /// Whether `body` is an answer to a request that the proposer on node `to` has abandoned. Such an answer never changes anything,
     /// because a ballot is never used again.
-    pub(super) fn is_dead(&self, to: usize, body: &Body) -> bool {
+    pub(super) fn is_obsolete_answer(&self, to: usize, body: &Body) -> bool {
         let queue = self.nodes[to].proposer.keys.values().next();
         let round = queue.and_then(|queue| queue.round.as_ref());
         match (body, round.map(|round| (round.ballot, &round.phase))) {
@@ -32,33 +32,36 @@ impl World {
     /// Whether a request can change nothing: its proposer has abandoned it and its acceptor can only refuse it, or it announces what the
     /// receiver has. A refusal is permanent, unless the acceptor crashes before the reason is on its disk, or an injected fault makes it
     /// forget.
-    fn is_moot(&self, packet: &Packet) -> bool {
+    fn is_obsolete_request(&self, packet: &Packet) -> bool {
         let Packet { from, to, message, .. } = packet;
         // Whether the receiver may yet lose state: the scenario has crashes left, or a fault that makes it forget.
-        let forgetful = self.left.crashes > 0 || self.scenario.fault.is_some_and(Fault::forgets);
+        let may_lose_state = self.budget.crashes > 0 || self.scenario.fault.is_some_and(Fault::may_accept_later);
         let node = &self.nodes[*to];
         // `effective` is the highest ballot that the acceptor has promised, voted on or stored for the key.
-        let refuses = |ballot: Ballot| !forgetful && node.acceptor.effective(&message.address, &node.known()) > ballot;
-        let asks = |ballot: Ballot| {
+        let refuses = |ballot: Ballot| {
+            !may_lose_state && node.acceptor.effective(&message.address, &node.stored_state()) > ballot
+        };
+        let is_current_round = |ballot: Ballot| {
             let round = self.nodes[*from].proposer.keys.values().next().and_then(|queue| queue.round.as_ref());
             round.is_some_and(|round| round.ballot == ballot)
         };
         match &message.body {
-            Body::Prepare { ballot, .. } => !asks(*ballot) && refuses(*ballot),
-            Body::Accept { record, .. } => !asks(record.ballot) && refuses(record.ballot),
-            Body::Read { round, .. } => !asks(*round),
-            Body::Commit { ballot } => !forgetful && node.known().ballot() >= *ballot,
-            Body::Chosen { record } => !forgetful && node.known().ballot() >= record.ballot,
+            Body::Prepare { ballot, .. } => !is_current_round(*ballot) && refuses(*ballot),
+            Body::Accept { record, .. } => !is_current_round(record.ballot) && refuses(record.ballot),
+            Body::Read { round, .. } => !is_current_round(*round),
+            Body::Commit { ballot } => !may_lose_state && node.stored_state().ballot() >= *ballot,
+            Body::Chosen { record } => !may_lose_state && node.stored_state().ballot() >= record.ballot,
             _ => false,
         }
     }
 
     /// Drops the packets to or from node `n` that its last step has made useless.
-    pub(super) fn forget_dead_messages(&mut self, n: usize) {
+    pub(super) fn drop_obsolete_messages(&mut self, n: usize) {
         let network = std::mem::take(&mut self.network);
         let touched = |packet: &Packet| packet.to == n || packet.from == n;
-        let is_dead = |packet: &Packet| packet.to == n && self.is_dead(n, &packet.message.body);
-        let alive = |packet: &Rc<Packet>| !(is_dead(packet) || touched(packet) && self.is_moot(packet));
+        let is_obsolete_answer = |packet: &Packet| packet.to == n && self.is_obsolete_answer(n, &packet.message.body);
+        let alive =
+            |packet: &Rc<Packet>| !(is_obsolete_answer(packet) || touched(packet) && self.is_obsolete_request(packet));
         let network = network.into_iter().filter(alive).collect();
         self.network = network;
     }

@@ -31,9 +31,9 @@ impl Default for Fingerprint {
 
 impl Fingerprint {
     pub(in crate::replication::register) fn of(value: &impl Hash) -> u128 {
-        let mut print = Self::default();
-        value.hash(&mut print);
-        print.done()
+        let mut hasher = Self::default();
+        value.hash(&mut hasher);
+        hasher.done()
     }
 
     pub(in crate::replication::register) fn done(self) -> u128 {
@@ -123,7 +123,7 @@ pub(super) fn of_node(node: &Node) -> u128 {
             match effect {
                 Effect::Send(to, message) => (0_u8, to, &message.body).hash(&mut into),
                 Effect::Commit(commit) => (1_u8, &commit.record).hash(&mut into),
-                Effect::Accepted(id, upd) => (2_u8, id, upd).hash(&mut into),
+                Effect::AcknowledgeLocalWrite(id, upd) => (2_u8, id, upd).hash(&mut into),
             }
         }
     }
@@ -142,7 +142,7 @@ pub(super) fn of_node(node: &Node) -> u128 {
             hash_decision(decision, &mut into);
         }
     }
-    (&node.pulls, node.wall, node.installed, node.gc_floor).hash(&mut into);
+    (&node.row_requests, node.wall, node.installed, node.gc_floor).hash(&mut into);
     refused(&node.disk.refused, &mut into);
     into.done()
 }

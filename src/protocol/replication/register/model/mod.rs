@@ -3,33 +3,44 @@
 //! clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
 //!
 //! ```text
-//!   worlds       the scenarios that are searched      scenario     the size of a world
-//!   search       visits every state once              world, node  the state, and the steps that change it
-//!   oracle       the invariants                       fingerprint  when two states count as the same
-//!   faults       broken rules: each must be caught    dead         messages that can change nothing
-//!   change       a change of voters                   restart      what survives a crash
-//!   local        local writes                         lost         a disk that loses a shard file
-//!   collection   garbage collection of tombstones
+//!   worlds        the scenarios that must hold      scenario, networks   the parameters of a scenario
+//!   fault_worlds  those that must expose a fault    faults, tampering    rules that are broken on purpose
+//!   search        visits every state once           world, node          one state
+//!   steps         the events between two states     driver, messages     how a node reacts to them
+//!   oracle        the invariants                    history              linearizability of the clients' answers
+//!   fingerprint   when two states are the same      dead                 messages that can change nothing
+//!   change        a change of voters                restart              what survives a crash
+//!   local         local writes                      lost                 a disk that loses a shard file
+//!   gc            collection of tombstones          node_set             sets of nodes
 //! ```
 //!
 //! Not modelled: several keys (registers of different keys share only the floor and the ceiling), clocks that are set while a node runs,
-//! and disks that lie. Each scenario's state space is searched exhaustively: nothing is sampled.
+//! and disks that lie. The small scenarios are searched exhaustively. The large ones, and the faults' scenarios without their fault, are
+//! searched up to a limit on states, and pass if they reach it.
 //!
 //! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further worlds, the large ones too. `MODEL_FAULT` selects
 //! the faults whose name contains its value.
 
 mod change;
-mod collection;
 mod dead;
+mod driver;
+mod fault_worlds;
 mod faults;
 pub(super) mod fingerprint;
+mod gc;
+mod history;
 mod local;
 mod lost;
+mod messages;
+mod networks;
 mod node;
+mod node_set;
 mod oracle;
 mod restart;
 mod scenario;
 mod search;
+mod steps;
+mod tampering;
 mod world;
 mod worlds;
 
@@ -49,9 +60,9 @@ fn picked_faults() -> impl Iterator<Item = (Fault, &'static str, &'static str)> 
 }
 
 fn show(report: &Report) {
-    let Report { name, states, depth, took, exhausted, found, .. } = report;
-    let end = match found {
-        Some(found) => format!("violated after {} steps", found.steps.len()),
+    let Report { name, states, depth, took, exhausted, violation, .. } = report;
+    let end = match violation {
+        Some(violation) => format!("violated after {} steps", violation.steps.len()),
         None if *exhausted => "all".to_owned(),
         None => "gave up".to_owned(),
     };
@@ -60,8 +71,8 @@ fn show(report: &Report) {
 
 fn must_hold(report: &Report) {
     show(report);
-    if let Some(found) = &report.found {
-        panic!("{}: {}\n  {}", report.name, found.what, found.steps.join("\n  "));
+    if let Some(violation) = &report.violation {
+        panic!("{}: {}\n  {}", report.name, violation.what, violation.steps.join("\n  "));
     }
 }
 
@@ -69,7 +80,7 @@ fn must_hold(report: &Report) {
 fn search_small(part: usize) {
     for (index, scenario) in worlds::small().into_iter().enumerate() {
         if index % 2 == part {
-            let is_change = scenario.next.is_some();
+            let is_change = scenario.voters_after.is_some();
             let report = explore(scenario, Order::DepthFirst, SMALL_STATES_MAX);
             must_hold(&report);
             assert!(report.exhausted, "{} is not small any more: {} states", report.name, report.states);
@@ -94,16 +105,16 @@ fn small_worlds_hold_in_every_state_too() {
 /// Regression: after their clocks were corrected, three nodes refused everything for as long as the clocks had been ahead.
 #[test]
 fn clients_are_served_although_disks_are_ahead_of_the_clocks() {
-    for scenario in worlds::ahead_of_time() {
-        let one_is_ahead = scenario.ahead_disks.count_ones() == 1;
+    for scenario in worlds::with_disks_ahead() {
+        let one_is_ahead = scenario.disks_ahead.iter().count() == 1;
         let report = explore(scenario.clone(), Order::DepthFirst, SMALL_STATES_MAX);
         must_hold(&report);
-        assert!(report.exhausted && report.is_served, "{}: {} states", report.name, report.states);
+        assert!(report.exhausted && report.all_clients_done, "{}: {} states", report.name, report.states);
         // If ballots are judged by clocks alone, ignoring how far the voters' disks are ahead, clients are served only if just one disk is
         // ahead.
-        let by_clocks = explore(Scenario { by_clock_alone: true, ..scenario }, Order::DepthFirst, SMALL_STATES_MAX);
+        let by_clocks = explore(Scenario { ignores_horizon: true, ..scenario }, Order::DepthFirst, SMALL_STATES_MAX);
         must_hold(&by_clocks);
-        assert_eq!(by_clocks.is_served, one_is_ahead, "{}: judged by clocks alone", by_clocks.name);
+        assert_eq!(by_clocks.all_clients_done, one_is_ahead, "{}: judged by clocks alone", by_clocks.name);
     }
 }
 
@@ -113,15 +124,15 @@ fn every_fault_is_caught() {
     println!("| rule | fault | states | steps | seconds | what is wrong |\n|---|---|---|---|---|---|");
     let mut missed = Vec::new();
     for (fault, rule, title) in picked_faults() {
-        let report = explore(worlds::of(fault, title), Order::BreadthFirst, FAULT_STATES_MAX);
-        let Some(found) = &report.found else {
+        let report = explore(fault_worlds::exposing(fault, title), Order::BreadthFirst, FAULT_STATES_MAX);
+        let Some(violation) = &report.violation else {
             missed.push(title);
             continue;
         };
-        let (states, steps, took) = (report.states, found.steps.len(), report.took.as_secs_f64());
-        println!("| {rule} | {title} | {states} | {steps} | {took:.1} | {} |", found.what);
+        let (states, steps, took) = (report.states, violation.steps.len(), report.took.as_secs_f64());
+        println!("| {rule} | {title} | {states} | {steps} | {took:.1} | {} |", violation.what);
         if std::env::var_os("MODEL_STORIES").is_some() {
-            println!("\n  {}\n", found.steps.join("\n  "));
+            println!("\n  {}\n", violation.steps.join("\n  "));
         }
     }
     assert!(missed.is_empty(), "not caught: {missed:?}");
@@ -132,7 +143,11 @@ fn every_fault_is_caught() {
 #[ignore = "long"]
 fn the_same_worlds_hold_with_every_rule_in_place() {
     for (fault, _, title) in picked_faults() {
-        must_hold(&explore(worlds::of(fault, title).fault(None), Order::BreadthFirst, FAULT_STATES_MAX / 4));
+        must_hold(&explore(
+            fault_worlds::exposing(fault, title).fault(None),
+            Order::BreadthFirst,
+            FAULT_STATES_MAX / 4,
+        ));
     }
 }
 

@@ -1,10 +1,10 @@
 //! One node of the model (`world.rs`), with the content of its disk. The model has only one key, `address()`.
 //!
-//! A *pull* is a peer's request for a chosen record. A *fingerprint* is a hash by which the search recognizes a state that it has seen.
+//! A *fingerprint* is a hash by which the search recognizes a state that it has seen.
 
 use std::time::Duration;
 
-use super::change::{self, Installed, OLD};
+use super::change::{self, InstalledEpoch, OLD};
 use super::faults::Fault;
 use super::fingerprint;
 use super::scenario::{Scenario, VALUE_BYTES_MAX};
@@ -24,9 +24,9 @@ use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Expiry, Key, ShardId, Slot, Value};
 
 /// The initial wall clock time, in nanoseconds. It advances only when a timeout fires. In between, ballots rise by counting alone.
-pub(super) const WALL: i64 = 1 << 30;
+pub(super) const START_NANOS: i64 = 1 << 30;
 /// The expiry of values that expire: half a millisecond later.
-pub(super) const EXPIRY: Expiry = Expiry(WALL + 500_000);
+pub(super) const EXPIRY: Expiry = Expiry(START_NANOS + 500_000);
 pub(super) const FOREVER: Duration = Duration::from_secs(1_000_000_000);
 
 thread_local! {
@@ -42,8 +42,8 @@ pub(super) fn address() -> Address {
 pub(super) enum Effect {
     Send(usize, Message),
     Commit(Commit),
-    /// A local write is on disk: its client and its version.
-    Accepted(OpId, Ballot),
+    /// Answers the local write with this id and version.
+    AcknowledgeLocalWrite(OpId, Ballot),
 }
 
 /// One node, with what its disk holds.
@@ -63,22 +63,22 @@ pub(super) struct Node {
     pub(super) lsn: Lsn,
     /// The clients to answer once the record of this ballot is visible.
     pub(super) waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
-    /// Waiting pulls: the node that asks, and the ballot of the commit that it heard of.
-    pub(super) pulls: Vec<(usize, Ballot)>,
+    /// Waiting requests for a chosen row: the node that asks, and the ballot of the commit that it heard of.
+    pub(super) row_requests: Vec<(usize, Ballot)>,
     /// Which epoch it is in.
-    pub(super) installed: Installed,
+    pub(super) installed: InstalledEpoch,
     pub(super) wall: i64,
     pub(super) monotonic: Duration,
     /// The node's fingerprint, cached.
-    pub(super) print: u128,
+    pub(super) fingerprint: u128,
 }
 
 impl Node {
     /// A new node, which may already hold the initial record.
     pub(super) fn new(scenario: &Scenario, slot: usize) -> Self {
-        let ceiling = scenario.first_ceiling(slot);
-        let (acceptor, proposer) = cores(scenario, slot, Restored { ceiling, ..Restored::default() }, ceiling);
-        // `scenario.ahead` applies to node 1's clock alone.
+        let ceiling = scenario.initial_ceiling(slot);
+        let (acceptor, proposer) =
+            new_acceptor_and_proposer(scenario, slot, Restored { ceiling, ..Restored::default() }, ceiling);
         let mut node = Self {
             acceptor,
             proposer,
@@ -90,21 +90,20 @@ impl Node {
             unsynced: Vec::new(),
             lsn: Lsn(0),
             waiting: Vec::new(),
-            pulls: Vec::new(),
-            installed: Installed::FIRST,
-            wall: WALL + if slot == 1 { scenario.ahead.as_nanos() as i64 } else { 0 },
+            row_requests: Vec::new(),
+            installed: InstalledEpoch::FIRST,
+            wall: START_NANOS + if slot == 1 { scenario.node_1_ahead.as_nanos() as i64 } else { 0 },
             monotonic: Duration::ZERO,
-            print: 0,
+            fingerprint: 0,
         };
-        // `seeded` has a bit for each node that starts with the record of `seed`.
-        if scenario.seeded & 1 << slot != 0 {
+        if scenario.initial_holders.contains(slot) {
             // Show the record's ballot to the proposer, so that it issues only higher ones.
-            let record = seed(scenario);
+            let record = initial_record(scenario);
             node.proposer.observe(node.now(), record.ballot);
             node.stored.insert(address(), row_of(record.clone()));
             node.disk.chosen.insert(address(), record);
         }
-        node.print = fingerprint::of_node(&node);
+        node.fingerprint = fingerprint::of_node(&node);
         node
     }
 
@@ -112,35 +111,45 @@ impl Node {
         Now { wall: self.wall, monotonic: self.monotonic }
     }
 
+    /// The journal position up to which everything is synced.
+    pub(super) fn durable_lsn(&self) -> Lsn {
+        self.sealed.durable.lsn()
+    }
+
     pub(super) fn row(&self) -> Option<StoredRow> {
         self.stored.values().next().cloned()
     }
 
     /// What the shard file holds of the one key, with the GC floor.
-    pub(super) fn known(&self) -> Stored {
+    pub(super) fn stored_state(&self) -> Stored {
         Stored { row: self.row(), floor: self.gc_floor }
     }
 
-    /// `known`, as the acceptor is given it for a vote. The injected bug `AbsentLowest` hides the GC floor.
-    pub(super) fn known_by(&self, fault: Option<Fault>) -> Stored {
-        let floor = if fault == Some(Fault::AbsentLowest) { Ballot::ZERO } else { self.gc_floor };
-        Stored { floor, ..self.known() }
+    /// `stored_state`, as the acceptor is given it for a vote. The injected bug `AbsentIgnoresGcFloor` hides the GC floor.
+    pub(super) fn stored_state_with_fault(&self, fault: Option<Fault>) -> Stored {
+        let floor = if fault == Some(Fault::AbsentIgnoresGcFloor) { Ballot::ZERO } else { self.gc_floor };
+        Stored { floor, ..self.stored_state() }
     }
 }
 
 /// The acceptor and the proposer of node `slot`, started from what its journal held. The proposer issues ballots above `floor`.
-pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor: Ballot) -> (Acceptor, Proposer) {
+pub(super) fn new_acceptor_and_proposer(
+    scenario: &Scenario,
+    slot: usize,
+    restored: Restored,
+    floor: Ballot,
+) -> (Acceptor, Proposer) {
     let config = AcceptorConfig { ceiling_lead: scenario.ceiling_lead, ..AcceptorConfig::default() };
     let slot_number = Slot::new(u16::try_from(slot).unwrap()).unwrap();
     let mut proposing = ProposerConfig::new(slot, change::quorums(scenario, OLD), 1);
     proposing.value_bytes_max = VALUE_BYTES_MAX;
     // A *direct round* skips the `Prepare` (rule 5 of docs/protocol.md). A scenario allows these at any age of the last write, or never.
-    proposing.direct_age_max = if scenario.direct { FOREVER } else { Duration::ZERO };
+    proposing.direct_age_max = if scenario.direct_rounds { FOREVER } else { Duration::ZERO };
     let mut proposer = Proposer::new(proposing, HybridClock::new(slot_number, Duration::from_secs(10), floor));
     proposer.set_reachable((0..scenario.nodes()).collect());
     let mut acceptor = Acceptor::new(config, restored);
     // Ballots are admitted if they are near the clock or the horizon, unless the scenario judges them by the clock alone.
-    if !scenario.by_clock_alone {
+    if !scenario.ignores_horizon {
         proposer.set_horizon(horizon(scenario));
         acceptor.set_horizon(horizon(scenario));
     }
@@ -149,22 +158,25 @@ pub(super) fn cores(scenario: &Scenario, slot: usize, restored: Restored, floor:
 
 /// The initial horizon, which all voters know: how far the ballots on their disks have advanced, whatever the clocks say.
 fn horizon(scenario: &Scenario) -> Ballot {
-    let known = |slot| Known { slot, ceiling: scenario.first_ceiling(slot), in_reach: true, is_off: false };
+    let known = |slot| Known { slot, ceiling: scenario.initial_ceiling(slot), in_reach: true, is_off: false };
     let voters: Vec<Known> = (0..scenario.voters).map(known).collect();
     let quorums = Quorums::majority_of(0..scenario.voters);
     Horizon::default().look(Duration::ZERO, &voters, |has| quorums.is_met(has))
 }
 
 /// The record that was chosen before the world begins, in scenarios that have one.
-pub(super) fn seed(scenario: &Scenario) -> Record {
-    let ballot = Ballot::at(WALL, Slot::new(0).unwrap());
-    let value = Value::from("5").expiring(scenario.expires.then_some(EXPIRY));
+pub(super) fn initial_record(scenario: &Scenario) -> Record {
+    let ballot = Ballot::at(START_NANOS, Slot::new(0).unwrap());
+    let value = Value::from("5").expiring(scenario.initial_value_expires.then_some(EXPIRY));
     Record { ballot, upd: ballot, op: Op::Put(value), lineage: Lineage([Ballot::ZERO].into()) }
 }
 
-/// What the driver answers to a pull.
-pub(super) fn chosen(row: &StoredRow) -> Message {
+pub(super) fn record_of(row: &StoredRow) -> Record {
     let StoredRow { op, upd, ballot } = row.clone();
-    let record = Record { ballot, upd, op, lineage: Lineage::default() };
-    Message { address: address(), body: Body::Chosen { record } }
+    Record { ballot, upd, op, lineage: Lineage::default() }
+}
+
+/// The message that sends this row to another node, as a chosen record.
+pub(super) fn chosen_message(row: &StoredRow) -> Message {
+    Message { address: address(), body: Body::Chosen { record: record_of(row) } }
 }

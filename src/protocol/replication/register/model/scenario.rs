@@ -1,13 +1,13 @@
-//! Scenarios: the parameters of the small simulated clusters (*worlds*) that the model checker explores. They say which client asks for
-//! what, and how often each fault may happen. The functions at the end build the updates that clients ask for.
-//!
-//! A set of nodes is a `u8` with bit n for node n: `0b101` means nodes 0 and 2.
+//! A scenario holds the parameters of one small cluster that the model checker explores: which client requests what, which messages
+//! arrive, and how often each kind of failure may happen. The functions at the end build the updates that clients request.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::faults::Fault;
-use crate::replication::register::Body;
+use super::networks::{self, Network};
+use super::node::START_NANOS;
+use super::node_set::NodeSet;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Ballot, Value};
 
@@ -23,24 +23,24 @@ pub(super) struct Budget {
     /// SIGKILL or power loss, with an immediate restart.
     pub(super) crashes: u8,
     /// A node's timeouts fire: Prepares and Accepts that got no answer start over, and back-offs end.
-    pub(super) ticks: u8,
+    pub(super) round_timeouts: u8,
     /// A message is delivered and stays to be delivered again.
     pub(super) duplicates: u8,
     /// The clients of a node give up.
-    pub(super) expiries: u8,
-    /// A node settles a record that it accepted, and whose outcome it never learned.
+    pub(super) client_timeouts: u8,
+    /// A node starts a round to find out whether a record that it accepted was chosen.
     pub(super) settles: u8,
-    /// A node's memory of promises is full, and it forgets.
-    pub(super) forgets: u8,
+    /// A node evicts its promises from memory, as it does if it has too many.
+    pub(super) promise_evictions: u8,
     /// A node starts a garbage collection of tombstones.
-    pub(super) collections: u8,
+    pub(super) gc_runs: u8,
     /// A row that one node has and another missed is sent to it.
     pub(super) repairs: u8,
     /// A disk loses its shard's file.
-    pub(super) losses: u8,
+    pub(super) file_losses: u8,
 }
 
-/// One client, which asks for one thing after the other.
+/// A client of one node. It requests the updates of its script in order, each after the answer to the one before.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     pub(super) node: usize,
@@ -50,79 +50,92 @@ pub(super) struct Client {
 #[derive(Debug, Clone)]
 pub(super) struct Scenario {
     pub(super) name: &'static str,
+    /// How many nodes vote in the beginning. They have the lowest indexes.
     pub(super) voters: usize,
-    /// The set of voters after a change of voters, if there is one. The first voters are nodes `0..voters`, and higher numbers are new.
-    pub(super) next: Option<u8>,
-    /// Two sets, of new and of old voters. During the change, each node of the first compares rows with each of the second.
-    pub(super) scan: (u8, u8),
+    /// The voters after a change of voters, if the scenario has one.
+    pub(super) voters_after: Option<NodeSet>,
+    /// During that change, each new voter in this set compares its rows with each old voter in `comparing_old`.
+    pub(super) comparing_new: NodeSet,
+    pub(super) comparing_old: NodeSet,
     pub(super) clients: Vec<Client>,
-    /// The nodes whose fsync takes time, as bits; that of the others is over at once.
-    pub(super) slow_disks: u8,
-    /// The nodes that may crash, as bits.
-    pub(super) mortal: u8,
+    /// The nodes whose fsync is a step of its own. The others sync at once.
+    pub(super) slow_disks: NodeSet,
+    pub(super) may_crash: NodeSet,
+    /// The nodes whose rounds may time out.
+    pub(super) may_time_out: NodeSet,
     /// How far node 1's clock is ahead of the others'.
-    pub(super) ahead: Duration,
-    /// The nodes whose disks are an hour ahead of all clocks in the beginning, as bits: those clocks were ahead once.
-    pub(super) ahead_disks: u8,
-    /// Whether the disk of a node that crashes is that far ahead afterwards.
+    pub(super) node_1_ahead: Duration,
+    /// The nodes whose disks are an hour ahead of all clocks in the beginning, because their clocks once were.
+    pub(super) disks_ahead: NodeSet,
+    /// Whether a node's disk is an hour ahead after a crash.
     pub(super) restarts_ahead: bool,
-    /// Whether a ballot is refused for being too far ahead of the clock alone. Normally it must also be too far ahead of the *horizon*,
-    /// which is how far the voters' ballots have advanced (rule 11 of docs/protocol.md).
-    pub(super) by_clock_alone: bool,
-    /// Which messages are never delivered: from whom, to whom, what.
-    pub(super) lost: fn(usize, usize, &Body) -> bool,
-    /// The nodes whose messages to themselves are delayed like any other, as bits, as happens while the key's file is
-    /// being opened. The other nodes receive their own messages at once.
-    pub(super) deaf: u8,
-    /// The nodes whose timeouts may fire, as bits.
-    pub(super) impatient: u8,
+    /// Normally a ballot is refused only if it is far ahead of both the clock and the *horizon*, which is how far the voters' ballots have
+    /// advanced (rule 11 of docs/protocol.md). If this is set, nodes compare it with the clock only.
+    pub(super) ignores_horizon: bool,
+    /// Which messages can be delivered.
+    pub(super) network: Network,
+    /// The nodes whose messages to themselves travel through the network, like a real node's while it opens the key's file. The other
+    /// nodes receive their own messages at once.
+    pub(super) delays_self_messages: NodeSet,
     /// How far ahead of the clock ceilings are set.
     pub(super) ceiling_lead: Duration,
     /// Whether nodes use *direct rounds*, in which the last writer of a key skips the Prepare (rule 5 of docs/protocol.md).
-    pub(super) direct: bool,
+    pub(super) direct_rounds: bool,
     /// Whether the outboxes, in which local writes wait, are so backlogged that those writes are never proposed.
     pub(super) full_outboxes: bool,
-    /// Whether a proposer announces its chosen records to the other nodes.
-    pub(super) commits: bool,
-    /// The nodes that hold the value "5" in the beginning, as bits: it was chosen before.
-    pub(super) seeded: u8,
-    /// Whether that value expires. It has expired by the clock of node 1, which is ahead, but not by the others' clocks.
-    pub(super) expires: bool,
+    /// Whether a proposer sends a Commit to the other nodes when its record is chosen.
+    pub(super) announces_commits: bool,
+    /// The nodes that begin with the *initial value*, "5", which was chosen before the scenario starts.
+    pub(super) initial_holders: NodeSet,
+    /// Whether that value has an expiry.
+    pub(super) initial_value_expires: bool,
     /// Whether a node may adopt another's higher GC floor.
-    pub(super) adopts: bool,
+    pub(super) adopts_gc_floors: bool,
     pub(super) budget: Budget,
     /// A rule of the protocol that is broken on purpose, to show that the checker notices.
     pub(super) fault: Option<Fault>,
 }
 
 impl Scenario {
-    /// Three voters with fast disks, direct rounds, and no clients.
+    /// Three voters with fast disks, direct rounds, and no clients. The budget is zero, so nothing fails yet.
     pub(super) fn new(name: &'static str) -> Self {
         Self {
             name,
             voters: 3,
-            next: None,
-            scan: (u8::MAX, u8::MAX),
+            voters_after: None,
+            comparing_new: NodeSet::ALL,
+            comparing_old: NodeSet::ALL,
             clients: Vec::new(),
-            slow_disks: 0,
-            mortal: 0b111,
-            impatient: 0b111,
-            ahead: Duration::ZERO,
-            ahead_disks: 0,
+            slow_disks: NodeSet::NONE,
+            may_crash: NodeSet::first(3),
+            may_time_out: NodeSet::first(3),
+            node_1_ahead: Duration::ZERO,
+            disks_ahead: NodeSet::NONE,
             restarts_ahead: false,
-            by_clock_alone: false,
-            lost: |_, _, _| false,
-            deaf: 0,
+            ignores_horizon: false,
+            network: networks::fully_connected,
+            delays_self_messages: NodeSet::NONE,
             ceiling_lead: Duration::from_millis(500),
-            direct: true,
+            direct_rounds: true,
             full_outboxes: false,
-            commits: true,
-            seeded: 0,
-            expires: false,
-            adopts: false,
+            announces_commits: true,
+            initial_holders: NodeSet::NONE,
+            initial_value_expires: false,
+            adopts_gc_floors: false,
             budget: Budget::default(),
             fault: None,
         }
+    }
+
+    /// How many nodes there are, voters or not.
+    pub(super) fn nodes(&self) -> usize {
+        let last_new_voter = self.voters_after.and_then(|voters| voters.iter().last());
+        self.voters.max(last_new_voter.map_or(0, |node| node + 1))
+    }
+
+    /// The ceiling on the disk of this node in the beginning, zero if it is new.
+    pub(super) fn initial_ceiling(&self, node: usize) -> Ballot {
+        if self.disks_ahead.contains(node) { Ballot(START_NANOS + AHEAD_OF_TIME) } else { Ballot::ZERO }
     }
 
     /// Adds a client on `node`.
@@ -131,89 +144,77 @@ impl Scenario {
         self
     }
 
-    /// Adds a change of voters to this set.
-    pub(super) fn next(self, next: u8) -> Self {
-        Self { next: Some(next), ..self }
+    pub(super) fn voters_change_to(self, nodes: &[usize]) -> Self {
+        Self { voters_after: Some(NodeSet::of(nodes)), ..self }
     }
 
-    /// Only the new voters in `new` compare rows, and only with the old voters in `old`.
-    pub(super) fn scan(self, new: u8, old: u8) -> Self {
-        Self { scan: (new, old), ..self }
+    /// During the change of voters, only these new voters compare rows, and only with these old voters.
+    pub(super) fn comparing_rows(self, new: &[usize], old: &[usize]) -> Self {
+        Self { comparing_new: NodeSet::of(new), comparing_old: NodeSet::of(old), ..self }
     }
 
-    /// How many nodes there are, voters or not.
-    pub(super) fn nodes(&self) -> usize {
-        // The highest bit of `next` is the last new node.
-        self.voters.max(8 - self.next.unwrap_or_default().leading_zeros() as usize)
+    pub(super) fn slow_disks(self, nodes: &[usize]) -> Self {
+        Self { slow_disks: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn slow_disks(self, slow_disks: u8) -> Self {
-        Self { slow_disks, ..self }
+    /// Only these nodes' rounds may time out, as often as the budget allows.
+    pub(super) fn may_time_out(self, nodes: &[usize]) -> Self {
+        Self { may_time_out: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn impatient(self, impatient: u8) -> Self {
-        Self { impatient, ..self }
+    /// Only these nodes may crash, as often as the budget allows.
+    pub(super) fn may_crash(self, nodes: &[usize]) -> Self {
+        Self { may_crash: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn mortal(self, mortal: u8) -> Self {
-        Self { mortal, ..self }
+    pub(super) fn node_1_ahead_millis(self, millis: u64) -> Self {
+        Self { node_1_ahead: Duration::from_millis(millis), ..self }
     }
 
-    /// Sets node 1's clock this many milliseconds ahead.
-    pub(super) fn ahead(self, millis: u64) -> Self {
-        Self { ahead: Duration::from_millis(millis), ..self }
+    pub(super) fn disks_ahead(self, nodes: &[usize]) -> Self {
+        Self { disks_ahead: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn ahead_disks(self, ahead_disks: u8) -> Self {
-        Self { ahead_disks, ..self }
-    }
-
-    pub(super) fn restarting_ahead(self) -> Self {
+    pub(super) fn disk_ahead_after_crash(self) -> Self {
         Self { restarts_ahead: true, ..self }
     }
 
-    /// The ceiling on the disk of this node in the beginning, zero if it is new.
-    pub(super) fn first_ceiling(&self, slot: usize) -> Ballot {
-        Ballot(if self.ahead_disks & 1 << slot == 0 { 0 } else { super::node::WALL + AHEAD_OF_TIME })
+    pub(super) fn network(self, network: Network) -> Self {
+        Self { network, ..self }
     }
 
-    pub(super) fn lost(self, lost: fn(usize, usize, &Body) -> bool) -> Self {
-        Self { lost, ..self }
+    pub(super) fn delays_self_messages(self, nodes: &[usize]) -> Self {
+        Self { delays_self_messages: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn deaf(self, deaf: u8) -> Self {
-        Self { deaf, ..self }
-    }
-
-    /// Ceilings just high enough, so that every round has to move them.
+    /// Sets ceilings just high enough, so that every round has to raise them.
     pub(super) fn tight_ceilings(self) -> Self {
         Self { ceiling_lead: Duration::ZERO, ..self }
     }
 
     pub(super) fn without_direct_rounds(self) -> Self {
-        Self { direct: false, ..self }
+        Self { direct_rounds: false, ..self }
     }
 
-    pub(super) fn full_outboxes(self) -> Self {
+    pub(super) fn outboxes_never_drain(self) -> Self {
         Self { full_outboxes: true, ..self }
     }
 
-    pub(super) fn without_commits(self) -> Self {
-        Self { commits: false, ..self }
+    pub(super) fn without_commit_messages(self) -> Self {
+        Self { announces_commits: false, ..self }
     }
 
-    /// The nodes in this set hold the value "5" in the beginning.
-    pub(super) fn seeded(self, seeded: u8) -> Self {
-        Self { seeded, ..self }
+    pub(super) fn initial_value_on(self, nodes: &[usize]) -> Self {
+        Self { initial_holders: NodeSet::of(nodes), ..self }
     }
 
-    /// Like `seeded`, with a value that has expired by node 1's clock only.
-    pub(super) fn expiring(self, seeded: u8) -> Self {
-        Self { seeded, expires: true, ..self }.ahead(1)
+    /// Like `initial_value_on`, with a value that has expired by node 1's clock, but not by the others'.
+    pub(super) fn expiring_value_on(self, nodes: &[usize]) -> Self {
+        Self { initial_value_expires: true, ..self }.initial_value_on(nodes).node_1_ahead_millis(1)
     }
 
-    pub(super) fn adopting(self) -> Self {
-        Self { adopts: true, ..self }
+    pub(super) fn adopting_gc_floors(self) -> Self {
+        Self { adopts_gc_floors: true, ..self }
     }
 
     pub(super) fn budget(mut self, set: impl FnOnce(&mut Budget)) -> Self {
@@ -226,7 +227,7 @@ impl Scenario {
     }
 
     /// The number of a client's first update. Updates are numbered through all clients' scripts, in order.
-    pub(super) fn first_number(&self, client: usize) -> usize {
+    pub(super) fn first_update_number(&self, client: usize) -> usize {
         self.clients[..client].iter().map(|client| client.script.len()).sum()
     }
 }
@@ -237,7 +238,7 @@ pub(super) fn increment() -> Update {
 }
 
 /// A local write, to be proposed later. It gets its version when the client asks for it.
-pub(super) fn local(value: &'static str) -> Update {
+pub(super) fn local_put(value: &'static str) -> Update {
     Update { condition: Condition::Below(Ballot::ZERO), change: Change::Put(Value::from(value)) }
 }
 
@@ -250,8 +251,8 @@ pub(super) fn del() -> Update {
     Update::del()
 }
 
-/// Triggers the deletion of an expired value, and changes nothing itself.
-pub(super) fn collect() -> Update {
+/// Deletes the value if it has expired. The update itself changes nothing: every round writes the deletion of an expired value.
+pub(super) fn delete_if_expired() -> Update {
     Update { condition: Condition::Absent, change: Change::Expire(None) }
 }
 
@@ -265,7 +266,6 @@ pub(super) fn cas(from: &'static str, to: &'static str) -> Update {
     Update { condition: Condition::ValueIs(Value::from(from)), change: Change::Put(Value::from(to)) }
 }
 
-/// Writes the key only if it is absent.
-pub(super) fn take(value: &'static str) -> Update {
+pub(super) fn put_if_absent(value: &'static str) -> Update {
     Update { condition: Condition::Absent, change: Change::Put(Value::from(value)) }
 }

@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::scenario::Scenario;
-use super::world::{Step, World};
+use super::steps::Step;
+use super::world::World;
 
 /// A hasher that passes a fingerprint's first 64 bits through, since fingerprints are random already.
 #[derive(Debug, Default)]
-struct AsIs(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for AsIs {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -24,11 +25,11 @@ impl Hasher for AsIs {
     }
 }
 
-type Visited = HashSet<u128, BuildHasherDefault<AsIs>>;
+type Visited = HashSet<u128, BuildHasherDefault<IdentityHasher>>;
 
 /// A violation, with the shortest path found to it.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct Violation {
     pub(super) what: String,
     pub(super) steps: Vec<String>,
 }
@@ -40,13 +41,13 @@ pub(super) struct Report {
     /// Distinct states.
     pub(super) states: usize,
     pub(super) took: Duration,
-    pub(super) found: Option<Found>,
+    pub(super) violation: Option<Violation>,
     /// False if the search gave up at its limit.
     pub(super) exhausted: bool,
     /// The number of steps of the longest path taken.
     pub(super) depth: usize,
     /// Some path leaves every client with what it asked for.
-    pub(super) is_served: bool,
+    pub(super) all_clients_done: bool,
     /// The highest epoch that any path reached. It shows whether a change of voters can complete.
     pub(super) epoch: u8,
 }
@@ -78,17 +79,17 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
         let depth = origins.get(at as usize).map_or(0, |(_, depth, _)| *depth) + 1;
         for step in world.steps() {
             let after = world.after(step);
-            let is_violated = after.oracle.violation.clone();
-            if !visited.insert(after.fingerprint()) && is_violated.is_none() {
+            let violated = after.oracle.violation.clone();
+            if !visited.insert(after.fingerprint()) && violated.is_none() {
                 continue;
             }
             origins.push((at, depth, step));
             report.depth = report.depth.max(usize::from(depth));
-            report.epoch = report.epoch.max(after.published);
-            report.is_served |= after.has_called_all() && after.oracle.is_all_done();
+            report.epoch = report.epoch.max(after.latest_epoch);
+            report.all_clients_done |= after.has_called_all() && after.oracle.is_all_done();
             let index = u32::try_from(origins.len() - 1).unwrap();
-            if let Some(what) = is_violated {
-                report.found = Some(Found { what, steps: describe_path(&scenario, &origins, index) });
+            if let Some(what) = violated {
+                report.violation = Some(Violation { what, steps: describe_path(&scenario, &origins, index) });
                 break 'search;
             }
             if visited.len() >= states_max {
@@ -98,7 +99,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
             frontier.push_back((after, index));
         }
     }
-    report.exhausted &= report.found.is_none();
+    report.exhausted &= report.violation.is_none();
     report.states = visited.len();
     report.took = began.elapsed();
     report
@@ -112,10 +113,10 @@ fn describe_path(scenario: &Rc<Scenario>, origins: &[(u32, u16, Step)], mut at: 
         at = *before;
     }
     let mut world = World::new(scenario);
-    let tell = |step: Step| {
-        let told = world.describe(step);
+    let describe = |step: Step| {
+        let description = world.describe(step);
         world = world.after(step);
-        told
+        description
     };
-    steps.into_iter().rev().map(tell).collect()
+    steps.into_iter().rev().map(describe).collect()
 }
