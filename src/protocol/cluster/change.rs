@@ -6,12 +6,12 @@
 //!   epoch e ── begin ─────► epoch e+1, joint ── finish ──► epoch e+2
 //! ```
 //!
-//! A *slot* is a member's number. In a *joint* configuration a decision needs a majority of both the old and the new voters.
-//! A `Membership` is one configuration. Its `now` is the *placement*: the voters, and which of them replicate each shard. While it is
-//! joint, `next` is the placement to come. `Member::replica` is a member's slot as a `usize`. Epoch 0 means that no configuration
-//! is known yet.
+//! - A `Membership` is one configuration. Epoch 0 means that none is known yet.
+//! - A *member* is one node on one disk. Its *slot* is its number, which `Member::replica` returns as a `usize`, also for an observer.
+//! - A `Placement` names the voters, and which of them replicate each shard. A configuration has its `current` placement.
+//! - A *joint* configuration also has the `next` placement. A decision then needs a majority in both.
 //!
-//! Each arrow is one conditional write of the register that holds the configuration, so two nodes that change it at
+//! Each arrow is one conditional write of the key that holds the configuration, so two nodes that change it at
 //! once cannot both succeed. This module does not decide when `finish` may be written. The new voters must first have
 //! everything that the old ones chose, which `replication/quorum/voters/scan.rs` ensures.
 
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 use outrigger_types::MOVE;
 
-use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX, names};
+use super::membership::{MEMBERS_MAX, Member, Membership, NO_EPOCH, VOTERS_MAX, names};
 use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
 
@@ -83,6 +83,7 @@ impl std::fmt::Display for VoterChange {
             Self::Replace { node, with: Some(other) } => write!(f, "replace {node} with {other}"),
             Self::Factor(None) => write!(f, "replicate every shard on all voters"),
             Self::Factor(Some(factor)) => write!(f, "replicate every shard on {factor} voters"),
+            // `MOVE` is "move ", by which readers of the status recognize such a change.
             Self::Move { shard, to } if to.is_empty() => write!(f, "{MOVE}{shard} back"),
             Self::Move { shard, to } => write!(f, "{MOVE}{shard} to {}", names(to)),
         }
@@ -92,8 +93,8 @@ impl std::fmt::Display for VoterChange {
 /// Why a change cannot be begun: nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// No member of that name could take a vote.
-    #[error("{}", no_observer(.0, .1))]
+    /// The node cannot be given a vote: it has one already, or is not a member. The text lists the members.
+    #[error("{}", describe_unfit_candidate(.0, .1))]
     Unknown(NodeId, String),
     /// There is no member of that name to remove.
     #[error("{0} is no member of this cluster (members: {1})")]
@@ -161,28 +162,36 @@ impl Membership {
         known
     }
 
-    /// Gives `node` on this disk a slot, without a vote. Returns `None` if it already has one and is the newest member of that
-    /// name. An earlier member of the same name without a vote is removed. If the list is full, so is the first observer, though
-    /// a running cluster removes absent observers before it comes to that (`observers.rs`).
+    /// Adds `node` on this disk as an observer, in place of any earlier disk of that node that has no vote. Returns `None` if nothing
+    /// changes. If the member list is full, the observer with the lowest slot is removed. That is a last resort: a running cluster removes
+    /// absent observers earlier (`observers.rs`).
     pub fn register(&self, node: &NodeId, disk: StorageId) -> Result<Option<Self>, Refused> {
-        if self.epoch == 0 {
+        if self.epoch == NO_EPOCH {
             return Err(Refused::NotJoined);
         }
-        let own = self.members.iter().find(|member| member.node == *node && member.storage_id == Some(disk));
-        let own_slot = own.map(|own| own.slot);
-        let mut next = self.clone();
-        next.members
-            .retain(|member| member.node != *node || Some(member.slot) == own_slot || self.is_voter(member.replica()));
-        if own_slot.is_none() {
-            if next.members.len() >= MEMBERS_MAX
-                && let Some(oldest) = next.members.iter().map(Member::replica).find(|slot| !next.is_voter(*slot))
-            {
-                next.members.retain(|member| member.replica() != oldest);
+        let existing = self.members.iter().find(|member| member.node == *node && member.storage_id == Some(disk));
+        let existing_slot = existing.map(|member| member.slot);
+        let is_replaced = |member: &Member| {
+            member.node == *node && Some(member.slot) != existing_slot && !self.is_voter(member.replica())
+        };
+        let mut updated = self.clone();
+        updated.members.retain(|member| !is_replaced(member));
+        if existing_slot.is_none() {
+            if updated.members.len() >= MEMBERS_MAX {
+                updated.remove_first_observer();
             }
-            let slot = next.take_slot().ok_or(Refused::TooMany)?;
-            next.members.edit(|members| members.push(Member { node: node.clone(), slot, storage_id: Some(disk) }));
+            // This cannot fail, since there are more slots than `MEMBERS_MAX`.
+            let slot = updated.take_slot().ok_or(Refused::TooMany)?;
+            updated.members.edit(|members| members.push(Member { node: node.clone(), slot, storage_id: Some(disk) }));
         }
-        Ok((next != *self).then_some(next))
+        Ok((updated != *self).then_some(updated))
+    }
+
+    fn remove_first_observer(&mut self) {
+        let first = self.members.iter().map(Member::replica).find(|slot| !self.is_voter(*slot));
+        if let Some(first) = first {
+            self.members.retain(|member| member.replica() != first);
+        }
     }
 
     /// Takes a free slot. Slots are handed out in rotation, so one is reused as late as possible.
@@ -198,82 +207,83 @@ impl Membership {
 
     /// The joint configuration that begins a change, or the configuration after an observer's removal. `None` if nothing needs to change.
     pub fn begin(&self, change: &VoterChange) -> Result<Option<Self>, Refused> {
-        if self.epoch == 0 {
+        if self.epoch == NO_EPOCH {
             return Err(Refused::NotJoined);
         }
         if self.is_joint() {
             return Err(Refused::UnderWay(self.epoch));
         }
-        let mut next = self.now.clone();
+        let mut target = self.now.clone();
         match change {
             VoterChange::Add(node) => {
-                if self.voter_of(node).is_some() {
+                if self.voter_slot(node).is_some() {
                     return Ok(None);
                 }
-                if next.voters.len() >= VOTERS_MAX {
+                if target.voters.len() >= VOTERS_MAX {
                     return Err(Refused::TooMany);
                 }
-                next.voters.insert(self.observer_of(node).ok_or_else(|| self.unknown_node(node))?);
+                target.voters.insert(self.observer_of(node).ok_or_else(|| self.unknown_node(node))?);
             }
             VoterChange::Remove(node) => {
-                let Some(slot) = self.voter_of(node) else { return self.deregister(node).map(Some) };
-                if next.voters.len() == 1 {
+                let Some(slot) = self.voter_slot(node) else { return self.deregister(node).map(Some) };
+                if target.voters.len() == 1 {
                     return Err(Refused::LastVoter(node.clone()));
                 }
-                next.remove(slot);
+                target.remove(slot);
             }
             VoterChange::Replace { node, with } => {
-                let slot = self.known_voter(node)?;
+                let slot = self.voter_slot_or_refuse(node)?;
                 let other = match with.as_ref().filter(|other| *other != node) {
                     None => self.observer_of(node).ok_or_else(|| Refused::NoOtherDisk(node.clone()))?,
                     Some(other) => self.observer_of(other).ok_or_else(|| self.unknown_node(other))?,
                 };
-                next.exchange(slot, other);
+                target.exchange(slot, other);
             }
             VoterChange::Factor(Some(0)) => return Err(Refused::NoReplicas),
-            VoterChange::Factor(factor) => next.replication_factor = *factor,
-            VoterChange::Move { shard, to } => self.pin(&mut next, shard, to)?,
+            VoterChange::Factor(factor) => target.replication_factor = *factor,
+            VoterChange::Move { shard, to } => self.pin(&mut target, shard, to)?,
         }
-        Ok((next != self.now).then(|| Self { epoch: self.epoch + 1, next: Some(next), ..self.clone() }))
+        Ok((target != self.now).then(|| Self { epoch: self.epoch + 1, next: Some(target), ..self.clone() }))
     }
 
     /// The configuration after an observer's removal.
     fn deregister(&self, node: &NodeId) -> Result<Self, Refused> {
-        let mut left = self.clone();
-        left.members.retain(|member| member.node != *node);
-        if left == *self { Err(Refused::NoMember(node.clone(), self.member_names())) } else { Ok(left) }
+        let mut updated = self.clone();
+        updated.members.retain(|member| member.node != *node);
+        if updated == *self { Err(Refused::NoMember(node.clone(), self.member_names())) } else { Ok(updated) }
     }
 
-    /// Pins `shard` to the voters `to` in the placement `next`, or unpins it if `to` is empty.
-    fn pin(&self, next: &mut Placement, shard: &ShardId, to: &[NodeId]) -> Result<(), Refused> {
+    /// Pins `shard` to the voters `to` in the placement `target`, or unpins it if `to` is empty.
+    fn pin(&self, target: &mut Placement, shard: &ShardId, to: &[NodeId]) -> Result<(), Refused> {
         if shard.is_system() {
             return Err(Refused::OwnShard(shard.clone()));
         }
         if to.is_empty() {
-            next.pins.remove(shard);
+            target.pins.remove(shard);
             return Ok(());
         }
-        if next.is_everywhere() {
+        if target.is_everywhere() {
             return Err(Refused::Everywhere);
         }
-        let pinned = to.iter().map(|node| self.known_voter(node)).collect::<Result<BTreeSet<_>, _>>()?;
-        if pinned.len() > next.copies() {
-            return Err(Refused::TooManyReplicas(pinned.len(), next.copies()));
+        let pinned = to.iter().map(|node| self.voter_slot_or_refuse(node)).collect::<Result<BTreeSet<_>, _>>()?;
+        let replicas_per_shard = target.copies();
+        if pinned.len() > replicas_per_shard {
+            return Err(Refused::TooManyReplicas(pinned.len(), replicas_per_shard));
         }
-        next.pins.insert(shard.clone(), pinned);
-        if next.pins.len() > PINS_MAX { Err(Refused::TooManyPins(PINS_MAX)) } else { Ok(()) }
+        target.pins.insert(shard.clone(), pinned);
+        if target.pins.len() > PINS_MAX { Err(Refused::TooManyPins(PINS_MAX)) } else { Ok(()) }
     }
 
     /// The configuration that follows a joint one: the new voters alone. A member that lost its vote becomes an observer, unless its
     /// node has replaced that disk with another.
     #[must_use]
     pub fn finish(&self) -> Option<Self> {
-        let now = self.next.clone()?;
-        let mut next = Self { epoch: self.epoch + 1, now, next: None, ..self.clone() };
-        let newest =
+        let placement = self.next.clone()?;
+        let mut finished = Self { epoch: self.epoch + 1, now: placement, next: None, ..self.clone() };
+        let is_newest_disk =
             |member: &Member| member.storage_id.is_none() || self.newest_disk(&member.node) == member.storage_id;
-        next.members.retain(|member| newest(member) || next.now.voters.contains(&member.replica()));
-        Some(next)
+        finished.members.retain(|member| is_newest_disk(member) || self.will_vote(member.replica()));
+        Some(finished)
     }
 
     /// The removal of an observer that is not connected, to be made if it stays away.
@@ -293,26 +303,26 @@ impl Membership {
         alone.members.retain(|member| member.replica() == slot);
         alone.members.edit(|members| members.iter_mut().for_each(|member| member.storage_id = Some(disk)));
         let replication_factor = alone.now.replication_factor;
-        let now = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
-        (alone.now, alone.next) = (now, None);
+        alone.now = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
+        alone.next = None;
         Some(alone)
     }
 
     /// The change that is due automatically: replacing a disconnected voter whose node is connected again with another disk.
     #[must_use]
     pub fn lost_disk(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
-        let mut gone = self.voters().filter(|voter| !is_connected(voter.replica()));
-        let lost = gone.find(|voter| self.observer_of(&voter.node).is_some_and(&is_connected))?;
+        let mut disconnected = self.voters().filter(|voter| !is_connected(voter.replica()));
+        let lost = disconnected.find(|voter| self.observer_of(&voter.node).is_some_and(&is_connected))?;
         Some(VoterChange::Replace { node: lost.node.clone(), with: None })
     }
 
     /// The slot in which `node` votes, if it does.
-    fn voter_of(&self, node: &NodeId) -> Option<usize> {
+    fn voter_slot(&self, node: &NodeId) -> Option<usize> {
         self.voters().find(|voter| voter.node == *node).map(Member::replica)
     }
 
-    fn known_voter(&self, node: &NodeId) -> Result<usize, Refused> {
-        self.voter_of(node).ok_or_else(|| Refused::NotAVoter(node.clone(), names(&self.voter_names())))
+    fn voter_slot_or_refuse(&self, node: &NodeId) -> Result<usize, Refused> {
+        self.voter_slot(node).ok_or_else(|| Refused::NotAVoter(node.clone(), names(&self.voter_names())))
     }
 
     /// The slot of a disk of `node` that has no vote, if there is one.
@@ -330,9 +340,10 @@ impl Membership {
     }
 }
 
-/// The message for a node that cannot be given a vote: it has one already, or is not among `members`, a comma-separated list.
-fn no_observer(node: &NodeId, members: &str) -> String {
-    if members.split(", ").any(|member| member == node.as_str()) {
+/// The message of `Refused::Unknown`. That variant covers two cases, which its comma-separated list of `members` tells apart.
+fn describe_unfit_candidate(node: &NodeId, members: &str) -> String {
+    let is_member = members.split(", ").any(|member| member == node.as_str());
+    if is_member {
         return format!("{node} has a vote already; name a node that has none");
     }
     format!(
@@ -367,16 +378,16 @@ mod tests {
         assert_eq!(joint.old_voter_names(), ["a", "b", "c"].map(node));
         let next = done.begin(&VoterChange::Add(node("a"))).unwrap().unwrap();
         let all = [&old, &joint, &done, &next];
-        for (n, now) in all.iter().enumerate() {
+        for (n, later) in all.iter().enumerate() {
             for (m, before) in all.iter().enumerate() {
-                assert_eq!(now.follows_on(before), n == m || n == m + 1, "{n} on {m}");
+                assert_eq!(later.follows_on(before), n == m || n == m + 1, "whether step {n} follows step {m}");
             }
         }
         let alone = done.forced(&node("b"), StorageId(u64::from(b'b'))).unwrap();
         assert!(!alone.follows_on(&done) && alone.members().len() == 1);
         let mut skipped = done.clone();
         skipped.epoch = joint.epoch() + 3;
-        assert!(!skipped.follows_on(&joint), "two changes on");
+        assert!(!skipped.follows_on(&joint), "a whole change was skipped");
         skipped.epoch = old.epoch() + 1;
         assert!(!skipped.follows_on(&old), "a change of which the joint epoch was missed");
     }
@@ -394,8 +405,8 @@ mod tests {
         let (name, disk) = observer(MEMBERS_MAX);
         let next = full.register(&name, disk).unwrap().unwrap();
         assert_eq!((next.members().len(), names_of(&next)), (MEMBERS_MAX, names_of(&full)));
-        let is_there = |n: usize| next.members().iter().any(|member| member.node == observer(n).0);
-        assert_eq!([3, 4, MEMBERS_MAX].map(is_there), [false, true, true]);
+        let is_member = |n: usize| next.members().iter().any(|member| member.node == observer(n).0);
+        assert_eq!([3, 4, MEMBERS_MAX].map(is_member), [false, true, true]);
         // A voter is never removed for being absent.
         assert_eq!(three().absent_observer(|_| false), None);
         assert!(full.absent_observer(|slot| slot > 3).is_some() && full.absent_observer(|slot| slot > 2).is_none());
@@ -435,18 +446,18 @@ mod tests {
         assert_eq!(joint.begin(&VoterChange::Remove(node("a"))), Err(Refused::UnderWay(2)));
         let done = joint.finish().unwrap();
         assert_eq!((done.epoch(), names_of(&done)), (3, ["a", "b", "c", "d"].map(str::to_owned).to_vec()));
-        assert_eq!(done.begin(&VoterChange::Add(node("d"))), Ok(None), "it votes");
+        assert_eq!(done.begin(&VoterChange::Add(node("d"))), Ok(None), "d is a voter already");
         assert_eq!(done.finish(), None);
     }
 
     #[test]
-    fn a_node_on_another_disk_is_another_member_and_takes_the_old_one_s_place() {
+    fn a_node_on_a_new_disk_is_a_new_member_and_replaces_the_old_one() {
         // c's old disk has slot 2, and its new one gets slot 3. A replacement is due only if the old one is disconnected and the new one is
         // connected.
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
         assert_eq!(back.newest_disk(&node("c")), Some(StorageId(990)));
         assert_eq!(back.lost_disk(|slot| slot != 2), Some(VoterChange::Replace { node: node("c"), with: None }));
-        assert_eq!(back.lost_disk(|slot| slot != 3), None, "it is not there");
+        assert_eq!(back.lost_disk(|slot| slot != 3), None, "the new disk is not connected");
         assert_eq!(back.lost_disk(|_| true), None);
         // The new disk is lost before it got a vote. It is dropped, and the next disk does not get its slot.
         let again = back.register(&node("c"), StorageId(991)).unwrap().unwrap();
@@ -473,7 +484,7 @@ mod tests {
         assert_eq!(Membership::unknown().begin(&VoterChange::Add(node("a"))), Err(Refused::NotJoined));
         let four = three.register(&node("d"), StorageId(4)).unwrap().unwrap();
         let left = four.begin(&VoterChange::Remove(node("d"))).unwrap().unwrap();
-        assert_eq!((left.epoch(), left.members().len()), (1, 3), "an observer goes without a change of votes");
+        assert_eq!((left.epoch(), left.members().len()), (1, 3), "removing an observer needs no new epoch");
     }
 
     #[test]
@@ -485,7 +496,7 @@ mod tests {
         let deregister = two.absent_observer(|slot| slot != 0).unwrap();
         let deregistered = two.begin(&deregister).unwrap().unwrap();
         assert_eq!((deregistered.epoch(), deregistered.members().len()), (3, 2));
-        assert_eq!(three().absent_observer(|_| false), None, "voters stay");
+        assert_eq!(three().absent_observer(|_| false), None, "an absent voter is not removed");
     }
 
     #[test]

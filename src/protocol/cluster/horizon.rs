@@ -1,29 +1,29 @@
-//! The *horizon*: how far the ballots of a cluster have advanced, which may be ahead of the clocks (rule 11 of docs/protocol.md).
-//! Pure: no clocks, no I/O.
+//! The *horizon*: how far the ballots of a cluster have advanced (rule 11 of docs/protocol.md). Pure: no clocks, no I/O.
 //!
-//! A voter's *ceiling* is a bound on its disk: it has promised or accepted no ballot above it, and after a restart it refuses all up to it.
+//! Ballots are timestamps, and a node refuses those that are far ahead of its clock. But ballots only rise, so if clocks were once ahead,
+//! the only usable ballots may lie in the future. Therefore a node also admits ballots near the horizon, whatever its clock shows.
 //!
-//! Ballots only rise. If clocks were once ahead, the ceilings are in the future. As long as that affects only a minority of disks, a node
-//! goes by its own clock: one broken clock must not drag the others along. But if every majority includes such a disk, the cluster
-//! continues from that ceiling, however far ahead it is:
+//! The horizon comes from the voters' *ceilings*. A ceiling is a bound on a voter's disk: it has promised no ballot above it, and after a
+//! restart it refuses all ballots up to it. The horizon is the lowest ballot such that a majority's ceilings are at or below it:
 //!
 //! ```text
-//!   ceilings of the voters, lowest first   10:00  10:00  11:00  ─► 10:00   the third cannot vote until 11:00, but two are enough
-//!                                          10:00  11:00  11:00  ─► 11:00   no majority can accept less
+//!   ceilings               horizon
+//!   10:00  10:00  11:00    10:00     two voters are enough, so one broken clock does not drag the others along
+//!   10:00  11:00  11:00    11:00     every majority includes a disk that is ahead
 //! ```
 //!
-//! The last known ceiling of a voter counts even while the voter is unreachable. It does not count if the voter's clock is wrong *now*,
-//! since it may keep rising with that clock. Sometimes the reachable voters need a disk that is ahead for a majority. The others
-//! may be back soon, and a jump ahead cannot be undone, so the node waits for them, but only for a limited time.
+//! - A voter whose clock is wrong *now* is given a ceiling of zero, because its real one may keep rising with that clock.
+//! - An unreachable voter counts with its last known ceiling. If the reachable voters alone would need a higher horizon, they first wait
+//!   for `PATIENCE`: the voter may be back soon, and a jump ahead cannot be undone.
 
 use std::time::Duration;
 
 use crate::types::Ballot;
 
-/// How long the reachable voters wait for unreachable ones before they follow a disk that is ahead.
+/// How long the reachable voters wait for unreachable ones before they raise the horizon without them.
 pub const PATIENCE: Duration = Duration::from_secs(15);
 
-/// What is known of a voter.
+/// What this node knows of one voter.
 #[derive(Debug, Clone, Copy)]
 pub struct Known {
     pub slot: usize,
@@ -38,44 +38,50 @@ pub struct Known {
 /// How far the cluster's ballots have advanced, as one node sees it.
 #[derive(Debug, Default)]
 pub struct Horizon {
-    /// Since when the reachable voters have needed a higher ceiling for a majority than all voters together would.
-    stuck_since: Option<Duration>,
+    /// Since when the reachable voters alone have needed a higher horizon than all voters together.
+    waiting_since: Option<Duration>,
 }
 
 impl Horizon {
-    /// The highest ballot that enough voters have reached. `now` is monotonic. `is_enough` says whether some voters, given by
-    /// their slots, include a majority of the replicas of every shard.
+    /// Computes the current horizon. `now` is monotonic. `is_enough` is given a set of voters, as a test of slots, and says whether it
+    /// includes a majority of the replicas of every shard.
     pub fn look(
         &mut self,
         now: Duration,
         voters: &[Known],
         is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
     ) -> Ballot {
-        let counted = |voter: &Known| (if voter.is_off { Ballot::ZERO } else { voter.ceiling }, voter.slot);
-        // `reached` counts all voters, and `needed` only the reachable ones. If `needed` stays higher for `PATIENCE`, it wins.
-        let reached = lowest(voters.iter().map(counted), &is_enough).unwrap_or(Ballot::ZERO);
-        let there = voters.iter().filter(|voter| voter.in_reach && !voter.is_off);
-        let Some(needed) = lowest(there.map(counted), &is_enough).filter(|needed| *needed > reached) else {
-            self.stuck_since = None;
-            return reached;
-        };
-        let since = *self.stuck_since.get_or_insert(now);
-        if now.saturating_sub(since) < PATIENCE { reached } else { needed }
+        let of_all = majority_ceiling(voters.iter(), &is_enough).unwrap_or(Ballot::ZERO);
+        let reachable = voters.iter().filter(|voter| voter.in_reach && !voter.is_off);
+        match majority_ceiling(reachable, &is_enough) {
+            Some(of_reachable) if of_reachable > of_all => {
+                let since = *self.waiting_since.get_or_insert(now);
+                if now.saturating_sub(since) < PATIENCE { of_all } else { of_reachable }
+            }
+            _ => {
+                self.waiting_since = None;
+                of_all
+            }
+        }
     }
 }
 
 /// The lowest ballot such that enough of these voters have a ceiling at or below it. `None` if even all of them are not enough.
-fn lowest(
-    ceilings: impl Iterator<Item = (Ballot, usize)>,
+fn majority_ceiling<'a>(
+    voters: impl Iterator<Item = &'a Known>,
     is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
 ) -> Option<Ballot> {
-    let mut ceilings: Vec<_> = ceilings.collect();
+    let trusted_ceiling = |voter: &Known| if voter.is_off { Ballot::ZERO } else { voter.ceiling };
+    let mut ceilings: Vec<_> = voters.map(|voter| (trusted_ceiling(voter), voter.slot)).collect();
     ceilings.sort_unstable();
-    (1..=ceilings.len()).find_map(|count| {
-        let some = ceilings.get(..count)?;
-        let has = |slot: usize| some.iter().any(|(_, one)| *one == slot);
-        if is_enough(&has) { some.last().map(|(ceiling, _)| *ceiling) } else { None }
-    })
+    // Add voters, lowest ceiling first, until they are enough.
+    for (last, (ceiling, _)) in ceilings.iter().enumerate() {
+        let is_added = |slot: usize| ceilings.iter().take(last + 1).any(|(_, added)| *added == slot);
+        if is_enough(&is_added) {
+            return Some(*ceiling);
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -102,11 +108,10 @@ mod tests {
 
     #[test]
     fn the_horizon_is_the_lowest_ceiling_that_covers_a_majority() {
-        // Disks that are ahead are ignored as long as the others are a majority.
-        assert_eq!(hours(&voters(&[10, 10, 11])), 10, "one disk ahead is done without");
+        assert_eq!(hours(&voters(&[10, 10, 11])), 10, "the two lower ceilings are a majority");
         assert_eq!(hours(&voters(&[10, 11, 11])), 11);
-        assert_eq!(hours(&voters(&[10, 11, 9_000])), 11, "and the one beyond is done without");
-        assert_eq!(hours(&voters(&[10, 11])), 11, "of two both are needed");
+        assert_eq!(hours(&voters(&[10, 11, 9_000])), 11, "the highest ceiling is not needed");
+        assert_eq!(hours(&voters(&[10, 11])), 11, "a majority of two is both");
         assert_eq!(hours(&voters(&[10, 10, 11, 11])), 11);
         assert_eq!(hours(&voters(&[10, 10, 10, 11, 11])), 10);
         assert_eq!(hours(&voters(&[11])), 11);
@@ -114,11 +119,10 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_now_counts_for_nothing() {
-        // A voter whose clock is wrong now counts with a ceiling of zero. Otherwise the others would follow its clock.
+    fn a_voter_whose_clock_is_wrong_now_counts_with_a_ceiling_of_zero() {
         let mut known = voters(&[10, 11]);
         known[1].is_off = true;
-        assert_eq!(hours(&known), 10, "or it would drag the other along for as long as it runs");
+        assert_eq!(hours(&known), 10, "a wrong clock must not raise the horizon");
         let mut known = voters(&[11, 11, 10]);
         known[0].is_off = true;
         assert_eq!(hours(&known), 10);
@@ -129,19 +133,19 @@ mod tests {
         let mut known = voters(&[10, 10, 11]);
         known[0].in_reach = false;
         let mut horizon = Horizon::default();
-        let mut look =
+        let mut hours_at =
             |seconds, known: &[Known]| horizon.look(Duration::from_secs(seconds), known, majority(3)).0 / HOUR;
         // The two reachable voters need hour 11 for a majority. The horizon moves there only after `PATIENCE`, 15 s.
-        assert_eq!(look(100, &known), 10, "the one that is away may be back soon");
-        assert_eq!(look(114, &known), 10);
-        assert_eq!(look(115, &known), 11, "no majority in reach can do with less");
+        assert_eq!(hours_at(100, &known), 10, "the unreachable voter must be waited for");
+        assert_eq!(hours_at(114, &known), 10);
+        assert_eq!(hours_at(115, &known), 11, "the wait is over");
         known[0].in_reach = true;
-        assert_eq!(look(116, &known), 10, "it is back, and nothing was agreed on meanwhile");
+        assert_eq!(hours_at(116, &known), 10, "the returned voter's ceiling counts again");
         known[0].in_reach = false;
         // The wait starts again. Then a second voter leaves: without a reachable majority, the horizon stays, however long that lasts.
-        assert_eq!(look(120, &known), 10, "waited for anew");
+        assert_eq!(hours_at(120, &known), 10, "the wait must start again");
         known[1].in_reach = false;
-        assert_eq!(look(900, &known), 10, "one alone agrees on nothing");
+        assert_eq!(hours_at(900, &known), 10, "one reachable voter is no majority");
         // Both reachable voters are ahead. That is a majority, whatever the third voter's ceiling is.
         let mut known = voters(&[0, 11, 11]);
         known[0].in_reach = false;

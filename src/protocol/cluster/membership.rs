@@ -291,7 +291,7 @@ impl Membership {
         self.members.iter().filter(|member| !self.has_vote(&member.node))
     }
 
-    /// How many members have no vote.
+    /// How many members have no vote. Unlike `observers`, this includes the new disk of a voter that is yet to be replaced.
     pub fn observer_count(&self) -> usize {
         self.members.len() - self.voters().count()
     }
@@ -393,12 +393,12 @@ impl Membership {
     }
 
     /// The *home* of a key: the replica that proposals should go to if the key is contended, so that they queue there instead of colliding.
-    /// It is the highest-scoring replica that `is_fit`, or `None` if none is. The home is a hint, never needed for safety. Nodes that find
-    /// the same replicas fit pick the same home, in every version and on every platform (see `score`).
+    /// It is the highest-scoring replica that `is_eligible`, or `None` if none is. The home is a hint, never needed for safety. Nodes that
+    /// find the same replicas eligible pick the same home, in every version and on every platform (see `score`).
     #[must_use]
-    pub fn home(&self, shard: &ShardId, key: &Key, is_fit: impl Fn(&Member) -> bool) -> Option<&Member> {
-        let fit = self.voters().filter(|member| self.is_replica(shard, member.replica()) && is_fit(member));
-        fit.max_by_key(|member| (score(&member.node, shard, key.as_str()), member.slot))
+    pub fn home(&self, shard: &ShardId, key: &Key, is_eligible: impl Fn(&Member) -> bool) -> Option<&Member> {
+        let eligible = self.voters().filter(|member| self.is_replica(shard, member.replica()) && is_eligible(member));
+        eligible.max_by_key(|member| (score(&member.node, shard, key.as_str()), member.slot))
     }
 }
 

@@ -1,11 +1,13 @@
 //! What a node remembers of its peers' disks, in order to detect a disk that has lost data. Pure: no tokio, no I/O, no clocks.
 //!
-//! A disk that has lost data counts as another disk (rule 12 of docs/protocol.md): a voter that has lost promises and votes again can undo
-//! what a majority chose. A new directory or a restored snapshot cannot know that it has lost anything, so its peers check its
-//! *figures* against those they saw before. These are its disk id, its ceiling (a bound on the ballots that it has voted on) and its
-//! journal position. They come in the *hello*, the first message of a connection. `PeerMemory::observe` checks a peer's figures, and
-//! decides whether its votes count (its `Standing`). A hello also carries what the sender remembers of the receiver, from which
-//! `self_standing` decides whether this node may vote at all.
+//! A voter that has lost promises and votes again can undo what a majority chose (rule 12 of docs/protocol.md). A new directory or a
+//! restored snapshot cannot know that it has lost anything, so its peers compare what it reports with what it reported before.
+//!
+//! - A node's `Figures` describe its disk: the disk's id, its ceiling (a bound on the ballots that it has voted on) and its journal
+//!   position. On a sound disk the id never changes, and the other two only rise.
+//! - A *run* is one process of a node, from its start to its exit.
+//! - The *hello* is the first message of a connection. It has the sender's figures, which `PeerMemory::observe` checks. It also has what
+//!   the sender remembers of the receiver, from which `self_standing` tells the receiver whether it has lost data itself.
 //!
 //! **Figures must be durable before they are sent.** A ceiling or position that is only in the sender's memory may be
 //! gone after a harmless crash, and a sound disk would then be fenced. Likewise, a node must compare what a peer
@@ -24,7 +26,7 @@ pub struct Figures {
     /// The disk id, which identifies its data directory.
     pub storage_id: StorageId,
     /// A random number drawn once per process. Within one run, lower figures are merely delayed. Across runs, they mean
-    /// that the disk was rolled back. The boot counter cannot tell the two apart, as it is rolled back with the disk.
+    /// that the disk was rolled back. A counter of starts could not tell the two apart, as it would be rolled back with the disk.
     pub run: u64,
     /// Its durable clock ceiling.
     pub ceiling: Ballot,
@@ -67,7 +69,7 @@ pub struct Observed {
 
 /// What is remembered of one peer: its disk, and the highest figures seen of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Memory {
+struct PeerRecord {
     storage_id: StorageId,
     ceiling: Ballot,
     position: u64,
@@ -75,17 +77,17 @@ struct Memory {
     #[serde(skip)]
     run: Option<u64>,
     /// Why the disk is known to have lost data, if it is. Once set, it stays until the node is replaced.
-    #[serde(default)]
-    forgot: Option<String>,
-    /// The boot counter and protocol version in its last hello. The stored name is short, as all peers share the node header's 64 KiB.
+    #[serde(default, rename = "forgot")]
+    data_loss: Option<String>,
+    /// The protocol version in its last hello. The stored name is short, as all peers share the node header's 64 KiB.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
-    spoken: Option<SeenVersion>,
+    version: Option<SeenVersion>,
 }
 
-impl Memory {
-    fn first(seen: &Figures) -> Self {
+impl PeerRecord {
+    fn new(seen: &Figures) -> Self {
         let Figures { storage_id, run, ceiling, position } = *seen;
-        Self { storage_id, ceiling, position, run: Some(run), forgot: None, spoken: None }
+        Self { storage_id, ceiling, position, run: Some(run), data_loss: None, version: None }
     }
 
     fn raise(&mut self, seen: &Figures) {
@@ -103,7 +105,7 @@ impl Memory {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PeerMemory {
-    peers: BTreeMap<NodeId, Memory>,
+    peers: BTreeMap<NodeId, PeerRecord>,
     /// The protocol level that every peer has to speak: the highest that this disk has known. The node header has a field for it.
     #[serde(skip)]
     pub required: ProtocolLevel,
@@ -115,81 +117,89 @@ impl PeerMemory {
     /// Only a hello can show that a disk has lost data, because it comes from the process at the other end of a live
     /// connection. Figures that travel through other nodes may be old, and go to [`PeerMemory::raise`].
     pub fn observe(&mut self, node: &NodeId, seen: &Figures) -> Observed {
-        let Some(memory) = self.peers.get_mut(node) else {
-            self.peers.insert(node.clone(), Memory::first(seen));
+        let Some(record) = self.peers.get_mut(node) else {
+            self.peers.insert(node.clone(), PeerRecord::new(seen));
             return Observed { standing: Standing::Good, changed_durably: true };
         };
-        if let Some(reason) = memory.forgot.clone() {
+        if let Some(reason) = record.data_loss.clone() {
             return Observed { standing: Standing::Forgot { reason }, changed_durably: false };
         }
         // Lower figures from the same process and disk were merely delayed, and prove no loss.
-        let late = memory.run == Some(seen.run) && memory.storage_id == seen.storage_id;
-        let lost = (!late).then(|| lost(&memory.remembered(), seen)).flatten();
-        let Some(lost) = lost else {
-            memory.raise(seen);
+        let is_same_run = record.run == Some(seen.run) && record.storage_id == seen.storage_id;
+        let loss = if is_same_run { None } else { describe_loss(&record.remembered(), seen) };
+        let Some(loss) = loss else {
+            record.raise(seen);
             return Observed { standing: Standing::Good, changed_durably: false };
         };
-        let reason = format!("{node} came back with {lost}: it has forgotten what it promised");
-        memory.forgot = Some(reason.clone());
+        let reason = format!("{node} came back with {loss}: it has forgotten what it promised");
+        record.data_loss = Some(reason.clone());
         Observed { standing: Standing::Forgot { reason }, changed_durably: true }
     }
 
-    /// Learns from the cluster's configuration that `node` now has this disk, whatever it had before. Returns true if that
+    /// Sets the disk that `node` is expected to have, as the cluster's configuration names it, whatever it had before. Returns true if that
     /// is new information, which must be made durable.
     pub fn expect(&mut self, node: &NodeId, disk: StorageId) -> bool {
-        if self.peers.get(node).is_some_and(|memory| memory.storage_id == disk) {
+        if self.peers.get(node).is_some_and(|record| record.storage_id == disk) {
             return false;
         }
-        let nothing = Figures { storage_id: disk, run: 0, ceiling: Ballot::ZERO, position: 0 };
-        self.peers.insert(node.clone(), Memory { run: None, ..Memory::first(&nothing) });
+        let unseen = PeerRecord {
+            storage_id: disk,
+            ceiling: Ballot::ZERO,
+            position: 0,
+            run: None,
+            data_loss: None,
+            version: None,
+        };
+        self.peers.insert(node.clone(), unseen);
         true
     }
 
     /// Takes figures that `node` spread by gossip. They may be older than its hello, so they can only raise what is
     /// remembered, and never count as a sign of lost data. Harmless for an unknown node or directory.
     pub fn raise(&mut self, node: &NodeId, seen: &Figures) {
-        let Some(memory) = self.peers.get_mut(node) else { return };
+        let Some(record) = self.peers.get_mut(node) else { return };
         // Figures of another run count only if neither is lower. Otherwise their run would be remembered, and `observe` would take the
         // hello of a rolled-back disk for a delayed one.
-        let same_run = memory.run == Some(seen.run);
-        let above = seen.ceiling >= memory.ceiling && seen.position >= memory.position;
-        if memory.forgot.is_none() && memory.storage_id == seen.storage_id && (same_run || above) {
-            memory.raise(seen);
+        let is_same_run = record.run == Some(seen.run);
+        let is_nothing_lower = seen.ceiling >= record.ceiling && seen.position >= record.position;
+        if record.data_loss.is_none() && record.storage_id == seen.storage_id && (is_same_run || is_nothing_lower) {
+            record.raise(seen);
         }
     }
 
     /// Learns that `node` has voted from this disk at this ballot, so its ceiling is at least that. This detects even a very
     /// short rollback, to a point after the node last reported its figures.
     pub fn voted(&mut self, node: &NodeId, disk: StorageId, at: Ballot) {
-        if let Some(memory) = self.peers.get_mut(node)
-            && memory.forgot.is_none()
-            && memory.storage_id == disk
+        if let Some(record) = self.peers.get_mut(node)
+            && record.data_loss.is_none()
+            && record.storage_id == disk
         {
-            memory.ceiling = memory.ceiling.max(at);
+            record.ceiling = record.ceiling.max(at);
         }
     }
 
     /// Notes the protocol version in a hello of `node` from this disk. Returns true if the version is new, and must be made durable.
-    pub fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: SeenVersion) -> bool {
-        let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
-        memory.is_some_and(|memory| memory.spoken.replace(spoken).map(SeenVersion::version) != Some(spoken.version()))
+    pub fn spoke(&mut self, node: &NodeId, disk: StorageId, seen: SeenVersion) -> bool {
+        let Some(record) = self.peers.get_mut(node).filter(|record| record.storage_id == disk) else { return false };
+        let previous = record.version.replace(seen);
+        previous.map(SeenVersion::version) != Some(seen.version())
     }
 
     /// A copy with only the nodes for which `keep` is true.
     pub fn only(&self, keep: impl Fn(&NodeId) -> bool) -> Self {
         let kept = self.peers.iter().filter(|(node, _)| keep(node));
-        Self { peers: kept.map(|(node, memory)| (node.clone(), memory.clone())).collect(), required: self.required }
+        Self { peers: kept.map(|(node, record)| (node.clone(), record.clone())).collect(), required: self.required }
     }
 
     /// The disk of `node`, and the protocol version that its last hello showed.
     pub fn spoken(&self, node: &NodeId) -> Option<(StorageId, SeenVersion)> {
-        self.peers.get(node).and_then(|memory| Some((memory.storage_id, memory.spoken?)))
+        self.peers.get(node).and_then(|record| Some((record.storage_id, record.version?)))
     }
 
     /// Whether the votes of `node` count. They do for a node that was never seen.
     #[must_use]
     pub fn standing(&self, node: &NodeId) -> Standing {
-        match self.peers.get(node).and_then(|memory| memory.forgot.clone()) {
+        match self.peers.get(node).and_then(|record| record.data_loss.clone()) {
             Some(reason) => Standing::Forgot { reason },
             None => Standing::Good,
         }
@@ -199,7 +209,7 @@ impl PeerMemory {
     /// still its figures from before the loss.
     #[must_use]
     pub fn remembered(&self, node: &NodeId) -> Option<Remembered> {
-        self.peers.get(node).map(Memory::remembered)
+        self.peers.get(node).map(PeerRecord::remembered)
     }
 }
 
@@ -207,22 +217,22 @@ impl PeerMemory {
 /// peer's hello arrived.
 #[must_use]
 pub fn self_standing(mine: &Figures, remembered: &Remembered) -> Standing {
-    match lost(remembered, mine) {
-        Some(lost) => Standing::Forgot { reason: format!("this node has {lost}: it has forgotten what it promised") },
+    match describe_loss(remembered, mine) {
+        Some(loss) => Standing::Forgot { reason: format!("this node has {loss}: it has forgotten what it promised") },
         None => Standing::Good,
     }
 }
 
 /// Describes what `now` lacks compared with the earlier figures. `None` if it lacks nothing.
-fn lost(once: &Remembered, now: &Figures) -> Option<String> {
-    if once.storage_id != now.storage_id {
-        return Some(format!("storage id {} where it had {}", now.storage_id, once.storage_id));
+fn describe_loss(before: &Remembered, now: &Figures) -> Option<String> {
+    if before.storage_id != now.storage_id {
+        return Some(format!("storage id {} where it had {}", now.storage_id, before.storage_id));
     }
-    if now.ceiling < once.ceiling {
-        return Some(format!("clock ceiling {} where it had {}", now.ceiling, once.ceiling));
+    if now.ceiling < before.ceiling {
+        return Some(format!("clock ceiling {} where it had {}", now.ceiling, before.ceiling));
     }
-    if now.position < once.position {
-        return Some(format!("journal position {} where it had {}", now.position, once.position));
+    if now.position < before.position {
+        return Some(format!("journal position {} where it had {}", now.position, before.position));
     }
     None
 }
@@ -235,23 +245,26 @@ mod tests {
 
     /// Regression: a snapshot from a second earlier was restored and voted, because the disk had reported no figures since.
     #[test]
-    fn a_disk_that_went_back_behind_its_votes_is_noticed() {
+    fn a_rollback_to_before_a_vote_is_detected() {
         let (mut memory, node) = (PeerMemory::default(), NodeId::parse("v").unwrap());
         let figures = |run, ceiling| Figures { storage_id: StorageId(1), run, ceiling: Ballot(ceiling), position: 4 };
         assert_eq!(memory.observe(&node, &figures(1, 100)).standing, Standing::Good);
-        // A vote from another disk does not raise the remembered ceiling.
         memory.voted(&node, StorageId(2), Ballot(900));
-        assert_eq!(memory.observe(&node, &figures(2, 100)).standing, Standing::Good, "another disk's vote");
+        assert_eq!(
+            memory.observe(&node, &figures(2, 100)).standing,
+            Standing::Good,
+            "a vote from another disk must not count"
+        );
         memory.voted(&node, StorageId(1), Ballot(150));
         // Only the vote shows that the ceiling had reached 150. A restart with 149 is a loss, after which votes raise nothing.
         let mut other = memory.clone();
         assert!(matches!(other.observe(&node, &figures(3, 149)).standing, Standing::Forgot { .. }));
         other.voted(&node, StorageId(1), Ballot(900));
-        assert_eq!(other.remembered(&node).unwrap().ceiling, Ballot(150), "that it has forgotten is known");
+        assert_eq!(other.remembered(&node).unwrap().ceiling, Ballot(150), "votes must raise nothing after a loss");
         // A restart with 150 is sound, and an older vote does not lower the ceiling.
         assert_eq!(memory.observe(&node, &figures(4, 150)).standing, Standing::Good);
         memory.voted(&node, StorageId(1), Ballot(120));
-        assert_eq!(memory.remembered(&node).unwrap().ceiling, Ballot(150), "an older vote");
+        assert_eq!(memory.remembered(&node).unwrap().ceiling, Ballot(150), "an older vote must not lower the ceiling");
     }
 
     fn b() -> NodeId {
@@ -272,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_is_good_and_must_be_written_down_first() {
+    fn a_new_node_may_vote_once_its_figures_are_stored() {
         let mut memory = PeerMemory::default();
         assert_eq!(memory.remembered(&b()), None);
         let seen = memory.observe(&b(), &figures(1, 1, 10, 10));
@@ -284,19 +297,21 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_forgot_is_noticed_however_it_forgot() {
+    fn a_loss_of_data_is_detected_by_each_of_the_three_figures() {
         let cases = [
             (figures(2, 9, 99, 99), "storage id"),
             (figures(1, 9, 9, 10), "clock ceiling 9"),
             (figures(1, 9, 10, 9), "journal position 9"),
         ];
-        for (back, word) in cases {
+        for (rolled_back, expected_text) in cases {
             let mut memory = PeerMemory::default();
             let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
             for mut memory in [reread(&memory), memory] {
-                let seen = memory.observe(&b(), &back);
-                let Standing::Forgot { reason } = seen.standing else { panic!("{back:?} passed") };
-                assert!(reason.contains(word) && seen.changed_durably, "{reason}");
+                let seen = memory.observe(&b(), &rolled_back);
+                let Standing::Forgot { reason } = seen.standing else {
+                    panic!("the loss in {rolled_back:?} was not detected")
+                };
+                assert!(reason.contains(expected_text) && seen.changed_durably, "{reason}");
             }
         }
     }
@@ -308,14 +323,14 @@ mod tests {
         let lost = memory.observe(&b(), &figures(2, 2, 1, 1));
         assert!(!is_good(&lost.standing) && memory.expect(&b(), StorageId(2)) && !memory.expect(&b(), StorageId(2)));
         assert!(is_good(&memory.observe(&b(), &figures(2, 2, 1, 1)).standing));
-        assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing), "the old disk is another one now");
+        assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing), "the replaced disk must be refused");
     }
 
     /// Regression: if the expected disk had never been seen, whichever disk connected first was accepted.
     #[test]
     fn a_node_never_seen_must_come_with_the_disk_that_is_expected() {
         let mut memory = PeerMemory::default();
-        assert!(memory.expect(&b(), StorageId(2)), "news, to be written down");
+        assert!(memory.expect(&b(), StorageId(2)), "a new expected disk must be made durable");
         assert!(is_good(&memory.clone().observe(&b(), &figures(2, 1, 1, 1)).standing));
         assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing));
     }
@@ -330,7 +345,11 @@ mod tests {
             let seen = memory.observe(&b(), &figures(1, 2, 99, 99));
             assert!(!is_good(&seen.standing) && !seen.changed_durably);
             assert!(!is_good(&memory.standing(&b())));
-            assert_eq!(memory.remembered(&b()).unwrap().ceiling, Ballot(10), "it must learn what it had");
+            assert_eq!(
+                memory.remembered(&b()).unwrap().ceiling,
+                Ballot(10),
+                "the figures from before the loss must be kept"
+            );
         }
     }
 
@@ -355,10 +374,10 @@ mod tests {
         memory.raise(&b(), &figures(1, 5, 50, 40));
         assert_eq!(memory.remembered(&b()).unwrap().ceiling, Ballot(50));
         // Gossip with any lower figure is ignored, so its run does not excuse the hello of a rolled-back disk.
-        for back in [figures(1, 6, 5, 5), figures(1, 6, 99, 5), figures(1, 6, 5, 99)] {
+        for rolled_back in [figures(1, 6, 5, 5), figures(1, 6, 99, 5), figures(1, 6, 5, 99)] {
             let mut memory = memory.clone();
-            memory.raise(&b(), &back);
-            assert!(!is_good(&memory.observe(&b(), &back).standing), "{back:?}");
+            memory.raise(&b(), &rolled_back);
+            assert!(!is_good(&memory.observe(&b(), &rolled_back).standing), "{rolled_back:?}");
         }
     }
 
@@ -380,36 +399,36 @@ mod tests {
             runs in prop::collection::vec(
                 prop::collection::vec((0_i64..20, 0_u64..20, any::<bool>()), 1..6), 1..6
             ),
-            replay in prop::collection::vec(any::<prop::sample::Index>(), 0..8),
-            back in 1_u64..5,
+            late_gossip in prop::collection::vec(any::<prop::sample::Index>(), 0..8),
+            rolled_back_by in 1_u64..5,
         ) {
             let mut memory = PeerMemory::default();
             let (mut ceiling, mut position) = (100, 100);
-            let mut said = vec![];
+            let mut sent = vec![];
             // Each report of a run is: how far ceiling and position are above the run's start, and whether it comes in a hello.
-            for (run, words) in runs.iter().enumerate() {
-                let (low_ceiling, low_position) = (ceiling, position);
-                for &(more, further, by_hello) in words {
+            for (run, reports) in runs.iter().enumerate() {
+                let (start_ceiling, start_position) = (ceiling, position);
+                for &(ceiling_delta, position_delta, by_hello) in reports {
                     // Any durable value of this run, in any order.
-                    let seen = figures(1, run as u64, low_ceiling + more, low_position + further);
+                    let seen = figures(1, run as u64, start_ceiling + ceiling_delta, start_position + position_delta);
                     (ceiling, position) = (ceiling.max(seen.ceiling.0), position.max(seen.position));
-                    said.push(seen);
-                    if by_hello || said.len() == 1 {
+                    sent.push(seen);
+                    if by_hello || sent.len() == 1 {
                         prop_assert!(is_good(&memory.observe(&b(), &seen).standing));
                     } else {
                         memory.raise(&b(), &seen);
                     }
                 }
-                for late in &replay {
-                    memory.raise(&b(), late.get(&said));
+                for late in &late_gossip {
+                    memory.raise(&b(), late.get(&sent));
                 }
                 if run % 2 == 1 {
                     memory = reread(&memory);
                 }
             }
             let heard = memory.remembered(&b()).unwrap();
-            let gone_back = figures(1, u64::MAX, ceiling, heard.position - back);
-            prop_assert!(!is_good(&memory.observe(&b(), &gone_back).standing));
+            let rolled_back = figures(1, u64::MAX, ceiling, heard.position - rolled_back_by);
+            prop_assert!(!is_good(&memory.observe(&b(), &rolled_back).standing));
         }
     }
 }

@@ -96,7 +96,7 @@ mod tests {
 
     /// Regression: a full list dropped its first observer, which was running, and kept hundreds that were dead.
     #[test]
-    fn a_full_list_loses_absent_observers_alone() {
+    fn a_full_list_drops_only_absent_observers() {
         let full = fleet(MEMBERS_MAX);
         // No member is absent, so the new observer is not admitted.
         assert_eq!(full.with_changes(&[join(5_000)], &[]), full);

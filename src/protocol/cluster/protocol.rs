@@ -65,8 +65,8 @@ impl SeenVersion {
 pub struct VersionSurvey(BTreeMap<NodeId, SeenVersion>);
 
 impl VersionSurvey {
-    pub fn add(&mut self, node: NodeId, spoken: SeenVersion) {
-        self.0.entry(node).and_modify(|known| *known = spoken.max(*known)).or_insert(spoken);
+    pub fn add(&mut self, node: NodeId, seen: SeenVersion) {
+        self.0.entry(node).and_modify(|known| *known = seen.max(*known)).or_insert(seen);
     }
 
     pub fn has(&self, node: &NodeId) -> bool {
@@ -76,8 +76,8 @@ impl VersionSurvey {
     /// Why this member keeps the cluster below `level`, if it does.
     pub fn obstacle(&self, node: &NodeId, level: ProtocolLevel) -> Option<String> {
         match self.0.get(node) {
-            Some(spoken) if spoken.knows(level) => None,
-            Some(spoken) => Some(format!("{node} speaks version {}", spoken.version())),
+            Some(seen) if seen.knows(level) => None,
+            Some(seen) => Some(format!("{node} speaks version {}", seen.version())),
             None => Some(format!("{node} has not been seen since the upgrade")),
         }
     }
@@ -90,10 +90,10 @@ mod tests {
     #[test]
     fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_reported() {
         let c = NodeId::parse("c").unwrap();
-        let obstacle = |told: &[SeenVersion]| {
+        let obstacle = |reports: &[SeenVersion]| {
             let mut survey = VersionSurvey::default();
-            for spoken in told {
-                survey.add(c.clone(), *spoken);
+            for seen in reports {
+                survey.add(c.clone(), *seen);
             }
             survey.obstacle(&c, ProtocolLevel(4))
         };

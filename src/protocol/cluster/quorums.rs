@@ -46,18 +46,18 @@ impl Quorums {
 
     /// A message for people on how far the replicas for which `has` holds are from a quorum: "1 of 3 voters, 2 needed".
     pub fn tell(&self, has: impl Fn(usize) -> bool) -> String {
-        self.tell_of("voters", has)
+        self.describe("voters", has)
     }
 
     /// Like [`Quorums::tell`], for the replicas of this shard: "1 of 3 replicas of acme/pay, 2 needed".
     pub fn tell_on(&self, shard: &ShardId, has: impl Fn(usize) -> bool) -> String {
-        if shard.is_system() { self.tell(has) } else { self.tell_of(&format!("replicas of {shard}"), has) }
+        if shard.is_system() { self.tell(has) } else { self.describe(&format!("replicas of {shard}"), has) }
     }
 
-    fn tell_of(&self, what: &str, has: impl Fn(usize) -> bool) -> String {
+    fn describe(&self, what: &str, has: impl Fn(usize) -> bool) -> String {
         let each = self.0.iter().map(|replicas| {
-            let there = replicas.iter().filter(|replica| has(**replica)).count();
-            format!("{there} of {} {what}, {} needed", replicas.len(), majority(replicas.len()))
+            let present = replicas.iter().filter(|replica| has(**replica)).count();
+            format!("{present} of {} {what}, {} needed", replicas.len(), majority(replicas.len()))
         });
         each.collect::<Vec<_>>().join(", and ")
     }

@@ -8,6 +8,7 @@
 //! ```
 //!
 //! A voter that is not wanted is *surplus*. A set that is scaled to zero replicas is *parked*: its voters stay as they are.
+//! A *slot* is a member's number in the cluster, and has nothing to do with a pod's ordinal. `Member::replica` returns it as a `usize`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ pub fn ordinal(set: &str, pod: &str) -> Option<usize> {
 pub struct WantedVoters<'a> {
     /// The name of the `StatefulSet`.
     pub set: &'a str,
-    /// How many pods it should have. This is Kubernetes' word, not the replicas of a shard.
+    /// How many pods it should have: its `spec.replicas`.
     pub replicas: usize,
     pub membership: &'a Membership,
     /// The slots of the connected members, this node included.
@@ -37,29 +38,34 @@ impl WantedVoters<'_> {
     /// The change that `me` should request, and how many nodes have precedence in requesting it.
     pub fn next_change(&self, me: &Member) -> Option<(VoterChange, usize)> {
         // A node without a vote asks only for its own, and waits for no other node.
-        if !self.membership.is_voter(me.replica()) {
+        if !self.is_voter(me) {
             let add = VoterChange::Add(me.node.clone());
             return (self.wants(&me.node) && self.can_finish(&add)).then_some((add, 0));
         }
-        // Any voter may request a removal. Wanted voters come first, then lower slots (member numbers), so that they do not all ask at
-        // once.
-        let precedence = |voter: &Member| (!self.wants(&voter.node), voter.slot);
-        let before =
-            self.membership.voters().filter(|voter| self.is_connected(voter) && precedence(voter) < precedence(me));
-        Some((self.next_removal()?, before.count()))
+        // Any voter may request a removal. So that they do not all ask at once, wanted voters go first, and then lower slots.
+        let removal = self.next_removal()?;
+        let rank = |voter: &Member| (!self.wants(&voter.node), voter.slot);
+        let preceding = self.membership.voters().filter(|voter| self.is_connected(voter) && rank(voter) < rank(me));
+        Some((removal, preceding.count()))
     }
 
-    /// Whether the voter `me` has to keep voting though it was told to stop. A surplus voter stays until it is removed. A wanted one is
-    /// stopped too if a rollout comes with the scale-down. It stays while there is a surplus voter, and a change is under way or due.
+    /// Whether `me` has to keep voting although its pod was told to stop.
     pub fn must_stay(&self, me: &Member) -> bool {
-        self.membership.is_voter(me.replica())
-            && self.surplus().next().is_some()
-            && (!self.wants(&me.node) || self.membership.is_joint() || self.next_removal().is_some())
+        let has_surplus = self.surplus().next().is_some();
+        if !self.is_voter(me) || !has_surplus {
+            return false;
+        }
+        // A surplus voter stays until it is removed.
+        if !self.wants(&me.node) {
+            return true;
+        }
+        // A rollout may also stop a wanted voter during a scale-down. That voter stays while a change is under way or due.
+        self.membership.is_joint() || self.next_removal().is_some()
     }
 
     /// Describes how the voters differ from the pods, and what the operator can do if the nodes cannot fix that themselves.
     pub fn mismatch(&self) -> Option<String> {
-        let Self { set, replicas, membership, connected } = self;
+        let Self { set, replicas, .. } = self;
         let (missing, surplus) = (self.missing().join(", "), names(self.surplus().map(|voter| &voter.node)));
         if missing.is_empty() && surplus.is_empty() {
             return None;
@@ -67,8 +73,9 @@ impl WantedVoters<'_> {
         let mut parts = vec![format!("the voters are not the {replicas} pods of StatefulSet {set}")];
         parts.extend((!missing.is_empty()).then(|| format!("no vote yet: {missing}")));
         parts.extend((!surplus.is_empty()).then(|| format!("still voting: {surplus}")));
-        let highest = self.surplus().filter_map(|voter| ordinal(set, voter.node.as_str())).max();
-        if let Some(highest) = highest.filter(|_| membership.cannot_decide(|slot| connected.contains(&slot)).is_some())
+        let highest_ordinal = self.surplus().filter_map(|voter| ordinal(set, voter.node.as_str())).max();
+        if let Some(highest) = highest_ordinal
+            && !self.has_quorum_in(self.membership)
         {
             parts.push(format!("too few voters are left to change that: scale to {} replicas first", highest + 1));
         }
@@ -77,20 +84,26 @@ impl WantedVoters<'_> {
 
     /// The removal that is due: an absent voter first, then the highest ordinal. `None` if there is none, or it could not finish.
     fn next_removal(&self) -> Option<VoterChange> {
-        let number = |voter: &Member| ordinal(self.set, voter.node.as_str());
-        // A node from outside the set is not about to stop, so it keeps its copy until all pods have theirs.
-        let is_due =
-            |voter: &&Member| !self.is_connected(voter) || number(voter).is_some() || self.missing().is_empty();
-        let first =
-            self.surplus().filter(is_due).min_by_key(|voter| (self.is_connected(voter), Reverse(number(voter))))?;
-        Some(VoterChange::Remove(first.node.clone())).filter(|removal| self.can_finish(removal))
+        let ordinal_of = |voter: &Member| ordinal(self.set, voter.node.as_str());
+        // A running node from outside the set is not about to stop, so it keeps its vote until all wanted pods have theirs.
+        let is_running_outsider = |voter: &Member| self.is_connected(voter) && ordinal_of(voter).is_none();
+        let removable = self.surplus().filter(|voter| !is_running_outsider(voter) || self.missing().is_empty());
+        let first = removable.min_by_key(|voter| (self.is_connected(voter), Reverse(ordinal_of(voter))))?;
+        let removal = VoterChange::Remove(first.node.clone());
+        self.can_finish(&removal).then_some(removal)
     }
 
     /// Whether the change is possible, and enough voters are connected to finish it.
     fn can_finish(&self, change: &VoterChange) -> bool {
         // During a change the configuration is *joint*: each decision needs a majority of both the old and the new voters.
-        let joint = self.membership.begin(change).ok().flatten();
-        joint.is_some_and(|joint| joint.cannot_decide(|slot| self.connected.contains(&slot)).is_none())
+        let Ok(Some(joint)) = self.membership.begin(change) else { return false };
+        self.has_quorum_in(&joint)
+    }
+
+    /// Whether the connected members are enough to decide in this configuration.
+    fn has_quorum_in(&self, membership: &Membership) -> bool {
+        let shortfall = membership.cannot_decide(|slot| self.connected.contains(&slot));
+        shortfall.is_none()
     }
 
     /// The voters that are not wanted.
@@ -109,6 +122,10 @@ impl WantedVoters<'_> {
         ordinal(self.set, node.as_str()).is_some_and(|number| number < self.replicas)
     }
 
+    fn is_voter(&self, member: &Member) -> bool {
+        self.membership.is_voter(member.replica())
+    }
+
     fn is_connected(&self, member: &Member) -> bool {
         self.connected.contains(&member.replica())
     }
@@ -118,55 +135,74 @@ impl WantedVoters<'_> {
 mod tests {
     use super::*;
 
-    /// By slot. The last is a Deployment's pod.
+    type Slots = BTreeSet<usize>;
+
+    /// The largest size of the set in these tests.
+    const PODS_MAX: usize = 5;
+    /// By slot, which here equals the ordinal. The last is a Deployment's pod, which is outside the set and never told to stop.
     const NODES: [&str; 6] = ["app-0", "app-1", "app-2", "app-3", "app-4", "app-5d9c-x2"];
 
     /// Every non-empty set of slots.
-    fn subsets() -> impl Iterator<Item = BTreeSet<usize>> {
+    fn subsets() -> impl Iterator<Item = Slots> {
         (1..1 << NODES.len()).map(|bits: usize| (0..NODES.len()).filter(|slot| bits >> slot & 1 == 1).collect())
     }
 
-    fn with_voters(voters: &BTreeSet<usize>) -> Membership {
+    fn with_voters(voters: &Slots) -> Membership {
         let mut all = Membership::epoch_one(NODES.map(|name| NodeId::parse(name).unwrap()).to_vec()).unwrap();
         all.now.voters.clone_from(voters);
         all
     }
 
-    /// The voters that every order of changes ends with, if each surplus pod stops as early as it may.
-    fn ends(voters: &BTreeSet<usize>, running: &BTreeSet<usize>, replicas: usize) -> BTreeSet<BTreeSet<usize>> {
-        let membership = &with_voters(voters);
-        let member = |slot: &usize| membership.member(*slot).unwrap();
-        let before = WantedVoters { set: "app", replicas, membership, connected: running };
-        // The pods from `replicas` up to app-4 are told to stop. Slot 5 is outside the set, and keeps running.
-        let stays = |slot: &usize| !(replicas..5).contains(slot) || before.must_stay(member(slot));
-        let connected = &running.iter().copied().filter(stays).collect();
-        let wanted = WantedVoters { connected, ..before };
-        let is_connected = |slot| connected.contains(&slot);
-        let goal = (0..replicas).collect();
-        assert_eq!(wanted.mismatch().is_none(), *voters == goal);
-        // Follow each change that some node would request first. It must be able to finish, and bring the voters closer to the goal.
-        let mut found = BTreeSet::new();
-        let changes = connected.iter().filter_map(|slot| wanted.next_change(member(slot)));
-        for (change, _) in changes.filter(|(_, precedence)| *precedence == 0) {
+    /// Which of the `running` members are left once each surplus pod that need not stay has stopped.
+    fn still_running(membership: &Membership, running: &Slots, pods: usize) -> Slots {
+        let wanted = WantedVoters { set: "app", replicas: pods, membership, connected: running };
+        let is_told_to_stop = |slot: usize| (pods..PODS_MAX).contains(&slot);
+        let stays = |slot: &usize| !is_told_to_stop(*slot) || wanted.must_stay(membership.member(*slot).unwrap());
+        running.iter().copied().filter(stays).collect()
+    }
+
+    /// The voters after each change that some node would request first. Checks that each can finish, and gets closer to the wanted voters.
+    fn checked_next_voters(membership: &Membership, connected: &Slots, pods: usize) -> Vec<Slots> {
+        let wanted = WantedVoters { set: "app", replicas: pods, membership, connected };
+        let goal: Slots = (0..pods).collect();
+        let distance = |voters: &Slots| voters.symmetric_difference(&goal).count();
+        assert_eq!(wanted.mismatch().is_none(), *membership.old_voters() == goal);
+        let requests = connected.iter().filter_map(|slot| wanted.next_change(membership.member(*slot).unwrap()));
+        let mut next_voters = Vec::new();
+        for (change, _) in requests.filter(|(_, preceding_nodes)| *preceding_nodes == 0) {
             let joint = membership.begin(&change).unwrap().unwrap();
-            assert_eq!(joint.cannot_decide(is_connected), None);
-            let next = joint.new_voters();
-            assert!((next ^ &goal).len() < (voters ^ &goal).len(), "{change} leads away");
-            found.extend(ends(next, connected, replicas));
+            assert!(wanted.has_quorum_in(&joint), "{change} must be able to finish");
+            assert!(
+                distance(joint.new_voters()) < distance(joint.old_voters()),
+                "{change} must get closer to the goal"
+            );
+            next_voters.push(joint.new_voters().clone());
         }
-        if found.is_empty() { BTreeSet::from([voters.clone()]) } else { found }
+        next_voters
+    }
+
+    /// All sets of voters that some order of changes ends with, if each surplus pod stops as early as it may.
+    fn final_voters(voters: &Slots, running: &Slots, pods: usize) -> BTreeSet<Slots> {
+        let membership = with_voters(voters);
+        let running = still_running(&membership, running, pods);
+        let next_voters = checked_next_voters(&membership, &running, pods);
+        if next_voters.is_empty() {
+            return BTreeSet::from([voters.clone()]);
+        }
+        next_voters.iter().flat_map(|next| final_voters(next, &running, pods)).collect()
     }
 
     #[test]
-    fn from_any_voters_with_a_quorum_the_pods_come_to_vote_and_no_step_loses_the_quorum() {
+    fn the_voters_come_to_match_the_pods_and_no_step_loses_the_quorum() {
         for (voters, running) in subsets().flat_map(|voters| subsets().map(move |running| (voters.clone(), running))) {
-            for replicas in 1..=5 {
-                let (goal, ends) = ((0..replicas).collect::<BTreeSet<_>>(), ends(&voters, &running, replicas));
-                // Without a running majority nothing changes. With one, and with all wanted pods running, exactly those end up voting.
-                if 2 * (&voters & &running).len() <= voters.len() {
-                    assert_eq!(ends, BTreeSet::from([voters.clone()]));
+            for pods in 1..=PODS_MAX {
+                let goal: Slots = (0..pods).collect();
+                let results = final_voters(&voters, &running, pods);
+                let has_majority = 2 * voters.intersection(&running).count() > voters.len();
+                if !has_majority {
+                    assert_eq!(results, BTreeSet::from([voters.clone()]), "nothing may change without a majority");
                 } else if goal.is_subset(&running) {
-                    assert_eq!(ends, BTreeSet::from([goal]), "{voters:?} vote, {running:?} run");
+                    assert_eq!(results, BTreeSet::from([goal]), "{voters:?} vote, {running:?} run");
                 }
             }
         }
@@ -182,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_only_restarts_stays_for_a_scale_down_that_can_go_on() {
+    fn a_restarting_pod_stays_only_for_a_scale_down_that_can_finish() {
         let three = with_voters(&(0..3).collect());
         let joint = three.begin(&VoterChange::Remove(NodeId::parse("app-2").unwrap())).unwrap().unwrap();
         // Whether app-0, a wanted pod, has to stay if the set should have `replicas` pods, and the first `running` pods are connected.

@@ -12,8 +12,12 @@
 //! A delayed clock reading looks like a clock that is behind. So a running node never computes an offset from readings. It
 //! only chooses among the offsets that voters already have, which are all zero if no clock was ever set.
 //!
-//! `Timekeeper::look` is the entry point. A starting node first adopts an offset, and is *agreed* from then on. An agreed node keeps near
-//! the *middle*, the median of the voters' times, and follows the fastest clock that is within `max_skew` (the tolerated difference) of it.
+//! `Timekeeper::update` is the entry point. It keeps this node's time close to that of the others:
+//!
+//! 1. A starting node adopts a clock offset. From then on it is *agreed*, and its readings count for the others.
+//! 2. An agreed node finds the *median* of the voters' times, and changes its offset if another brings it nearer to that.
+//! 3. It follows the *fastest* clock that is within `max_skew`, the tolerated difference, of the median.
+//! 4. If that clock falls back, the node *slews*: its time runs a little slower until it has met that clock again.
 
 use std::time::Duration;
 
@@ -23,7 +27,7 @@ use crate::clock::{ClockOffset, Now, nanos};
 
 /// How much nearer to the other nodes a new offset must bring this node, in nanoseconds. A smaller gain may be just network delay.
 const GAIN_NANOS_MIN: u64 = 250_000_000;
-/// A node that is slightly ahead of where it should be runs slower by one part in this many.
+/// While a node slews, its time runs slower by one part in this many.
 const SLOWER_BY_ONE_IN: i64 = 32;
 
 /// A clock reading: what a node reports about its time.
@@ -31,8 +35,10 @@ const SLOWER_BY_ONE_IN: i64 = 32;
 pub struct Reading {
     /// Its date plus its clock offset, in nanoseconds.
     pub time: i64,
-    /// How many nanoseconds the node runs past `time`, because it follows or followed a faster clock. This decays on every node that
-    /// extrapolates it. Otherwise nodes would keep each other ahead for ever.
+    /// How far the node's actual time is ahead of `time`, because it follows or followed a faster clock. It shrinks at the rate of slewing,
+    /// also in a reading that has been sent. Otherwise two nodes that once followed a clock 9 s ahead would then follow each other's old
+    /// readings, and stay 9 s ahead for ever.
+    #[serde(rename = "past")]
     pub past: i64,
     #[serde(rename = "lead")]
     pub clock_offset: ClockOffset,
@@ -62,15 +68,15 @@ pub struct TimeEvidence {
     pub is_voter: bool,
     /// How many voters are a majority.
     pub majority: usize,
-    /// How far the ballots on the voters' disks have advanced, in nanoseconds. That may be ahead of the clocks: see `horizon.rs`.
+    /// How far the ballots on the voters' disks have advanced, in nanoseconds. It is ahead of the clocks if they once were ahead.
     pub horizon: i64,
     /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date.
     pub has_older: bool,
 }
 
 impl TimeEvidence {
-    /// The readings of the *running* nodes: those that are agreed. A voter ignores observers, which may have been paused unnoticed.
-    fn running(&self) -> impl Iterator<Item = &Reading> {
+    /// The readings of the other agreed nodes. A voter ignores observers, which may have been paused unnoticed.
+    fn agreed(&self) -> impl Iterator<Item = &Reading> {
         self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_agreed)
     }
 }
@@ -101,8 +107,13 @@ impl Timekeeper {
     pub fn reading(&self, date: Now) -> Reading {
         let time = self.clock_offset.time_at(date.wall);
         let passed = self.passed(date);
-        let past = self.last.wall.saturating_add(passed - passed / SLOWER_BY_ONE_IN).saturating_sub(time).max(0);
-        Reading { time, past, clock_offset: self.clock_offset, is_agreed: self.is_agreed }
+        let slewed_time = self.last.wall.saturating_add(passed - passed / SLOWER_BY_ONE_IN);
+        Reading {
+            time,
+            past: slewed_time.saturating_sub(time).max(0),
+            clock_offset: self.clock_offset,
+            is_agreed: self.is_agreed,
+        }
     }
 
     /// Nanoseconds since the last update.
@@ -118,28 +129,23 @@ impl Timekeeper {
         }
     }
 
-    /// Updates this node's view from what it has `seen` of the others, and returns the cluster's time.
-    pub fn look(&mut self, date: Now, seen: &TimeEvidence) -> Now {
+    /// Updates this node's view from what it knows of the others, and returns the cluster's time.
+    pub fn look(&mut self, date: Now, evidence: &TimeEvidence) -> Now {
         let passed = self.passed(date);
-        // By default the time runs on with the monotonic clock. Beside an older node it is the date. A starting node adopts an offset.
-        let mut time = self.last.wall.saturating_add(passed);
-        if seen.has_older {
-            (self.clock_offset, self.is_agreed, time) = (ClockOffset::NONE, false, date.wall);
-        } else if !self.is_agreed {
-            if let Some(clock_offset) =
-                self.offset_of_running(date.wall, seen).or_else(|| self.offset_of_starting(date, seen))
-            {
-                (self.clock_offset, self.is_agreed) = (clock_offset, true);
-            }
-            time = self.clock_offset.time_at(date.wall);
-        }
-        // There is a middle once this node is agreed, and has the readings of a majority of agreed voters.
-        if let Some(middle) = self.middle(date, seen) {
-            self.choose_offset(date.wall, middle, time, seen);
-            let fastest = self.fastest(date.wall, middle, seen);
-            // Jump forward to the fastest clock, but fall back to it only by running slower, unless it is far away.
-            let faded = (time - passed / SLOWER_BY_ONE_IN).min(middle.saturating_add(self.max_skew));
-            time = if self.is_near(time, fastest) { fastest.max(faded) } else { fastest };
+        let mut time = if evidence.has_older {
+            (self.clock_offset, self.is_agreed) = (ClockOffset::NONE, false);
+            date.wall
+        } else if self.is_agreed {
+            self.last.wall.saturating_add(passed)
+        } else {
+            self.try_to_agree(date, evidence);
+            self.clock_offset.time_at(date.wall)
+        };
+        if let Some(median) = self.median(date, evidence) {
+            self.move_offset_towards(median, date.wall, evidence);
+            self.jump_to_horizon_if_far_behind(time, median, date.wall, evidence);
+            let fastest = self.fastest(date.wall, median, evidence);
+            time = self.follow(fastest, time, median, passed);
         }
         self.last = Now { wall: time, ..date };
         self.last
@@ -147,81 +153,109 @@ impl Timekeeper {
 
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
-    pub fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
-        // `admitting` are the voters whose time is at most `max_skew` behind this node's, so that they would admit its ballots.
+    pub fn is_too_far_ahead(&self, date: Now, evidence: &TimeEvidence) -> bool {
+        if self.is_agreed || evidence.has_older {
+            return false;
+        }
+        // A voter admits this node's ballots if its time is at most `max_skew` behind.
         let earliest = self.clock_offset.time_at(date.wall).saturating_sub(self.max_skew);
-        let (all, admitting) =
-            (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
-        !self.is_agreed && !seen.has_older && all >= seen.majority && admitting.count() < seen.majority
+        let reachable = self.voters(date, evidence).count();
+        let admitting = self.voters(date, evidence).filter(|voter| voter.time >= earliest).count();
+        reachable >= evidence.majority && admitting < evidence.majority
     }
 
-    /// A starting node takes the time of the running nodes, whatever its own clock shows.
-    fn offset_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<ClockOffset> {
-        let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
-        // Prefer an offset that some node already has. Compute a new one only if none brings this node near the median `time`.
-        let known = nearest(
-            seen.running().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]),
-            date,
-            time,
-        );
-        let known = known.filter(|clock_offset| self.is_near(clock_offset.time_at(date), time));
-        Some(known.unwrap_or_else(|| ClockOffset::nearest(time.saturating_sub(date))))
+    /// Adopts a clock offset, if enough is known of the other nodes.
+    fn try_to_agree(&mut self, date: Now, evidence: &TimeEvidence) {
+        let offset =
+            self.offset_from_agreed_nodes(date.wall, evidence).or_else(|| self.offset_at_cold_start(date, evidence));
+        if let Some(offset) = offset {
+            (self.clock_offset, self.is_agreed) = (offset, true);
+        }
     }
 
-    /// If no node runs yet, a majority must agree on the date. Takes their median offset, or the lower of two, which expires no lock early.
-    fn offset_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<ClockOffset> {
-        let agreeing =
-            || self.voters(date, seen).filter(|one| self.is_near(one.clock_offset.date_at(one.time), date.wall));
-        let count = agreeing().count();
-        nth_lowest(agreeing().map(|one| one.clock_offset), count.div_ceil(2)).filter(|_| count >= seen.majority)
+    /// The offset that gives this node the median time of the agreed nodes, whatever its own clock shows. `None` if there are none.
+    fn offset_from_agreed_nodes(&self, date: i64, evidence: &TimeEvidence) -> Option<ClockOffset> {
+        let their_time = nth_lowest(evidence.agreed().map(|other| other.time), evidence.agreed().count() / 2 + 1)?;
+        // Prefer an offset that some node already has. Compute a new one only if none of those is near enough.
+        let existing = evidence.agreed().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]);
+        match nearest(existing, date, their_time) {
+            Some(offset) if self.is_near(offset.time_at(date), their_time) => Some(offset),
+            _ => Some(ClockOffset::nearest(their_time.saturating_sub(date))),
+        }
+    }
+
+    /// If no node is agreed yet, a majority of the voters must have about this node's date. Returns the median of their offsets. Of two
+    /// middle ones it is the lower: a time that is behind lets locks expire late, which is safer than early.
+    fn offset_at_cold_start(&self, date: Now, evidence: &TimeEvidence) -> Option<ClockOffset> {
+        let has_same_date = |voter: &Reading| self.is_near(voter.clock_offset.date_at(voter.time), date.wall);
+        let offsets = || self.voters(date, evidence).filter(has_same_date).map(|voter| voter.clock_offset);
+        let count = offsets().count();
+        if count < evidence.majority { None } else { nth_lowest(offsets(), count.div_ceil(2)) }
     }
 
     /// The readings of all reachable voters, this node's included if it votes.
-    fn voters<'a>(&self, date: Now, seen: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
-        seen.voters.iter().copied().chain(seen.is_voter.then(|| self.reading(date)))
+    fn voters<'a>(&self, date: Now, evidence: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
+        evidence.voters.iter().copied().chain(evidence.is_voter.then(|| self.reading(date)))
     }
 
-    /// The earliest time that some majority of voters has not passed. Of two voters it is the later time, since a paused machine is behind.
-    fn middle(&self, date: Now, seen: &TimeEvidence) -> Option<i64> {
-        let times = self.voters(date, seen).filter(|one| one.is_agreed).map(|one| one.time);
-        nth_lowest(times, seen.majority).filter(|_| self.is_agreed)
+    /// The `majority`-th lowest time of the agreed voters. If only two of three are reachable, that is the later one, since a machine that
+    /// was paused is behind. `None` until this node and a majority are agreed.
+    fn median(&self, date: Now, evidence: &TimeEvidence) -> Option<i64> {
+        let times = self.voters(date, evidence).filter(|voter| voter.is_agreed).map(|voter| voter.time);
+        nth_lowest(times, evidence.majority).filter(|_| self.is_agreed)
     }
 
-    /// Takes the offset that brings this node nearest to the `middle`, unless the voters' disks are far ahead of that.
-    fn choose_offset(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
-        // `earliest` is the lowest time that is still within `max_skew` of the ballots on the voters' disks. `off` is the distance from the
-        // middle that an offset would leave. The candidates are the offsets of agreed voters, and zero.
-        let earliest = seen.horizon.saturating_sub(self.max_skew);
-        let off = |clock_offset: ClockOffset| clock_offset.time_at(date).abs_diff(middle);
-        let clock_offsets = seen
-            .voters
-            .iter()
-            .filter(|other| other.is_agreed)
-            .map(|other| other.clock_offset)
-            .chain([ClockOffset::NONE]);
-        let clock_offsets = clock_offsets.filter(|clock_offset| {
-            clock_offset.time_at(date) >= earliest && self.is_near(clock_offset.time_at(date), middle)
-        });
-        if let Some(clock_offset) = nearest(clock_offsets, date, middle)
-            .filter(|clock_offset| off(*clock_offset) + GAIN_NANOS_MIN < off(self.clock_offset))
+    /// The lowest time that is still within `max_skew` of the ballots on the voters' disks.
+    fn earliest_usable_time(&self, evidence: &TimeEvidence) -> i64 {
+        evidence.horizon.saturating_sub(self.max_skew)
+    }
+
+    /// Switches to an agreed voter's offset, or to zero, if that brings this node clearly nearer to the median.
+    fn move_offset_towards(&mut self, median: i64, date: i64, evidence: &TimeEvidence) {
+        let is_usable = |offset: &ClockOffset| {
+            let time = offset.time_at(date);
+            time >= self.earliest_usable_time(evidence) && self.is_near(time, median)
+        };
+        let of_voters = evidence.voters.iter().filter(|voter| voter.is_agreed).map(|voter| voter.clock_offset);
+        let candidates = of_voters.chain([ClockOffset::NONE]).filter(is_usable);
+        let distance = |offset: ClockOffset| offset.time_at(date).abs_diff(median);
+        if let Some(best) = nearest(candidates, date, median)
+            && distance(best) + GAIN_NANOS_MIN < distance(self.clock_offset)
         {
-            self.clock_offset = clock_offset;
-        }
-        // If `time`, this node's clock and the fastest clock are all below `earliest`, jump ahead to the horizon.
-        if time.max(self.clock_offset.time_at(date)).max(self.fastest(date, middle, seen)) < earliest {
-            self.clock_offset = ClockOffset::nearest(seen.horizon.saturating_sub(date));
+            self.clock_offset = best;
         }
     }
 
-    /// The time of the node that is furthest ahead, among those whose ballots a majority admits. Values expire by that time, so
-    /// their time to live has to be counted from it.
-    fn fastest(&self, date: i64, middle: i64, seen: &TimeEvidence) -> i64 {
+    /// Sets the offset so that the time continues from the ballots on the voters' disks, if those are far ahead of both this node's `time`
+    /// so far and the fastest clock.
+    fn jump_to_horizon_if_far_behind(&mut self, time: i64, median: i64, date: i64, evidence: &TimeEvidence) {
+        if time.max(self.fastest(date, median, evidence)) < self.earliest_usable_time(evidence) {
+            self.clock_offset = ClockOffset::nearest(evidence.horizon.saturating_sub(date));
+        }
+    }
+
+    /// The latest time of this node and of the agreed nodes near the median, whose ballots a majority admits. Values expire by that time,
+    /// so their time to live has to be counted from it.
+    fn fastest(&self, date: i64, median: i64, evidence: &TimeEvidence) -> i64 {
         let own = self.clock_offset.time_at(date);
-        let others = seen.voters.iter().chain(&seen.observers).filter(|other| other.is_agreed);
-        let taken = others.filter(|other| self.is_near(own, middle) && self.is_near(other.time, middle));
-        taken
-            .map(|other| other.time.saturating_add(other.past).min(middle.saturating_add(self.max_skew)))
-            .fold(own, i64::max)
+        // A node that is itself far from the median follows no other clock. It keeps its own until its date or its offset is corrected.
+        if !self.is_near(own, median) {
+            return own;
+        }
+        let latest_admitted = median.saturating_add(self.max_skew);
+        let others = evidence.voters.iter().chain(&evidence.observers);
+        let admitted = others.filter(|other| other.is_agreed && self.is_near(other.time, median));
+        admitted.map(|other| other.time.saturating_add(other.past).min(latest_admitted)).fold(own, i64::max)
+    }
+
+    /// Moves `time` towards the `fastest` clock, `passed` nanoseconds after the last update. It jumps forward, and also back by more than
+    /// `max_skew`. A smaller lead is removed by slewing.
+    fn follow(&self, fastest: i64, time: i64, median: i64, passed: i64) -> i64 {
+        if !self.is_near(time, fastest) {
+            return fastest;
+        }
+        let slewed = (time - passed / SLOWER_BY_ONE_IN).min(median.saturating_add(self.max_skew));
+        fastest.max(slewed)
     }
 
     /// Whether two times are within `max_skew` of each other.

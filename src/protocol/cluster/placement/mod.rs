@@ -1,0 +1,235 @@
+//! Which voters replicate which shard. Pure: no tokio, no I/O, no clocks, no randomness.
+//!
+//! By default all voters replicate every shard. With a replication factor R, a shard goes to the R voters that score highest in a
+//! rendezvous hash of node and shard. An operator can *pin* a shard to voters, which then come first. Voters are given by their *slots*,
+//! their numbers in the member list.
+//!
+//! Replicas vote on their shard's keys and hold all its rows, and a majority of *them* decides. For a shard that it does
+//! not replicate, a voter acts like an observer: it proposes, and holds a copy only if its application uses one. The shard
+//! of the cluster's own registers is replicated by every voter.
+//!
+//! While the voters change, the configuration is *joint*: it holds the old and the new placement. A shard *moves* if those give it
+//! different replicas. The change may end once the *scan* is complete, in which the new voters compare their rows with the old ones.
+//! If only pins change, it is known which shards move. Otherwise any shard may, so the checks here must hold for every possible shard.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::membership::{Membership, Quorums, names};
+use super::quorums::score;
+pub use super::quorums::{PINS_MAX, Placement};
+use crate::types::{NodeId, ShardId};
+
+impl Membership {
+    /// The replicas of `shard` by this placement: those it is pinned to, then the best by rendezvous hash (see `score`).
+    fn replicas_in(&self, placement: &Placement, shard: &ShardId) -> BTreeSet<usize> {
+        if placement.is_everywhere() || shard.is_system() {
+            return placement.voters.clone();
+        }
+        let pinned = placement.pins.get(shard);
+        let rank = |slot: &usize| {
+            let is_pinned = pinned.is_some_and(|pinned| pinned.contains(slot));
+            let hash = self.member(*slot).map_or(0, |member| score(&member.node, shard, ""));
+            (is_pinned, hash, *slot)
+        };
+        let mut voters: Vec<usize> = placement.voters.iter().copied().collect();
+        voters.sort_by_cached_key(|slot| std::cmp::Reverse(rank(slot)));
+        let replicas_per_shard = placement.copies();
+        voters.into_iter().take(replicas_per_shard).collect()
+    }
+
+    /// The replicas of `shard` before the change that is under way. Without a change, these are its current replicas.
+    #[must_use]
+    pub fn old_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
+        self.replicas_in(self.placement(), shard)
+    }
+
+    /// The replicas of `shard` from now on, or once the change that is under way is done.
+    #[must_use]
+    pub fn new_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
+        self.replicas_in(self.next_placement(), shard)
+    }
+
+    /// The names of the shard's replicas, sorted. While a change is under way, these are both the old and the new replicas.
+    #[must_use]
+    pub fn replica_names(&self, shard: &ShardId) -> Vec<NodeId> {
+        let mut replicas = self.old_replicas(shard);
+        replicas.extend(self.new_replicas(shard));
+        self.names_of(&replicas)
+    }
+
+    /// The sets of replicas of `shard` that make a quorum: a majority, or during a change a majority of both the old and the new ones.
+    #[must_use]
+    pub fn quorums_on(&self, shard: &ShardId) -> Quorums {
+        self.deciding(|placement| self.replicas_in(placement, shard))
+    }
+
+    /// True for a member that has, or will have, a vote on the keys of `shard`.
+    #[must_use]
+    pub fn is_replica(&self, shard: &ShardId, slot: usize) -> bool {
+        self.is_voter(slot)
+            && ((self.is_everywhere() && !self.is_joint())
+                || self.old_replicas(shard).contains(&slot)
+                || self.new_replicas(shard).contains(&slot))
+    }
+
+    /// Whether every voter replicates every shard, both before and after a change that is under way.
+    #[must_use]
+    pub fn is_everywhere(&self) -> bool {
+        self.placement().is_everywhere() && self.next_placement().is_everywhere()
+    }
+
+    /// Whether a change is under way that gives this shard other replicas.
+    #[must_use]
+    pub fn moves(&self, shard: &ShardId) -> bool {
+        self.is_joint() && self.old_replicas(shard) != self.new_replicas(shard)
+    }
+
+    /// The shards that the current change moves. `None` unless only pins change, since otherwise the answer needs a list of all shards.
+    #[must_use]
+    pub fn moved_pins(&self) -> Option<Vec<&ShardId>> {
+        let (current, next) = (self.placement(), self.next_placement());
+        if current.voters != next.voters || current.replication_factor != next.replication_factor {
+            return None;
+        }
+        let pinned_shards: BTreeSet<&ShardId> = current.pins.keys().chain(next.pins.keys()).collect();
+        Some(pinned_shards.into_iter().filter(|shard| self.moves(shard)).collect())
+    }
+
+    /// Whether the scan is complete, so that the new voters know everything that was chosen before the change. For every shard that moves,
+    /// each of a majority of its new replicas must have compared rows with a majority of its old ones. `has_compared` takes the slots of a
+    /// new and an old voter.
+    #[must_use]
+    pub fn is_scanned(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+        if let Some(moved) = self.moved_pins() {
+            return moved.into_iter().all(|shard| self.is_shard_scanned(shard, &has_compared));
+        }
+        // Any shard may move. `is_enough` says whether the voters that have caught up include a majority of every shard's replicas.
+        let has_caught_up = |new_voter: usize| self.is_level(new_voter, &has_compared);
+        self.next_placement().is_enough(has_caught_up)
+    }
+
+    fn is_shard_scanned(&self, shard: &ShardId, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+        let old_majority = Quorums::majority_of(self.old_replicas(shard));
+        let new_majority = Quorums::majority_of(self.new_replicas(shard));
+        let has_caught_up = |new_voter: usize| old_majority.is_met(|old_voter| has_compared(new_voter, old_voter));
+        new_majority.is_met(has_caught_up)
+    }
+
+    /// Whether a new voter has caught up: the old voters that it has compared rows with include a majority of every shard's old replicas.
+    #[must_use]
+    pub fn is_level(&self, new_voter: usize, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+        self.placement().is_enough(|old_voter| has_compared(new_voter, old_voter))
+    }
+
+    /// Whether this new voter has to replicate the shard, and did not before.
+    #[must_use]
+    pub fn gains(&self, slot: usize, shard: &ShardId) -> bool {
+        self.new_replicas(shard).contains(&slot) && !self.old_replicas(shard).contains(&slot)
+    }
+
+    /// Whether this new voter may have to replicate some shard that it did not before.
+    #[must_use]
+    pub fn may_gain(&self, slot: usize) -> bool {
+        match self.moved_pins() {
+            Some(moved) => self.is_joint() && moved.into_iter().any(|shard| self.gains(slot, shard)),
+            // If every voter has every shard, only an added voter gains any. Otherwise any voter may.
+            None if self.is_everywhere() => self.will_vote(slot) && !self.old_voters().contains(&slot),
+            None => self.will_vote(slot),
+        }
+    }
+
+    /// A message for people, if the reachable voters lack a quorum for the configuration, or for any shard that the change may move.
+    /// `None` if the change can finish.
+    #[must_use]
+    pub fn cannot_decide(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
+        let quorums = self.quorums();
+        if !quorums.is_met(&is_reachable) {
+            // `tell` and `tell_on` describe the shortfall, as in "1 of 3 voters, 2 needed".
+            return Some(quorums.tell(is_reachable));
+        }
+        match self.moved_pins() {
+            Some(moved) => moved.into_iter().find_map(|shard| self.shortfall_on(shard, &is_reachable)),
+            None => shortfall_on_any_shard(self.placement(), &is_reachable)
+                .or_else(|| shortfall_on_any_shard(self.next_placement(), &is_reachable)),
+        }
+    }
+
+    fn shortfall_on(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
+        let quorums = self.quorums_on(shard);
+        (!quorums.is_met(&is_reachable)).then(|| quorums.tell_on(shard, &is_reachable))
+    }
+}
+
+/// A message for people, if so many voters are unreachable that some shard could lack a majority of its replicas.
+fn shortfall_on_any_shard(placement: &Placement, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
+    if placement.is_enough(&is_reachable) {
+        return None;
+    }
+    let reachable = placement.voters.iter().filter(|slot| is_reachable(**slot)).count();
+    let (voters, replicas, tolerated) = (placement.voters.len(), placement.copies(), placement.spare());
+    Some(format!(
+        "{reachable} of {voters} voters; with {replicas} replicas of each shard no more than {tolerated} may be away"
+    ))
+}
+
+/// The replicas of one shard, and their quorums.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Electors {
+    /// Which sets of them make a quorum.
+    pub quorums: Quorums,
+    /// All of them, by their slots.
+    pub replicas: BTreeSet<usize>,
+}
+
+impl From<Quorums> for Electors {
+    fn from(quorums: Quorums) -> Self {
+        Self { replicas: quorums.replicas(), quorums }
+    }
+}
+
+/// Looks up the `Electors` of any shard, as of one configuration. A proposer asks it whose votes a round needs.
+#[derive(Debug, Clone)]
+pub struct Electorate {
+    all_voters: Arc<Electors>,
+    /// `None` if every voter replicates every shard, so that `all_voters` is always the answer.
+    partial_replication: Option<Arc<Membership>>,
+}
+
+impl Electorate {
+    /// The electorate of this configuration.
+    #[must_use]
+    pub fn of(membership: &Membership) -> Self {
+        let partial_replication = (!membership.is_everywhere()).then(|| Arc::new(membership.clone()));
+        Self { all_voters: Arc::new(membership.quorums().into()), partial_replication }
+    }
+
+    /// The voters that decide on this shard.
+    #[must_use]
+    pub fn on(&self, shard: &ShardId) -> Arc<Electors> {
+        match &self.partial_replication {
+            None => self.all_voters.clone(),
+            Some(membership) => Arc::new(membership.quorums_on(shard).into()),
+        }
+    }
+
+    /// A message for people: how far the reachable replicas are from a quorum on this shard, and which replicas are unreachable.
+    pub fn tell(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> String {
+        let electors = self.on(shard);
+        let description = electors.quorums.tell_on(shard, &is_reachable);
+        let unreachable = electors.replicas.iter().copied().filter(|slot| !is_reachable(*slot)).collect();
+        let away =
+            self.partial_replication.as_ref().map(|membership| membership.names_of(&unreachable)).unwrap_or_default();
+        if away.is_empty() { description } else { format!("{description}; away: {}", names(&away)) }
+    }
+}
+
+impl From<Quorums> for Electorate {
+    /// These quorums on every shard.
+    fn from(quorums: Quorums) -> Self {
+        Self { all_voters: Arc::new(quorums.into()), partial_replication: None }
+    }
+}
+
+#[cfg(test)]
+mod tests;
