@@ -59,9 +59,9 @@ pub struct TokenDigest([u8; SHA256_OUTPUT_LEN]);
 impl TokenDigest {
     /// The digest of whatever a client sent as a token.
     #[must_use]
-    pub fn of(shown: &[u8]) -> Self {
+    pub fn of(presented: &[u8]) -> Self {
         let mut bytes = [0; SHA256_OUTPUT_LEN];
-        bytes.copy_from_slice(digest(&SHA256, shown).as_ref());
+        bytes.copy_from_slice(digest(&SHA256, presented).as_ref());
         Self(bytes)
     }
 
@@ -165,12 +165,12 @@ fn parse_file(bytes: &[u8], tokens_max: usize) -> Result<Vec<TokenLine>, String>
     }
     let text = text::decode_lines(bytes).map_err(|why| why.to_string())?;
     let mut tokens = Vec::new();
-    for (place, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        tokens.push(parse_line(line).map_err(|why| format!("line {} is no token, as it has {why}", place + 1))?);
+        tokens.push(parse_line(line).map_err(|why| format!("line {} is no token, as it has {why}", index + 1))?);
     }
     match tokens.len() {
         0 => Err("there is no token in it".to_owned()),
@@ -181,9 +181,9 @@ fn parse_file(bytes: &[u8], tokens_max: usize) -> Result<Vec<TokenLine>, String>
 
 /// Extracts the token from a line. An error describes what is wrong with the line, without revealing a secret.
 fn parse_line(line: &str) -> Result<TokenLine, String> {
-    let bare = bare(line);
+    let bare = strip_decoration(line);
     let mut parts = bare.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
-    if parts.clone().count() > 1 && parts.all(|part| generated(part).is_some()) {
+    if parts.clone().count() > 1 && parts.all(|part| as_base64_token(part).is_some()) {
         return Err("several tokens".to_owned());
     }
     // Prefer the stripped text, and fall back on the whole line. If neither is a token, say why. A `Stray` is a character or marker that
@@ -203,7 +203,7 @@ fn parse_line(line: &str) -> Result<TokenLine, String> {
 }
 
 /// A line without what was copied along with its token.
-fn bare(line: &str) -> &str {
+fn strip_decoration(line: &str) -> &str {
     // Strips in turn a trailing comment, a label such as `token=`, quotes, the word `Bearer`, and list punctuation.
     let mut before_marks = line.match_indices('#').map(|(at, _)| line.split_at(at).0);
     let line = before_marks.find(|before| before.ends_with(char::is_whitespace)).unwrap_or(line).trim_end();
@@ -211,7 +211,7 @@ fn bare(line: &str) -> &str {
     let line = text::unquoted(line).unwrap_or(line);
     let scheme = line.split_once(char::is_whitespace).filter(|(word, _)| word.eq_ignore_ascii_case("bearer"));
     let line = scheme.map_or(line, |(_, rest)| rest.trim());
-    generated(line).unwrap_or(line)
+    as_base64_token(line).unwrap_or(line)
 }
 
 /// Whether `name` labels a token, as `token`, `export API_TOKEN` and `Authorization` do.
@@ -223,7 +223,7 @@ fn is_label(name: &str) -> bool {
 
 /// The token without the punctuation of a list around it, if it has only hex or base64 characters (`b64token` of RFC
 /// 6750). In a password of arbitrary characters, a comma or a bracket may be part of the password.
-fn generated(text: &str) -> Option<&str> {
+fn as_base64_token(text: &str) -> Option<&str> {
     let inner = text.trim_matches(['"', '\'', ',', ';', '[', ']', '<', '>']);
     let is_plain = inner.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
     (is_plain && inner.len() >= TOKEN_BYTES_MIN).then_some(inner)
@@ -272,7 +272,7 @@ mod tests {
         let known = [TokenDigest::of(b"a"), TokenDigest::of(b"b")];
         assert!(TokenDigest::of(b"b").is_among(&known));
         assert!(!TokenDigest::of(b"c").is_among(&known) && !TokenDigest::of(b"a").is_among(&[]));
-        let shown = format!("{:?} {:?}", Token::parse(ONE).unwrap(), known[0]);
-        assert_eq!(shown, "Token(hidden) TokenDigest(hidden)");
+        let printed = format!("{:?} {:?}", Token::parse(ONE).unwrap(), known[0]);
+        assert_eq!(printed, "Token(hidden) TokenDigest(hidden)");
     }
 }

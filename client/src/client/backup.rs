@@ -18,7 +18,7 @@ use crate::types::{Flaw, Namespace, Org, ShardId};
 /// and copies it on its own disk.
 pub const COPY_BEGINS_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// How long the next bytes of a copy may take.
-const PIECE_WITHIN: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The latest format of shard files that this client asks for.
 pub(super) const FILE_FORMAT: u32 = 4;
@@ -64,7 +64,7 @@ pub struct Copy {
 pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Option<Copy>, Error> {
     let begun = wire::open(socket, "backup", request, |error| broken(socket, &error));
     let begun = tokio::time::timeout(COPY_BEGINS_WITHIN, begun).await;
-    let (response, sender) = match begun.map_err(|_| wire::silent(socket, "backup", COPY_BEGINS_WITHIN))? {
+    let (response, sender) = match begun.map_err(|_| wire::timed_out(socket, "backup", COPY_BEGINS_WITHIN))? {
         Err(Error::Problem(problem)) if is_no_shard(&problem) => return Ok(None),
         begun => begun?,
     };
@@ -99,8 +99,8 @@ impl Copy {
     /// The next bytes; none after the last. A copy that breaks off is an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
-            let frame = tokio::time::timeout(PIECE_WITHIN, self.body.frame()).await;
-            match frame.map_err(|_| wire::silent(&self.socket, "backup", PIECE_WITHIN))? {
+            let frame = tokio::time::timeout(CHUNK_TIMEOUT, self.body.frame()).await;
+            match frame.map_err(|_| wire::timed_out(&self.socket, "backup", CHUNK_TIMEOUT))? {
                 Some(Ok(frame)) => {
                     let Ok(data) = frame.into_data() else { continue };
                     self.received += data.len() as u64;

@@ -95,12 +95,12 @@ impl<'a> Op<'a> {
 
 #[derive(Deserialize)]
 struct Results {
-    results: Vec<Single>,
+    results: Vec<OpResult>,
 }
 
 /// A node's result for one operation.
 #[derive(Deserialize)]
-pub(super) struct Single {
+pub(super) struct OpResult {
     status: u16,
     value: Option<Bytes>,
     upd: Option<Ballot>,
@@ -117,7 +117,7 @@ pub(super) struct Single {
     written: Option<Written>,
 }
 
-impl Single {
+impl OpResult {
     /// Interprets `status`, an HTTP status code. For a get, 404 is a success without a value.
     pub(super) fn result(self, is_get: bool) -> Result<BatchDone, Problem> {
         let Self { status, value, upd, expires, kind, title, detail, written } = self;
@@ -144,7 +144,7 @@ pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, 
     if results.len() != ops.len() {
         return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
-    let result = |(single, op): (Single, &BatchOp)| {
+    let result = |(single, op): (OpResult, &BatchOp)| {
         let kind = ValueType::named(single.kind.as_bytes()).unwrap_or_default();
         single.result(matches!(op, BatchOp::Get(_))).map(|done| (kind, done))
     };

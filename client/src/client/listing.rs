@@ -64,21 +64,21 @@ fn base64_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Byt
 pub struct Listing {
     socket: PathBuf,
     /// The longest wait for the next part of the body.
-    within: Duration,
+    timeout: Duration,
     body: Incoming,
     lines: Lines,
     /// The connection's request handle, kept for as long as the stream.
     _sender: Sender,
 }
 
-/// Sends a list request that asks for one JSON item per line, and waits up to `within` for the response to begin.
-pub(super) async fn start(socket: &Path, mut request: Request<Body>, within: Duration) -> Result<Listing, Error> {
+/// Sends a list request that asks for one JSON item per line, and waits up to `timeout` for the response to begin.
+pub(super) async fn start(socket: &Path, mut request: Request<Body>, timeout: Duration) -> Result<Listing, Error> {
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/x-ndjson"));
     let begun = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));
-    let begun = tokio::time::timeout(within, begun).await;
-    let (response, sender) = begun.map_err(|_| wire::silent(socket, "list", within))??;
+    let begun = tokio::time::timeout(timeout, begun).await;
+    let (response, sender) = begun.map_err(|_| wire::timed_out(socket, "list", timeout))??;
     let (socket, body) = (socket.to_owned(), response.into_body());
-    Ok(Listing { socket, within, body, lines: Lines::default(), _sender: sender })
+    Ok(Listing { socket, timeout, body, lines: Lines::default(), _sender: sender })
 }
 
 impl Listing {
@@ -104,8 +104,8 @@ impl Listing {
             if self.lines.unread.len() > LINE_BYTES_MAX {
                 return Err(Error::Unreadable(format!("a line has more than {LINE_BYTES_MAX} bytes")));
             }
-            let frame = tokio::time::timeout(self.within, self.body.frame()).await;
-            match frame.map_err(|_| wire::silent(&self.socket, "list", self.within))? {
+            let frame = tokio::time::timeout(self.timeout, self.body.frame()).await;
+            match frame.map_err(|_| wire::timed_out(&self.socket, "list", self.timeout))? {
                 Some(Ok(frame)) => {
                     if let Some(data) = frame.data_ref() {
                         self.lines.unread.extend_from_slice(data);

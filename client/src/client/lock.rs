@@ -127,9 +127,9 @@ pub struct Holders {
     /// A local copy of the watched rows.
     rows: Mirror,
     /// The watch's connection has ended, and must be resumed first.
-    is_over: bool,
+    needs_resume: bool,
     /// The holder's name that was returned last. `None` before the first call, and `Some(None)` for a free lock.
-    told: Option<Option<String>>,
+    last_reported: Option<Option<String>>,
 }
 
 impl Holders {
@@ -137,15 +137,15 @@ impl Holders {
     /// next call reconnects.
     pub async fn next(&mut self) -> Result<Option<Holder>, Error> {
         loop {
-            if std::mem::take(&mut self.is_over) {
-                self.watch.resume().await.inspect_err(|_| self.is_over = true)?;
+            if std::mem::take(&mut self.needs_resume) {
+                self.watch.resume().await.inspect_err(|_| self.needs_resume = true)?;
             }
-            let change = self.watch.next().await.inspect_err(|_| self.is_over = true)?;
+            let change = self.watch.next().await.inspect_err(|_| self.needs_resume = true)?;
             // Report after a snapshot, and after a change of this key. The watch is by prefix, so it also sees locks with longer names.
-            let is_told = matches!(&change, Change::SnapshotEnd);
+            let is_snapshot_end = matches!(&change, Change::SnapshotEnd);
             let is_ours = matches!(&change, Change::Put { key, .. } | Change::Del { key, .. } if *key == self.key);
             self.rows.apply(change);
-            if !(is_told || is_ours && self.rows.is_whole()) {
+            if !(is_snapshot_end || is_ours && self.rows.is_whole()) {
                 continue;
             }
             let holder = self
@@ -154,8 +154,8 @@ impl Holders {
                 .get(&self.key)
                 .map(|row| Holder { name: String::from_utf8_lossy(&row.value).into_owned(), token: row.upd });
             let name = holder.as_ref().map(|holder| holder.name.clone());
-            if self.told.as_ref() != Some(&name) {
-                self.told = Some(name);
+            if self.last_reported.as_ref() != Some(&name) {
+                self.last_reported = Some(name);
                 return Ok(holder);
             }
         }
@@ -164,12 +164,12 @@ impl Holders {
 
 /// A node's answer when it grants or renews a lock.
 #[derive(Deserialize)]
-struct Taken {
+struct LockGrant {
     token: Ballot,
     valid_ms: u64,
 }
 
-impl Taken {
+impl LockGrant {
     /// Counts the validity from when the request was sent, so that it never ends later than on the node.
     fn since(&self, asked: Instant) -> Held {
         Held { token: self.token, until: asked + Duration::from_millis(self.valid_ms) }
@@ -201,7 +201,7 @@ impl Client {
         let path = format!("/v1/locks/{}/{}", in_path(&self.options.shard), escape(name));
         loop {
             let left = wait.saturating_sub(began.elapsed());
-            match self.take_apart(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
+            match self.acquire_detached(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
                 // The lock may have expired while this process was paused.
                 Ok(Some(lock)) if lock.is_held() || left.is_zero() => return Ok(Some(lock)),
                 Ok(None) if left.is_zero() => return Ok(None),
@@ -216,11 +216,17 @@ impl Client {
     pub async fn holders(&self, name: &str) -> Result<Holders, Error> {
         let key = format!("{PREFIX}{name}");
         let watch = self.watch(&key, None).await?;
-        Ok(Holders { key, watch, rows: Mirror::default(), is_over: false, told: None })
+        Ok(Holders { key, watch, rows: Mirror::default(), needs_resume: false, last_reported: None })
     }
 
     /// Takes the lock on a task that briefly outlives the caller. If the caller is gone, the guard is dropped, which releases the lock.
-    async fn take_apart(&self, path: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
+    async fn acquire_detached(
+        &self,
+        path: &str,
+        holder: &str,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lock>, Error> {
         let take = self.options.clone().build().take(path.to_owned(), holder.to_owned(), ttl, wait);
         let (mut caller, taken) = oneshot::channel();
         tokio::spawn(async move {
@@ -245,7 +251,7 @@ impl Client {
         if is_refused(&answer, "lock-held") {
             return Ok(None);
         }
-        Ok(Some(self.keep(path, ttl, answer.success()?.json::<Taken>()?.since(asked))))
+        Ok(Some(self.spawn_renewal(path, ttl, answer.success()?.json::<LockGrant>()?.since(asked))))
     }
 
     async fn ask(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
@@ -254,16 +260,16 @@ impl Client {
     }
 
     /// Returns the guard of a lock that was just granted, and starts a task that renews the lock until it is released or lost.
-    fn keep(self, path: String, ttl: Duration, first: Held) -> Lock {
+    fn spawn_renewal(self, path: String, ttl: Duration, first: Held) -> Lock {
         let (held, state) = watch::channel(first);
         let (release, mut released) = oneshot::channel::<oneshot::Sender<Result<(), Error>>>();
         tokio::spawn(async move {
             let mut pause = renew_after(first.until);
             // A renewal in flight is not cancelled: its answer has the token that the release needs.
-            let told = loop {
+            let release_request = loop {
                 tokio::select! {
                     biased;
-                    told = &mut released => break told,
+                    release_request = &mut released => break release_request,
                     () = tokio::time::sleep(pause) => {}
                 }
                 match self.renew(&path, ttl, &held).await {
@@ -271,13 +277,13 @@ impl Client {
                     None => return,
                 }
             };
-            // Release the lock. `told` is a channel for the result after `Lock::release`, and an error if the guard was dropped.
+            // Release the lock. `release_request` is a channel for the result after `Lock::release`, and an error if the guard was dropped.
             let path = format!("{path}?token={}", held.borrow().token);
             let answer = self.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
             let done = answer.and_then(|answer| answer.check());
-            if let Ok(told) = told {
+            if let Ok(release_request) = release_request {
                 // The caller may have given up.
-                let _ = told.send(done);
+                let _ = release_request.send(done);
             }
         });
         Lock { held: state, release: Some(release) }
@@ -298,7 +304,7 @@ impl Client {
             return None;
         }
         // After any other failure the lock is still valid, so try again soon, well before it expires.
-        let Ok(taken) = answer.and_then(|answer| answer.success()?.json::<Taken>()) else {
+        let Ok(taken) = answer.and_then(|answer| answer.success()?.json::<LockGrant>()) else {
             return Some(PAUSE.min(left / 4));
         };
         held.send_replace(taken.since(asked));

@@ -46,7 +46,7 @@ pub const ANSWER_SLACK: Duration = Duration::from_secs(5);
 /// How long [`Client::clear`] waits if nothing else is set: a shard may have many millions of keys.
 pub const CLEARED_WITHIN: Duration = Duration::from_secs(60 * 60);
 /// How long a recovery may take: it reads all files, and copies rows between the nodes that are left.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The largest answer that is read whole, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The most items in one page.
@@ -177,7 +177,7 @@ impl Builder {
     }
 
     /// A request without a body, and without the client's consistency and timeout.
-    fn bare(&self, method: Method, path: &str) -> Result<Request<Body>, Error> {
+    fn request_without_options(&self, method: Method, path: &str) -> Result<Request<Body>, Error> {
         self.begin(method, path).body(Body::default()).map_err(|why| Error::malformed_request(path, &why))
     }
 
@@ -295,7 +295,7 @@ impl Client {
 
     async fn write(
         &self,
-        tried: &'static str,
+        operation: &'static str,
         key: &str,
         kind: ValueType,
         value: Bytes,
@@ -306,7 +306,7 @@ impl Client {
         // The type goes in the query: a node without collections refuses that, but would ignore a header.
         let kind = if kind.is_string() { String::new() } else { format!("&type={kind}") };
         let path = self.key_path(key)? + &ttl + &kind;
-        self.send(tried, self.request(Method::PUT, &path, value, expect)?).await
+        self.send(operation, self.request(Method::PUT, &path, value, expect)?).await
     }
 
     /// One page of a listing, in key order: keys that start with `prefix` and come after `after`, at most `limit`
@@ -391,7 +391,8 @@ impl Client {
     }
 
     async fn ask_for_copy(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
-        let request = self.options.bare(Method::GET, &format!("/v1/backup/{}?{query}", in_path(shard)))?;
+        let request =
+            self.options.request_without_options(Method::GET, &format!("/v1/backup/{}?{query}", in_path(shard)))?;
         backup::start(&self.options.socket, request).await
     }
 
@@ -468,8 +469,8 @@ impl Client {
     /// Gives up disks and files that are lost for good. If they are a majority of the voters, this node becomes the only voter.
     /// Acknowledged writes that only they had are lost with them. [`ClusterStatus::change`] says what was given up.
     pub async fn recover(&self) -> Result<ClusterStatus, Error> {
-        let request = self.options.bare(Method::POST, "/v1/cluster/recover?force=true")?;
-        let within = self.options.answer_within.unwrap_or(RECOVERED_WITHIN);
+        let request = self.options.request_without_options(Method::POST, "/v1/cluster/recover?force=true")?;
+        let within = self.options.answer_within.unwrap_or(RECOVERY_TIMEOUT);
         self.send_within(within, "cluster recover", request).await?.success()?.json()
     }
 
@@ -481,7 +482,7 @@ impl Client {
             deleted: u64,
         }
         let path = format!("/v1/shards/{}?consistency={}", in_path(&self.options.shard), self.consistency_or_quorum());
-        let request = self.options.bare(Method::DELETE, &path)?;
+        let request = self.options.request_without_options(Method::DELETE, &path)?;
         let within = self.options.answer_within.unwrap_or(CLEARED_WITHIN);
         let Cleared { deleted } = self.send_within(within, "drop", request).await?.success()?.json()?;
         Ok(deleted)
@@ -518,7 +519,8 @@ impl Client {
         struct Answered {
             detail: Option<String>,
         }
-        let answer = self.send("health", self.options.bare(Method::GET, "/v1/cluster/health")?).await?;
+        let answer =
+            self.send("health", self.options.request_without_options(Method::GET, "/v1/cluster/health")?).await?;
         if answer.status == StatusCode::SERVICE_UNAVAILABLE {
             let problem = answer.problem();
             return Ok(Health::Unready(if problem.detail.is_empty() { problem.title } else { problem.detail }));
@@ -528,9 +530,9 @@ impl Client {
         Ok(detail.map_or(Health::Ready, Health::Degraded))
     }
 
-    /// Sends a request without a body, and parses the JSON answer. `tried` names the operation in errors.
-    async fn call<T: DeserializeOwned>(&self, tried: &'static str, method: Method, path: &str) -> Result<T, Error> {
-        self.send(tried, self.options.bare(method, path)?).await?.success()?.json()
+    /// Sends a request without a body, and parses the JSON answer. `operation` is for error messages.
+    async fn call<T: DeserializeOwned>(&self, operation: &'static str, method: Method, path: &str) -> Result<T, Error> {
+        self.send(operation, self.options.request_without_options(method, path)?).await?.success()?.json()
     }
 
     fn key_path(&self, key: &str) -> Result<String, Error> {
@@ -569,23 +571,27 @@ impl Client {
         self.options.answer_within.unwrap_or_else(by_timeout)
     }
 
-    async fn send(&self, tried: &'static str, request: Request<Body>) -> Result<Answer, Error> {
-        self.send_within(self.answer_within(), tried, request).await
+    async fn send(&self, operation: &'static str, request: Request<Body>) -> Result<Answer, Error> {
+        self.send_within(self.answer_within(), operation, request).await
     }
 
     async fn send_within(
         &self,
         within: Duration,
-        tried: &'static str,
+        operation: &'static str,
         request: Request<Body>,
     ) -> Result<Answer, Error> {
         // While the lock is held the connection is out of its slot, so a caller that gives up half-way closes it. The
         // rest of an answer must never be taken for the start of the next.
         let mut slot = self.connection.lock().await;
         let idle = slot.take();
-        let exchange = wire::exchange(&self.options.socket, idle, tried, request);
+        let exchange = wire::exchange(&self.options.socket, idle, operation, request);
         let late = |_| {
-            wire::broken(&self.options.socket, tried, &format!("no answer in {}", humantime::format_duration(within)))
+            wire::broken(
+                &self.options.socket,
+                operation,
+                &format!("no answer in {}", humantime::format_duration(within)),
+            )
         };
         let (answer, sender) = tokio::time::timeout(within, exchange).await.map_err(late)??;
         *slot = Some(sender);

@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::batch::{MSGPACK, Single};
+use super::batch::{MSGPACK, OpResult};
 use super::{Answer, BatchDone, Client, Error, Problem, Versioned, in_path};
 use crate::messagepack;
 use crate::types::Ballot;
@@ -127,11 +127,11 @@ pub struct Transacted {
 
 /// A node's answer to a transaction.
 #[derive(Deserialize)]
-struct Told {
+struct TransactionResponse {
     succeeded: bool,
     #[serde(default)]
     upd: Option<Ballot>,
-    results: Vec<Single>,
+    results: Vec<OpResult>,
 }
 
 impl Transaction<'_> {
@@ -164,13 +164,13 @@ impl Transaction<'_> {
     pub async fn send(&self) -> Result<Transacted, Error> {
         let body = rmp_serde::to_vec_named(self).map_err(|why| Error::malformed_request("/v1/txn", &why))?;
         let answer = self.client.transact(MSGPACK, body.into()).await?;
-        let told = messagepack::decode(&answer.body).map_err(|why| Error::Unreadable(why.to_string()))?;
-        let Told { succeeded, upd, results } = told;
+        let response = messagepack::decode(&answer.body).map_err(|why| Error::Unreadable(why.to_string()))?;
+        let TransactionResponse { succeeded, upd, results } = response;
         let done = if succeeded { &self.then } else { &self.otherwise };
         if results.len() != done.len() {
             return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), done.len())));
         }
-        let result = |(single, op): (Single, &Operation)| single.result(matches!(op, Operation::Get { .. }));
+        let result = |(single, op): (OpResult, &Operation)| single.result(matches!(op, Operation::Get { .. }));
         Ok(Transacted { succeeded, upd, results: results.into_iter().zip(done).map(result).collect() })
     }
 }

@@ -43,13 +43,13 @@ impl Client {
 impl Upload<'_> {
     /// Adds a chunk, given as the JSON of a collection: up to 1 MiB of a list, or 64 KiB of another type. After an error that
     /// [leaves the outcome open](Error::is_unavailable), send the same chunk again: it is added only once.
-    pub async fn add(&mut self, portion: impl Into<Bytes>) -> Result<(), Error> {
+    pub async fn add(&mut self, chunk: impl Into<Bytes>) -> Result<(), Error> {
         #[derive(Deserialize)]
         struct Added {
             length: u64,
         }
         let query = format!("type={}&offset={}", self.kind, self.length);
-        let Added { length } = self.send(Method::POST, &query, portion.into(), None).await?.success()?.json()?;
+        let Added { length } = self.send(Method::POST, &query, chunk.into(), None).await?.success()?.json()?;
         self.length = length;
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Upload<'_> {
 
     async fn send(&self, method: Method, query: &str, body: Bytes, expect: Option<Expect>) -> Result<Answer, Error> {
         // The client's consistency setting applies to keys, not to uploads.
-        let of_uploads = Builder { consistency: None, ..self.client.options.clone() }.build();
-        self.client.send("upload", of_uploads.request(method, &format!("{}{query}", self.path), body, expect)?).await
+        let upload_client = Builder { consistency: None, ..self.client.options.clone() }.build();
+        self.client.send("upload", upload_client.request(method, &format!("{}{query}", self.path), body, expect)?).await
     }
 }

@@ -57,7 +57,7 @@ pub struct Watch {
     options: Builder,
     path: String,
     /// How long the node may take to begin its response.
-    within: Duration,
+    timeout: Duration,
     id: Option<String>,
     connection: Option<Connection>,
 }
@@ -75,10 +75,10 @@ impl Watch {
     pub(super) async fn start(
         options: Builder,
         path: String,
-        within: Duration,
+        timeout: Duration,
         since: Option<&str>,
     ) -> Result<Self, Error> {
-        let mut watch = Self { options, path, within, id: since.map(str::to_owned), connection: None };
+        let mut watch = Self { options, path, timeout, id: since.map(str::to_owned), connection: None };
         watch.resume().await?;
         Ok(watch)
     }
@@ -100,7 +100,7 @@ impl Watch {
         }
         let request = request.body(Body::default()).map_err(|why| Error::malformed_request(&self.path, &why))?;
         let begun = wire::open(&self.options.socket, "watch", request, |error| self.ended(&error));
-        let begun = tokio::time::timeout(self.within, begun).await;
+        let begun = tokio::time::timeout(self.timeout, begun).await;
         let (response, sender) = begun.map_err(|_| self.ended(&"no answer in time"))??;
         self.connection = Some(Connection { body: response.into_body(), events: Events::default(), _sender: sender });
         Ok(())
@@ -119,11 +119,11 @@ impl Watch {
 
     /// [`Watch::next_typed`] with the length of a large collection, which comes without its value.
     pub async fn next_shaped(&mut self) -> Result<(Shape, Change), Error> {
-        self.told().await.inspect_err(|_| self.connection = None)
+        self.read_change().await.inspect_err(|_| self.connection = None)
     }
 
     /// Reads the next change, and keeps `id` up to date.
-    async fn told(&mut self) -> Result<(Shape, Change), Error> {
+    async fn read_change(&mut self) -> Result<(Shape, Change), Error> {
         loop {
             let Some(connection) = &mut self.connection else { return Err(self.ended(&"it has ended")) };
             while let Some(event) = connection.events.next()? {
@@ -200,28 +200,28 @@ struct SentEvent {
 struct Events {
     lines: Lines,
     /// The event whose lines are being read. An empty line completes it.
-    half: SentEvent,
+    partial: SentEvent,
 }
 
 impl Events {
     fn next(&mut self) -> Result<Option<SentEvent>, Error> {
         while let Some(line) = self.take_line()? {
             if line.is_empty() {
-                return Ok(Some(std::mem::take(&mut self.half)));
+                return Ok(Some(std::mem::take(&mut self.partial)));
             }
             let colon = line.iter().position(|byte| *byte == b':').unwrap_or(line.len());
             let (field, value) = line.split_at(colon);
             let value = value.strip_prefix(b":").unwrap_or(value);
             let value = value.strip_prefix(b" ").unwrap_or(value);
             match field {
-                b"event" => self.half.name = String::from_utf8_lossy(value).into_owned(),
-                b"id" => self.half.id = Some(String::from_utf8_lossy(value).into_owned()),
+                b"event" => self.partial.name = String::from_utf8_lossy(value).into_owned(),
+                b"id" => self.partial.id = Some(String::from_utf8_lossy(value).into_owned()),
                 b"data" => {
-                    if !self.half.data.is_empty() {
-                        self.half.data.push(b'\n');
+                    if !self.partial.data.is_empty() {
+                        self.partial.data.push(b'\n');
                     }
-                    self.half.data.extend_from_slice(value);
-                    check_bytes(self.half.data.len())?;
+                    self.partial.data.extend_from_slice(value);
+                    check_bytes(self.partial.data.len())?;
                 }
                 // A comment, or what only a later version knows.
                 _ => {}

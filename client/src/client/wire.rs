@@ -1,4 +1,4 @@
-//! The HTTP exchange with a node: one request and its answer. Throughout, `tried` names the operation for error messages.
+//! The HTTP exchange with a node: one request and its answer. Throughout, `operation` names the operation for error messages.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -102,7 +102,7 @@ async fn connect(socket: &Path) -> Result<Sender, Error> {
 pub(super) async fn exchange(
     socket: &Path,
     idle: Option<Sender>,
-    tried: &'static str,
+    operation: &'static str,
     request: Request<Body>,
 ) -> Result<(Answer, Sender), Error> {
     if let Some(mut sender) = idle
@@ -112,37 +112,41 @@ pub(super) async fn exchange(
         // safe: the node cannot have received all of it, or it only reads.
         let again = request.clone();
         match send(&mut sender, request).await {
-            Ok(response) => return Ok((whole(socket, tried, response).await?, sender)),
+            Ok(response) => return Ok((read_answer(socket, operation, response).await?, sender)),
             Err((_, unsent)) if unsent || again.method() == Method::GET => {
-                return fresh_exchange(socket, tried, again).await;
+                return fresh_exchange(socket, operation, again).await;
             }
-            Err((error, _)) => return Err(broken(socket, tried, &error)),
+            Err((error, _)) => return Err(broken(socket, operation, &error)),
         }
     }
-    fresh_exchange(socket, tried, request).await
+    fresh_exchange(socket, operation, request).await
 }
 
-async fn fresh_exchange(socket: &Path, tried: &'static str, request: Request<Body>) -> Result<(Answer, Sender), Error> {
+async fn fresh_exchange(
+    socket: &Path,
+    operation: &'static str,
+    request: Request<Body>,
+) -> Result<(Answer, Sender), Error> {
     let mut sender = connect(socket).await?;
     let response = send(&mut sender, request).await.map_err(|(error, unsent)| match unsent {
         true => Error::NotReachable { socket: socket.to_owned(), reason: std::io::Error::other(error) },
-        false => broken(socket, tried, &error),
+        false => broken(socket, operation, &error),
     })?;
-    Ok((whole(socket, tried, response).await?, sender))
+    Ok((read_answer(socket, operation, response).await?, sender))
 }
 
 /// Sends `request` over a connection of its own, and leaves the body of a success to be read as it comes.
 /// `unanswered` makes the error for a request that gets no response.
 pub(super) async fn open(
     socket: &Path,
-    tried: &'static str,
+    operation: &'static str,
     request: Request<Body>,
     unanswered: impl FnOnce(hyper::Error) -> Error,
 ) -> Result<(Response<Incoming>, Sender), Error> {
     let mut sender = connect(socket).await?;
     let response = send(&mut sender, request).await.map_err(|(error, _)| unanswered(error))?;
     if !response.status().is_success() {
-        return Err(Error::Problem(whole(socket, tried, response).await?.problem()));
+        return Err(Error::Problem(read_answer(socket, operation, response).await?.problem()));
     }
     Ok((response, sender))
 }
@@ -172,10 +176,10 @@ async fn send(sender: &mut Sender, mut request: Request<Body>) -> Result<Respons
 }
 
 /// Reads the complete body of a response.
-async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>) -> Result<Answer, Error> {
+async fn read_answer(socket: &Path, operation: &'static str, response: Response<Incoming>) -> Result<Answer, Error> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| broken(socket, tried, &error))?.to_bytes();
+    let body = body.map_err(|error| broken(socket, operation, &error))?.to_bytes();
     let [etag, expires, kind, media_type] =
         [ETAG.as_str(), "outrigger-expires", "outrigger-type", CONTENT_TYPE.as_str()]
             .map(|name| head.headers.get(name).cloned());
@@ -183,11 +187,11 @@ async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>)
 }
 
 /// The error for a request that was sent, but got no complete answer.
-pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {
-    Error::Broken { socket: socket.to_owned(), tried, reason: why.to_string() }
+pub(super) fn broken(socket: &Path, operation: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {
+    Error::Broken { socket: socket.to_owned(), tried: operation, reason: why.to_string() }
 }
 
 /// The error for a node that has sent nothing for `time`.
-pub(super) fn silent(socket: &Path, tried: &'static str, time: Duration) -> Error {
-    broken(socket, tried, &format!("nothing came for {}", humantime::format_duration(time)))
+pub(super) fn timed_out(socket: &Path, operation: &'static str, time: Duration) -> Error {
+    broken(socket, operation, &format!("nothing came for {}", humantime::format_duration(time)))
 }

@@ -34,35 +34,38 @@ impl Causes {
     /// This set with the event `name` added. A name that is not in `NAMES` adds nothing.
     #[must_use]
     pub fn and(self, name: &str) -> Self {
-        Self::NAMES.iter().position(|known| *known == name).map_or(self, |place| Self::at(self.places() | (1 << place)))
+        Self::NAMES
+            .iter()
+            .position(|known| *known == name)
+            .map_or(self, |bit| Self::from_mask(self.mask() | (1 << bit)))
     }
 
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        let places = self.places();
-        Self::NAMES.iter().enumerate().filter(move |(place, _)| places & (1 << place) != 0).map(|(_, name)| *name)
+        let mask = self.mask();
+        Self::NAMES.iter().enumerate().filter(move |(bit, _)| mask & (1 << bit) != 0).map(|(_, name)| *name)
     }
 
     /// The set with this bit mask, in which bit n stands for `NAMES[n]`.
-    fn at(places: u64) -> Self {
-        let [low @ .., _, _] = places.to_le_bytes();
+    fn from_mask(mask: u64) -> Self {
+        let [low @ .., _, _] = mask.to_le_bytes();
         Self(low)
     }
 
     /// The set as such a bit mask.
-    fn places(self) -> u64 {
-        self.0.iter().rev().fold(0, |places, byte| (places << 8) | u64::from(*byte))
+    fn mask(self) -> u64 {
+        self.0.iter().rev().fold(0, |mask, byte| (mask << 8) | u64::from(*byte))
     }
 }
 
 impl From<u64> for Causes {
     fn from(bits: u64) -> Self {
-        Self::at((bits & FIRST_NAMES_MASK) | (bits >> LATER_NAMES_BIT << FIRST_NAMES))
+        Self::from_mask((bits & FIRST_NAMES_MASK) | (bits >> LATER_NAMES_BIT << FIRST_NAMES))
     }
 }
 
 impl From<Causes> for u64 {
     fn from(causes: Causes) -> Self {
-        (causes.places() & FIRST_NAMES_MASK) | (causes.places() >> FIRST_NAMES << LATER_NAMES_BIT)
+        (causes.mask() & FIRST_NAMES_MASK) | (causes.mask() >> FIRST_NAMES << LATER_NAMES_BIT)
     }
 }
 
@@ -79,12 +82,12 @@ mod tests {
 
     #[test]
     fn names_added_after_0_2_0_use_only_wire_bits_that_it_drops() {
-        for (place, name) in Causes::NAMES.iter().enumerate() {
+        for (bit, name) in Causes::NAMES.iter().enumerate() {
             let causes = Causes::default().and(name);
             let sent = u64::from(causes);
             assert_eq!(Causes::from(sent), causes);
             // Below bit 48, each of the first 33 names sets its own bit, and a later name sets none.
-            assert_eq!(sent & 0xffff_ffff_ffff, if place < 33 { 1 << place } else { 0 }, "{name}");
+            assert_eq!(sent & 0xffff_ffff_ffff, if bit < 33 { 1 << bit } else { 0 }, "{name}");
         }
     }
 }

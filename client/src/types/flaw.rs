@@ -1,8 +1,8 @@
-//! What may be wrong with a copy of a shard that was taken without the other replicas.
+//! What may be wrong with a copy of a shard that a node salvaged for a backup.
 
 use serde::{Deserialize, Serialize};
 
-/// The worst flaw of a salvaged copy: one that a node made from whatever rows it had, without asking the other replicas.
+/// The worst flaw of a salvaged copy: one that a node made from whatever rows it had, even if it could not reach the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -1,10 +1,14 @@
 //! The basic types that all modules share: names, keys, values, versions.
 //!
-//! Each is parsed once, at the edge, and cannot hold anything invalid afterwards. Cloning one is cheap: all are numbers,
-//! short inline strings, or reference-counted.
+//! Names and keys from outside are checked once, when they are parsed. Cloning any of these types is cheap: all are numbers, short inline
+//! strings, or reference-counted.
+//!
+//! This file has the names, keys and ids. `ballot` has versions, `value` and `kind` values and their types, `causes` the Redis keyspace
+//! events of a write, and `flaw` what may be wrong with a salvaged backup.
 
 #![forbid(unsafe_code)]
 
+mod ballot;
 mod causes;
 mod flaw;
 mod kind;
@@ -19,6 +23,9 @@ use std::hash::{Hash, Hasher};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use smol_str::SmolStr;
 
+#[doc(hidden)]
+pub use ballot::RoundKind;
+pub use ballot::{Ballot, Slot};
 pub use causes::Causes;
 pub use flaw::Flaw;
 pub use kind::{Kind, ValueType};
@@ -289,7 +296,7 @@ impl Key {
     }
 
     /// The key of an internal row of a shard: a NUL, which no client's key can contain, followed by `name`. The name has up to
-    /// 64 lower-case letters, digits and dots.
+    /// 64 lower-case letters, digits and dots, which the caller must ensure.
     #[must_use]
     #[doc(hidden)]
     pub fn internal(name: fmt::Arguments<'_>) -> Self {
@@ -350,187 +357,6 @@ impl ShardId {
     }
 }
 
-/// A proposer's number in its cluster, 0..4094: it is part of every ballot it issues.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Slot(u16);
-
-impl Slot {
-    const END: u16 = 4095;
-
-    /// A slot, if it fits.
-    #[must_use]
-    pub fn new(number: u16) -> Option<Self> {
-        (number < Self::END).then_some(Self(number))
-    }
-
-    /// The number.
-    #[must_use]
-    pub fn number(self) -> u16 {
-        self.0
-    }
-
-    /// The number, as the id of a replica.
-    #[must_use]
-    pub fn replica(self) -> usize {
-        usize::from(self.0)
-    }
-}
-
-/// Orders the rounds of one key: Unix nanoseconds of the hybrid clock, the low 18 bits (a *tick* of 0.26 ms) replaced by
-///
-/// ```text
-///   12 bits  the proposer's slot plus one, so no two proposers ever issue the same ballot
-///    5 bits  a count: one proposer's ballots within a tick are consecutive, with no other proposer's in between.
-///            It also shows what the round is for: see `RoundKind`
-///    1 bit   set only in versions that no round has; see `overwritten`
-/// ```
-///
-/// A value's version (`upd`) is the ballot of the round that first wrote it, so the two share this type.
-///
-/// In JSON it is a string: readers that take every number for a double would round it. Numbers are read too. In MessagePack it
-/// is an integer.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ballot(pub i64);
-
-/// What a Paxos round is for. This is encoded in its ballot, so every version shows it too. Agreement does not depend on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum RoundKind {
-    /// One key: three of every four values of the ballot's count (see `Ballot`).
-    Single,
-    /// Several keys at once: every fourth count.
-    Bundle,
-    /// A large round on several keys, for which acceptors refuse other rounds on those keys meanwhile: the last count of a tick.
-    Claim,
-}
-
-impl Serialize for Ballot {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() { serializer.collect_str(&self.0) } else { serializer.serialize_i64(self.0) }
-    }
-}
-
-impl<'de> Deserialize<'de> for Ballot {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Version;
-
-        impl de::Visitor<'_> for Version {
-            type Value = Ballot;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a version, as a string of digits or an integer")
-            }
-
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Ballot, E> {
-                Ok(Ballot(number))
-            }
-
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Ballot, E> {
-                i64::try_from(number).map(Ballot).map_err(|_| E::invalid_value(de::Unexpected::Unsigned(number), &self))
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Ballot, E> {
-                text.parse().map(Ballot).map_err(|_| E::invalid_value(de::Unexpected::Str(text), &self))
-            }
-        }
-
-        if deserializer.is_human_readable() {
-            return deserializer.deserialize_any(Version);
-        }
-        deserializer.deserialize_i64(Version)
-    }
-}
-
-impl Ballot {
-    /// Below every ballot that a proposer issues: the base of a key that was never written.
-    pub const ZERO: Self = Self(0);
-
-    /// How long a tick is, in nanoseconds.
-    pub const TICK: i64 = 1 << 18;
-    /// The distance between two slots within a tick.
-    const SLOT: i64 = 1 << 6;
-    /// The distance between two consecutive ballots of one slot.
-    const ROUND: i64 = 2;
-
-    /// The first ballot of `slot` in the tick of `nanos` (Unix time).
-    ///
-    /// Nodes of 0.1.0 have only the slot in the low 12 bits. Here slots are counted from one, so that during an upgrade the first
-    /// 64 members of a cluster never issue each other's ballots.
-    #[must_use]
-    pub fn at(nanos: i64, slot: Slot) -> Self {
-        Self((nanos & !(Self::TICK - 1)) + (i64::from(slot.0) + 1) * Self::SLOT)
-    }
-
-    /// The clock part, in Unix nanoseconds, rounded down to a tick.
-    #[must_use]
-    pub fn nanos(self) -> i64 {
-        self.0 & !(Self::TICK - 1)
-    }
-
-    /// A version just below this ballot and above all earlier ones, with the lowest bit set, so that no round ever has it. One round may
-    /// carry several writes of a key. Those that a later one overwrote get this version, so no stored row has it.
-    /// A GC floor, below which tombstones are collected, has this form too.
-    #[must_use]
-    pub fn overwritten(self) -> Self {
-        Self((self.0 & !1) - 1)
-    }
-
-    /// Whether it is a version that `overwritten` made.
-    #[must_use]
-    pub fn is_overwritten(self) -> bool {
-        self.0 & 1 == 1
-    }
-
-    /// The proposer's next ballot, with no other proposer's in between. `None` if its tick has no more.
-    #[must_use]
-    pub fn adjacent(self) -> Option<Self> {
-        let next = Self((self.0 & !1) + Self::ROUND);
-        (next.0 / Self::SLOT == self.0 / Self::SLOT).then_some(next)
-    }
-
-    /// What the round with this ballot is for.
-    #[doc(hidden)]
-    pub fn kind(self) -> RoundKind {
-        const FOURTH: i64 = 4 * Ballot::ROUND;
-        // The low 6 bits are twice the count, from 0. With `ROUND` added, that is twice the count from 1 to 32.
-        match (self.0 & (Self::SLOT - 1)) + Self::ROUND {
-            Self::SLOT => RoundKind::Claim,
-            count if count % FOURTH == 0 => RoundKind::Bundle,
-            _ => RoundKind::Single,
-        }
-    }
-
-    /// The lowest ballot of `slot` above this one.
-    #[must_use]
-    pub fn next_of(self, slot: Slot) -> Self {
-        let first = Self::at(self.0, slot);
-        if first > self {
-            return first;
-        }
-        let is_own = self.slot() == slot;
-        self.adjacent().filter(|_| is_own).unwrap_or_else(|| Self::at(self.0 + Self::TICK, slot))
-    }
-
-    /// The slot of the proposer that issued it.
-    #[must_use]
-    pub fn slot(self) -> Slot {
-        Slot(u16::try_from((self.0 & (Self::TICK - 1)) / Self::SLOT - 1).unwrap_or(Slot::END))
-    }
-}
-
-impl fmt::Debug for Ballot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl fmt::Display for Ballot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
 /// The id of a data directory, drawn at random when the directory is created. To the protocol, a node whose disk was
 /// lost or rolled back is another node, and its peers notice that by this id. Written as 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -575,53 +401,6 @@ mod tests {
             assert!(Namespace::parse(bad).is_err(), "{bad}");
         }
         assert_eq!(Org::parse("").unwrap(), Org::parse("_").unwrap());
-    }
-
-    /// Regression: JavaScript and jq round numbers above 2^53, so a condition on such a version failed or matched wrongly.
-    #[test]
-    fn a_version_is_text_in_json_and_an_integer_in_messagepack() {
-        let upd = Ballot(1_795_536_002_779_742_209);
-        let text = serde_json::to_string(&upd).unwrap();
-        assert_eq!(text, "\"1795536002779742209\"");
-        for same in [text.as_str(), "1795536002779742209"] {
-            assert_eq!(serde_json::from_str::<Ballot>(same).unwrap(), upd);
-        }
-        for bad in ["1.7e18", "18446744073709551615", "\"1.5\"", "\"\"", "null"] {
-            assert!(serde_json::from_str::<Ballot>(bad).is_err(), "{bad}");
-        }
-        let packed = rmp_serde::to_vec(&upd).unwrap();
-        assert_eq!(packed, rmp_serde::to_vec(&upd.0).unwrap());
-        assert_eq!(rmp_serde::from_slice::<Ballot>(&packed).unwrap(), upd);
-    }
-
-    #[test]
-    fn ballots_are_unique_by_slot_and_ordered_by_time() {
-        let [a, b] = [1, 2].map(|n| Slot::new(n).unwrap());
-        let now = 1_700_000_000_123_456_789;
-        assert!(Ballot::at(now, a) < Ballot::at(now, b) && Ballot::at(now, b) < Ballot::at(now + Ballot::TICK, a));
-        assert!((0..Ballot::TICK).contains(&(now - Ballot::at(now, b).nanos())));
-        assert!(Slot::new(4095).is_none());
-        assert_eq!([a, b, Slot(0), Slot(4094)].map(|slot| Ballot::at(now, slot).slot()), [a, b, Slot(0), Slot(4094)]);
-    }
-
-    #[test]
-    fn a_proposers_ballots_within_a_tick_are_consecutive() {
-        let [a, b, last] = [1, 2, 4094].map(|n| Slot::new(n).unwrap());
-        let first = Ballot::at(1_700_000_000_123_456_789, a);
-        // `row` is all ballots of slot `a` in one tick: 32, as the count has 5 bits.
-        let row: Vec<Ballot> = std::iter::successors(Some(first), |ballot| ballot.adjacent()).collect();
-        assert_eq!(row.len(), 32);
-        assert!(row.iter().all(|ballot| ballot.slot() == a && ballot.nanos() == first.nanos()));
-        // `next_of` steps through them, and each `overwritten` version lies strictly between two of them.
-        assert!(
-            row.iter().zip(row.iter().skip(1)).all(|(one, next)| one.next_of(a) == *next && one < &next.overwritten())
-        );
-        assert!(row.iter().all(|ballot| ballot.overwritten() < *ballot && !row.contains(&ballot.overwritten())));
-        assert_eq!(row[31].next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
-        // The next ballot above another proposer's is in the same tick if the own slot is higher, and otherwise in the next tick.
-        assert_eq!((row[31].next_of(b), first.next_of(last)), (Ballot::at(first.0, b), Ballot::at(first.0, last)));
-        assert_eq!(Ballot::at(first.0, last).next_of(a), Ballot::at(first.0 + Ballot::TICK, a));
-        assert_eq!(Ballot::at(first.0, last).overwritten().next_of(last), Ballot::at(first.0, last));
     }
 
     #[test]
