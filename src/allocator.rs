@@ -39,11 +39,11 @@ pub(crate) fn keep_within(limit: u64) {
         let mut is_eager = false;
         loop {
             // Reading `/proc` fails while the process has too many open files. The setting then stays as it is.
-            let (is_near, look_after) = anonymous_bytes().map_or((is_eager, DECAY), |held| pressure(held, limit));
+            let (is_near, next_check_in) = anonymous_bytes().map_or((is_eager, DECAY), |held| pressure(held, limit));
             if std::mem::replace(&mut is_eager, is_near) != is_near {
                 set_decay(if is_near { Duration::ZERO } else { DECAY });
             }
-            std::thread::sleep(look_after);
+            std::thread::sleep(next_check_in);
         }
     };
     if let Err(error) = std::thread::Builder::new().name("allocator".to_owned()).spawn(watch) {
@@ -85,7 +85,7 @@ fn set_decay(decay: Duration) -> usize {
 /// which takes a quarter of its time with glibc's allocator.
 pub(crate) fn lend_to_sqlite() {
     let methods = sqlite3_mem_methods {
-        xMalloc: Some(take),
+        xMalloc: Some(sqlite_malloc),
         xFree: Some(tikv_jemalloc_sys::free),
         xRealloc: Some(resize),
         xSize: Some(size_of),
@@ -105,13 +105,13 @@ fn bytes(size: c_int) -> usize {
     usize::try_from(size).unwrap_or(0)
 }
 
-extern "C" fn take(size: c_int) -> *mut c_void {
+extern "C" fn sqlite_malloc(size: c_int) -> *mut c_void {
     // Safety: this call has no preconditions.
     unsafe { tikv_jemalloc_sys::malloc(bytes(size)) }
 }
 
 unsafe extern "C" fn resize(piece: *mut c_void, size: c_int) -> *mut c_void {
-    // Safety: SQLite hands back what it got from `take` or from here, and has not freed.
+    // Safety: SQLite hands back what it got from `sqlite_malloc` or from here, and has not freed.
     unsafe { tikv_jemalloc_sys::realloc(piece, bytes(size)) }
 }
 

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 thread_local! {
     static IS_INLINE: Cell<bool> = const { Cell::new(false) };
     // The delay that simulated disks have asked for during the current work.
-    static OWED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static SIMULATED_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// From now on, blocking work that is started from this thread runs on this thread. For simulations only. No code may then block to wait
@@ -31,14 +31,14 @@ pub fn is_inline() -> bool {
 
 /// Called by a simulated disk to say that its last operation completes only this long from now.
 pub fn owe(time: Duration) {
-    OWED.set(OWED.get().max(time));
+    SIMULATED_DELAY.set(SIMULATED_DELAY.get().max(time));
 }
 
 /// Runs some work on this thread, and also returns the delay that simulated disks ask for it.
 pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let before = OWED.replace(Duration::ZERO);
+    let before = SIMULATED_DELAY.replace(Duration::ZERO);
     let done = work();
-    let owed = OWED.get();
+    let owed = SIMULATED_DELAY.get();
     // Calls may nest. Leave the longer of the two delays for the enclosing call.
     owe(before);
     (done, owed)

@@ -331,12 +331,12 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 }
 
 /// Replaces the content of `path` atomically and durably: after a power failure it has either all these bytes or its old content.
-/// They are first written to `draft`, which is in the same directory.
-pub fn replace_file(path: &Path, draft: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = fs::File::create(draft)?;
+/// They are first written to `temp_path`, which is in the same directory.
+pub fn replace_file(path: &Path, temp_path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = fs::File::create(temp_path)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()?;
-    fs::rename(draft, path)?;
+    fs::rename(temp_path, path)?;
     OsDisk.sync_directory(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
 }
 

@@ -35,7 +35,7 @@ fn main() -> ExitCode {
             let (reader, exit_with_parent) = (serve.reader(), serve.exit_with_parent);
             serve.configuration().and_then(|setup| {
                 setup.memory_max.into_iter().for_each(allocator::keep_within);
-                run(serve_until_told(setup, reader, exit_with_parent))
+                run(serve_until_stopped(setup, reader, exit_with_parent))
             })
         }
         None => cli::run(command_line),
@@ -65,7 +65,7 @@ fn raise_file_limit() {
 }
 
 /// Runs the node until it is told to stop or fails. It is restarted whenever its disk must stop voting.
-async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
+async fn serve_until_stopped(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
     // One handler for all restarts of the node, so that a signal in the pause between two is not lost.
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     raise_file_limit();
@@ -138,9 +138,9 @@ async fn serve(
     info!(node = %name, "draining; a second signal ends the process at once");
     // Why the last writes may be missing from the backups. `finish_backups` replaces this, unless a second signal comes first.
     let mut unshipped = backup.as_ref().map(|_| "a second signal came first".to_owned());
-    let is_told = ended == StopCause::Told && failed.is_none();
+    let is_stop_requested = ended == StopCause::Told && failed.is_none();
     let drain = async {
-        if is_told {
+        if is_stop_requested {
             // In a `StatefulSet` that is being scaled down, keep serving until the voters have changed.
             node.hand_over().await;
         }

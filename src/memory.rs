@@ -108,10 +108,10 @@ impl MemoryBounds {
         Self {
             limit,
             // 7 parts are set aside for the process itself, the client connections and the page caches of the open shards.
-            connections: least(part / (8 * 1024), 2_048),
-            open_shards: least(part / (128 * 1024), 128),
-            reader_cache: between(part / 128, 128 * 1024, MIB),
-            reply_allowance: between(part / 1024, 16 * 1024, 256 * 1024),
+            connections: min(part / (8 * 1024), 2_048),
+            open_shards: min(part / (128 * 1024), 128),
+            reader_cache: clamp(part / 128, 128 * 1024, MIB),
+            reply_allowance: clamp(part / 1024, 16 * 1024, 256 * 1024),
             // `parts(part, n, m)` is `n` parts, but at most `m` MiB.
             cache: parts(part, 2, 32),
             cache_extra: parts(part, 1, 96),
@@ -146,8 +146,8 @@ impl MemoryBounds {
             script_first: parts(part / 4, 1, 64),
             idle_scripts: part.saturating_mul(2),
             // Job queues load dozens of scripts, and expect them all to stay.
-            script_cache: between(part, 4 * MIB, 16 * MIB),
-            org_load: least(part / 2, 8 * MIB),
+            script_cache: clamp(part, 4 * MIB, 16 * MIB),
+            org_load: min(part / 2, 8 * MIB),
             list_page: parts(part, 1, 16),
         }
     }
@@ -175,14 +175,14 @@ impl MemoryBounds {
 
 /// `count` times the size of a part, capped at `unlimited_mib`: the bound, in MiB, of a node without a limit.
 const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
-    least(part.saturating_mul(count), unlimited_mib * MIB)
+    min(part.saturating_mul(count), unlimited_mib * MIB)
 }
 
-const fn between(bytes: usize, min: usize, max: usize) -> usize {
-    if bytes < min { min } else { least(bytes, max) }
+const fn clamp(bytes: usize, low: usize, high: usize) -> usize {
+    if bytes < low { low } else { min(bytes, high) }
 }
 
-const fn least(one: usize, other: usize) -> usize {
+const fn min(one: usize, other: usize) -> usize {
     if one < other { one } else { other }
 }
 
@@ -227,7 +227,10 @@ mod tests {
         let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script, all.script_cache];
         assert_eq!(of_command(all), of_command(unlimited));
         // The input of waiting requests must leave enough of the pool for the largest request to run.
-        assert!(all.request_work + all.input <= all.clients, "those that wait must not keep out the first");
+        assert!(
+            all.request_work + all.input <= all.clients,
+            "waiting input should leave enough for the largest request"
+        );
         // The largest transaction fits into every buffer on its way: twice into the input, and with an eighth to spare into the last four.
         assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
         assert!(

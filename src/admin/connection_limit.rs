@@ -27,10 +27,10 @@ struct OpenConnections {
 #[derive(Debug)]
 struct ConnectionUse {
     /// Whether the connection has sent a request.
-    has_asked: bool,
+    has_sent_request: bool,
     /// The logical time of its last request, or of its arrival.
     last: u64,
-    leave: CancellationToken,
+    evict: CancellationToken,
 }
 
 /// One connection's slot, released when dropped.
@@ -38,7 +38,7 @@ struct ConnectionUse {
 pub(super) struct ConnectionPermit {
     limit: Arc<ConnectionLimit>,
     id: u64,
-    leave: CancellationToken,
+    evict: CancellationToken,
 }
 
 impl ConnectionLimit {
@@ -50,15 +50,16 @@ impl ConnectionLimit {
     pub(super) fn take(self: &Arc<Self>) -> ConnectionPermit {
         let mut taken = self.taken.lock();
         if taken.by_id.len() >= self.max {
-            let silent = taken.by_id.iter().min_by_key(|(_, usage)| (usage.has_asked, usage.last)).map(|(id, _)| *id);
-            if let Some(usage) = silent.and_then(|id| taken.by_id.remove(&id)) {
-                usage.leave.cancel();
+            let victim =
+                taken.by_id.iter().min_by_key(|(_, usage)| (usage.has_sent_request, usage.last)).map(|(id, _)| *id);
+            if let Some(usage) = victim.and_then(|id| taken.by_id.remove(&id)) {
+                usage.evict.cancel();
             }
         }
         taken.events += 1;
-        let (id, leave) = (taken.events, CancellationToken::new());
-        taken.by_id.insert(id, ConnectionUse { has_asked: false, last: id, leave: leave.clone() });
-        ConnectionPermit { limit: Arc::clone(self), id, leave }
+        let (id, evict) = (taken.events, CancellationToken::new());
+        taken.by_id.insert(id, ConnectionUse { has_sent_request: false, last: id, evict: evict.clone() });
+        ConnectionPermit { limit: Arc::clone(self), id, evict }
     }
 }
 
@@ -69,13 +70,13 @@ impl ConnectionPermit {
         taken.events += 1;
         let now = taken.events;
         if let Some(usage) = taken.by_id.get_mut(&self.id) {
-            (usage.has_asked, usage.last) = (true, now);
+            (usage.has_sent_request, usage.last) = (true, now);
         }
     }
 
     /// Completes when this connection is evicted.
     pub(super) async fn evicted(&self) {
-        self.leave.cancelled().await;
+        self.evict.cancelled().await;
     }
 }
 
@@ -94,7 +95,7 @@ mod tests {
         let limit = ConnectionLimit::new(3);
         let (a, b, c) = (limit.take(), limit.take(), limit.take());
         a.asks();
-        let has_to_leave = |permit: &ConnectionPermit| permit.leave.is_cancelled();
+        let has_to_leave = |permit: &ConnectionPermit| permit.evict.is_cancelled();
         let d = limit.take();
         assert_eq!([&a, &b, &c].map(has_to_leave), [false, true, false], "b is the oldest that said nothing");
         [&c, &d, &a].into_iter().for_each(ConnectionPermit::asks);

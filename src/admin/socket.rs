@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
 /// How long to wait for the socket's answer. It is shorter than the timeout of the liveness probe in the Helm chart.
-const WITHIN: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Probes the node's socket. Probes run one at a time, so the admin port uses at most one of the socket's connections.
 #[derive(Debug)]
@@ -33,8 +33,8 @@ impl SocketProbe {
             let _ = stream.read(&mut [0; 16]).await;
             Ok(())
         };
-        tokio::time::timeout(WITHIN, ask)
+        tokio::time::timeout(PROBE_TIMEOUT, ask)
             .await
-            .unwrap_or_else(|_| Err(format!("no answer from the socket within {WITHIN:?}")))
+            .unwrap_or_else(|_| Err(format!("no answer from the socket within {PROBE_TIMEOUT:?}")))
     }
 }

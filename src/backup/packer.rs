@@ -153,6 +153,6 @@ impl ChunkPacker {
 /// same when a value grows a little.
 fn ends_chunk(row: &SavedRow) -> bool {
     // The multiplication spreads the checksums of sequential keys.
-    let lot = u64::from(crc32c::crc32c(row.0.as_str().as_bytes())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    lot % CHUNK_BYTES_MEAN < row.bytes().next_power_of_two() as u64
+    let boundary_hash = u64::from(crc32c::crc32c(row.0.as_str().as_bytes())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    boundary_hash % CHUNK_BYTES_MEAN < row.bytes().next_power_of_two() as u64
 }

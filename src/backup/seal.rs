@@ -86,11 +86,11 @@ impl Keyring {
     /// Wraps `content` as the object `name`. `format` is the version that a reader must know, from `FORMAT` to `FORMAT_STREAMS`
     /// (`format.rs`).
     pub(super) fn seal(&self, name: &str, content: &[u8], format: u8) -> Result<Bytes, BackupError> {
-        let unsealed = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
-        let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| unsealed(&why.to_string()))?;
+        let seal_error = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
+        let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| seal_error(&why.to_string()))?;
         // Two salts' worth of bytes covers the envelope in either form.
         if content.len().max(body.len() + 2 * SALT_BYTES) > OBJECT_BYTES_MAX {
-            return Err(unsealed(&format!("it has more than the {OBJECT_BYTES_MAX} bytes that an object may have")));
+            return Err(seal_error(&format!("it has more than the {OBJECT_BYTES_MAX} bytes that an object may have")));
         }
         let Some(key) = self.0.first() else {
             let mut object = [MAGIC, &[format, HASHED][..], &body].concat();
@@ -102,17 +102,19 @@ impl Keyring {
         let with = Aad::from([&head, name.as_bytes()].concat());
         let sealed =
             key.cipher(&salt).and_then(|(key, nonce)| key.seal_in_place_append_tag(nonce, with, &mut body).ok());
-        sealed.ok_or_else(|| unsealed("it could not be encrypted"))?;
+        sealed.ok_or_else(|| seal_error("it could not be encrypted"))?;
         Ok([head, body].concat().into())
     }
 
-    /// Verifies and unwraps the object `name`. `place` is the repository's location, for error messages.
-    pub(super) fn open(&self, place: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
-        let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
-        let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));
+    /// Verifies and unwraps the object `name`. `location` is the repository's location, for error messages.
+    pub(super) fn open(&self, location: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+        let damaged = |why: &str| BackupError::Damaged { object: format!("{location}/{name}"), why: why.to_owned() };
+        let key_error = |why: &str| BackupError::Key(format!("{location}/{name} {why}"));
         let body = match object.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk().copied()) {
             Some([FORMAT..=FORMAT_STREAMS, HASHED]) if !self.0.is_empty() => {
-                return Err(unfit("is not encrypted, and a key was given: leave the key out, or use another prefix"));
+                return Err(key_error(
+                    "is not encrypted, and a key was given: leave the key out, or use another prefix",
+                ));
             }
             Some([FORMAT..=FORMAT_STREAMS, HASHED]) => {
                 let (before, hash) = object.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
@@ -120,7 +122,9 @@ impl Keyring {
                 body.ok_or_else(|| damaged("its hash does not match"))?
             }
             Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) if self.0.is_empty() => {
-                return Err(unfit("is encrypted, and no key was given: name its file (--key-file, backup.key_file)"));
+                return Err(key_error(
+                    "is encrypted, and no key was given: name its file (--key-file, backup.key_file)",
+                ));
             }
             Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) => {
                 let parts = object.split_at_mut_checked(HEAD_BYTES + ID_BYTES + SALT_BYTES);
@@ -128,14 +132,14 @@ impl Keyring {
                 let (before, salt) = head.split_at(HEAD_BYTES + ID_BYTES);
                 let key = self.0.iter().find(|key| before.ends_with(&key.id));
                 let key =
-                    key.ok_or_else(|| unfit("is encrypted with another key: add that to the key file as a line"))?;
+                    key.ok_or_else(|| key_error("is encrypted with another key: add that to the key file as a line"))?;
                 let with = Aad::from([&*head, name.as_bytes()].concat());
                 let body = key.cipher(salt).and_then(|(key, nonce)| key.open_in_place(nonce, with, body).ok());
                 &*body.ok_or_else(|| damaged("it fails authentication"))?
             }
             Some([format, _]) if format > FORMAT_STREAMS => {
                 let why = format!(
-                    "{place}/{name} has format {format}, and this version reads up to {FORMAT_STREAMS}: take a newer one"
+                    "{location}/{name} has format {format}, and this version reads up to {FORMAT_STREAMS}: take a newer one"
                 );
                 return Err(BackupError::Format(why));
             }
@@ -188,8 +192,8 @@ mod tests {
             keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content", FORMAT).unwrap().to_vec())
         };
         assert!(open(&["old"], &["new", "old"]).is_ok());
-        for unfit in [open(&["new", "old"], &["old"]), open(&["old"], &[]), open(&[], &["new"])] {
-            assert!(matches!(unfit, Err(BackupError::Key(_))));
+        for key_error in [open(&["new", "old"], &["old"]), open(&["old"], &[]), open(&[], &["new"])] {
+            assert!(matches!(key_error, Err(BackupError::Key(_))));
         }
         assert_ne!(keyring(&["one"]).hash(b"rows"), keyring(&[]).hash(b"rows"));
     }

@@ -59,15 +59,15 @@ struct StagingFile {
 }
 
 /// The error for a failure of the temporary file.
-fn unusable(error: impl std::fmt::Display) -> BackupError {
+fn scratch_error(error: impl std::fmt::Display) -> BackupError {
     BackupError::Failed(format!("the scratch file of a restore: {error}"))
 }
 
 impl StagingFile {
     fn new(directory: PathBuf) -> Result<Self, BackupError> {
         let connection = scratch::nameless(&directory, |_, path| {
-            let connection = Connection::open(path).map_err(unusable)?;
-            connection.execute_batch(SCHEMA).map(|()| connection).map_err(unusable)
+            let connection = Connection::open(path).map_err(scratch_error)?;
+            connection.execute_batch(SCHEMA).map(|()| connection).map_err(scratch_error)
         })?;
         Ok(Self { connection, directory, numbers: BTreeMap::new() })
     }
@@ -78,9 +78,10 @@ impl StagingFile {
             &self.directory,
             changes.iter().flat_map(|(_, rows)| rows).map(SavedRow::bytes).sum(),
         )?;
-        let mut put = self.connection.prepare_cached("REPLACE INTO kv VALUES (?, ?, ?, ?, ?)").map_err(unusable)?;
+        let mut put =
+            self.connection.prepare_cached("REPLACE INTO kv VALUES (?, ?, ?, ?, ?)").map_err(scratch_error)?;
         let mut delete =
-            self.connection.prepare_cached("DELETE FROM kv WHERE shard = ? AND key = ?").map_err(unusable)?;
+            self.connection.prepare_cached("DELETE FROM kv WHERE shard = ? AND key = ?").map_err(scratch_error)?;
         for (shard, rows) in changes {
             let next = self.numbers.len();
             if shard.is_system() || (next == SAVED_SHARDS_MAX && !self.numbers.contains_key(&shard)) {
@@ -93,7 +94,7 @@ impl StagingFile {
                     Some(value) => put.execute(params![number, key, &*value, kind.name(), expires]),
                     None => delete.execute(params![number, key]),
                 }
-                .map_err(unusable)?;
+                .map_err(scratch_error)?;
             }
         }
         Ok(())
@@ -163,7 +164,7 @@ impl Staged {
         // Step 3: replay the changes. Only the base point can have any: they follow scheduled backups, which are never partial.
         staged.replay(repository, plan, count).await?;
         let file = Arc::clone(&staged.file);
-        staged.shards = run_blocking(move || file.lock().count().map_err(unusable)).await?;
+        staged.shards = run_blocking(move || file.lock().count().map_err(scratch_error)).await?;
         Ok(staged)
     }
 
@@ -263,21 +264,21 @@ impl Staged {
     pub fn page(&self, shard: &ShardId, after: Option<&Key>) -> Result<Vec<(Key, Value)>, BackupError> {
         let file = self.file.lock();
         let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key >= ? ORDER BY key";
-        let mut statement = file.connection.prepare_cached(sql).map_err(unusable)?;
+        let mut statement = file.connection.prepare_cached(sql).map_err(scratch_error)?;
         // The lowest key that is not internal, or else the lowest one after `after`.
         let start = after.map_or_else(|| "\u{1}".to_owned(), |after| format!("{after}\0"));
         let found = statement.query(params![file.numbers.get(shard), start]);
-        let (mut found, mut page, mut bytes) = (found.map_err(unusable)?, Vec::new(), 0);
+        let (mut found, mut page, mut bytes) = (found.map_err(scratch_error)?, Vec::new(), 0);
         while page.len() < PAGE_ROWS_MAX
             && bytes < PAGE_BYTES_SOFT_MAX
-            && let Some(row) = found.next().map_err(unusable)?
+            && let Some(row) = found.next().map_err(scratch_error)?
         {
             let (key, value, kind, expires): (String, Vec<u8>, String, Option<i64>) =
-                row.try_into().map_err(unusable)?;
+                row.try_into().map_err(scratch_error)?;
             bytes += key.len() + value.len();
-            let kind = ValueType::named(kind.as_bytes()).ok_or_else(|| unusable("a type is unknown"))?;
+            let kind = ValueType::named(kind.as_bytes()).ok_or_else(|| scratch_error("a type is unknown"))?;
             page.push((
-                Key::parse(&key).map_err(unusable)?,
+                Key::parse(&key).map_err(scratch_error)?,
                 Value::from(value).of_kind(kind).expiring(expires.map(Expiry)),
             ));
         }
@@ -290,8 +291,8 @@ impl Staged {
             let mut page = self.page(shard, None)?;
             while let Some(last) = page.last().map(|(key, _)| key.clone()) {
                 for (key, value) in page {
-                    let unfit = |why| BackupError::Failed(format!("shard {shard}, key {:?}: {why}", key.as_str()));
-                    self.check_value(shard, value).map_err(unfit)?;
+                    let invalid = |why| BackupError::Failed(format!("shard {shard}, key {:?}: {why}", key.as_str()));
+                    self.check_value(shard, value).map_err(invalid)?;
                     rows.fetch_add(1, Ordering::Relaxed);
                 }
                 page = self.page(shard, Some(&last))?;
@@ -322,7 +323,7 @@ impl Staged {
             let found = statement.and_then(|mut statement| {
                 statement.query_row(params![file.numbers.get(&shard), key.as_str()], |row| row.get::<_, Vec<u8>>(0))
             });
-            Ok(found.optional().map_err(unusable)?.map(Bytes::from))
+            Ok(found.optional().map_err(scratch_error)?.map(Bytes::from))
         })
     }
 }

@@ -63,11 +63,11 @@ struct SavedPages {
 impl SavedPages {
     fn open(&self, wanted: WantedPage) -> Result<TreeNode, BackupError> {
         let key = wanted.key();
-        let lacking = |how| {
+        let missing = |how| {
             damaged(format!("its page {} is {how}; take it from another backup", key.as_str().trim_matches('\0')))
         };
-        let page = (self.read)(&key)?.ok_or_else(|| lacking("missing"))?;
-        wanted.open(&page).ok_or_else(|| lacking("of another version"))
+        let page = (self.read)(&key)?.ok_or_else(|| missing("missing"))?;
+        wanted.open(&page).ok_or_else(|| missing("of another version"))
     }
 }
 

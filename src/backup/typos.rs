@@ -41,11 +41,10 @@ pub fn location_typo(text: &str) -> Option<&'static str> {
         );
     }
     // What is left would be a local path. Look for a mistyped URL (`s3:/b`) or a remote share (`nas:/share`, `me@nas:share`, `\\nas\b`).
-    let (word, behind) = rest.split_at(rest.find([':', ';', '/']).unwrap_or(rest.len()));
+    let (word, after) = rest.split_at(rest.find([':', ';', '/']).unwrap_or(rest.len()));
     let is_url = SCHEMES.contains(&word.to_ascii_lowercase().as_str())
-        && [":", ";", "//"].iter().any(|it| behind.starts_with(it));
-    let is_remote =
-        behind.starts_with(":/") || (word.contains('@') && behind.starts_with(':')) || rest.starts_with('\\');
+        && [":", ";", "//"].iter().any(|it| after.starts_with(it));
+    let is_remote = after.starts_with(":/") || (word.contains('@') && after.starts_with(':')) || rest.starts_with('\\');
     (is_url || is_remote || is_host).then_some(
         "s3://bucket/prefix, gs://bucket/prefix or az://container/prefix, or the path at which a share is mounted",
     )
@@ -58,10 +57,10 @@ mod tests {
     /// `s3:/backups/shop` must not become a local folder `s3:`, with the backups there counting as good.
     #[test]
     fn typos_are_distinguished_from_valid_locations() {
-        let slips = "s3:/b/x s3:b/x S3:b s3//b/x s3;//b gs:b file:/x ~/b file://~/b $HOME/b /mnt/${POD} s3://b/$(NS) \
+        let typos = "s3:/b/x s3:b/x S3:b s3//b/x s3;//b gs:b file:/x ~/b file://~/b $HOME/b /mnt/${POD} s3://b/$(NS) \
             b.s3.amazonaws.com/x s3://s3.amazonaws.com/b s3://b/x?region=eu nas:/share me@nas:share \\\\nas\\b 'x'";
-        assert_eq!(slips.split(' ').chain(["s3://b/x "]).find(|text| location_typo(text).is_none()), None);
-        let places = "s3://b.c/x gs://b /mnt/s3:x ./s3:x s3/x backup-12:00 file://x file:///x /mnt/share$/x";
-        assert_eq!(places.split(' ').find(|text| location_typo(text).is_some()), None);
+        assert_eq!(typos.split(' ').chain(["s3://b/x "]).find(|text| location_typo(text).is_none()), None);
+        let locations = "s3://b.c/x gs://b /mnt/s3:x ./s3:x s3/x backup-12:00 file://x file:///x /mnt/share$/x";
+        assert_eq!(locations.split(' ').find(|text| location_typo(text).is_some()), None);
     }
 }

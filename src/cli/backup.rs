@@ -116,10 +116,11 @@ impl Backup {
         manifest.began = rfc3339(began.wall);
 
         let (count, done) = (shards.len(), Done::default());
-        // `turns` limits the downloads to `--jobs`. Up to `FINISHING_MAX` more shards may be in the sync and check that follow.
-        let turns = Semaphore::new(usize::from(self.jobs));
-        let copy =
-            async |shard: ShardId| (shard.clone(), fetch(&client, directory, shard, is_local, &done, &turns).await);
+        // `download_permits` limits the downloads to `--jobs`. Up to `FINISHING_MAX` more shards may be in the sync and check that follow.
+        let download_permits = Semaphore::new(usize::from(self.jobs));
+        let copy = async |shard: ShardId| {
+            (shard.clone(), fetch(&client, directory, shard, is_local, &done, &download_permits).await)
+        };
         let at_once = usize::from(self.jobs) + FINISHING_MAX;
         let mut entries = futures_util::stream::iter(shards).map(copy).buffer_unordered(at_once);
         let all = async {
@@ -235,9 +236,9 @@ async fn fetch(
     shard: ShardId,
     is_local: bool,
     done: &Done,
-    turns: &Semaphore,
+    download_permits: &Semaphore,
 ) -> Result<Entry, Unsaved> {
-    let turn = turns.acquire().await.map_err(Failure::other)?;
+    let turn = download_permits.acquire().await.map_err(Failure::other)?;
     // `salvage` takes whatever this node has, even from a damaged file. `flaw` then says what is wrong with the copy.
     let copy = if is_local { client.salvage(&shard).await? } else { client.copy(&shard).await? };
     let mut copy = copy.ok_or_else(|| Unsaved::Shard(Failure::other("it is gone")))?;

@@ -53,12 +53,12 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
             }
             _ => None,
         };
-        let (is_known, tried_for) = (known.is_some(), clock.monotonic().saturating_sub(began));
+        let (is_already_voter, tried_for) = (known.is_some(), clock.monotonic().saturating_sub(began));
         if let Some(now) = known.filter(|_| tried_for >= CONFIRM_WITHIN) {
             tell("no majority answers; as far as this node knows, it is so already\n");
             return Ok(now);
         }
-        if tried_for >= wait.within && !is_known {
+        if tried_for >= wait.within && !is_already_voter {
             return Err(why);
         }
         let text = why.message().to_owned();
@@ -104,8 +104,8 @@ fn is_in_force(change: &VoterChange, now: &ClusterStatus, before: u64) -> bool {
 
 /// Whether `node` is a voter with its current disk, and not with one that it has lost.
 fn votes(now: &ClusterStatus, node: &NodeId) -> bool {
-    let elsewhere = now.nodes.iter().any(|known| known.node == *node && known.live && known.role != Role::Voter);
-    now.voters.contains(node) && !elsewhere
+    let has_other_disk = now.nodes.iter().any(|known| known.node == *node && known.live && known.role != Role::Voter);
+    now.voters.contains(node) && !has_other_disk
 }
 
 /// Whether `node` is live. A voter that is not may have lost its disk.

@@ -62,7 +62,7 @@ impl Check {
                 ask_voter(voter, port).await?;
             }
         }
-        judge(&report)?;
+        check_report(&report)?;
         let key = format!("check-{:016x}", rand::random::<u64>());
         client.put(&key, "written").await?;
         let read = client.get(&key).await;
@@ -78,11 +78,11 @@ async fn ask_voter(voter: &NodeStatus, port: u16) -> Result<(), Failure> {
     };
     let json = ask_port(&SocketAddr::new(peer.ip(), port).to_string(), "/status.json").await;
     let report = json.and_then(|json| serde_json::from_str(&json).map_err(Failure::other));
-    judge(&report.map_err(|failure| failure.map(|why| format!("{}: {why}", voter.node)))?)
+    check_report(&report.map_err(|failure| failure.map(|why| format!("{}: {why}", voter.node)))?)
 }
 
 /// Fails with the first thing that is wrong in one node's view.
-fn judge(ClusterReport { status, scaling, .. }: &ClusterReport) -> Result<(), Failure> {
+fn check_report(ClusterReport { status, scaling, .. }: &ClusterReport) -> Result<(), Failure> {
     let faults = [
         scaling.as_ref().and_then(|scaling| scaling.mismatch.as_deref()),
         scaling.as_ref().filter(|scaling| scaling.replicas.is_none()).map(|_| "its StatefulSet is yet to be read"),

@@ -139,8 +139,8 @@ impl Cluster {
         }
         let voters = done.voters.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ");
         // Mention the replication factor only if this command set it, or the cluster has one.
-        let is_told = is_factor || done.replication_factor.is_some();
-        let spread = if is_told { format!("; {}", spread(&done)) } else { String::new() };
+        let shows_factor = is_factor || done.replication_factor.is_some();
+        let spread = if shows_factor { format!("; {}", spread(&done)) } else { String::new() };
         Ok(output::print(&format!("epoch {}: voters {voters}{spread}{}\n", done.epoch, under_way(&done)))?)
     }
 }

@@ -301,7 +301,7 @@ pub(super) fn typed_preview(shape: Shape, value: &[u8]) -> String {
 
 /// The value as given, or what standard input holds, up to the largest that any node takes.
 fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
-    let is_asked_for = given.is_some();
+    let is_explicit = given.is_some();
     if let Some(text) = given.filter(|text| text != "-") {
         return Ok(text.into_bytes());
     }
@@ -309,7 +309,7 @@ fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
     let stdin = io::stdin().lock().take(VALUE_BYTES_LIMIT as u64 + 1).read_to_end(&mut bytes);
     stdin.map_err(|error| Failure::Other(format!("cannot read the value from standard input: {error}")))?;
     // No argument and no input is probably a mistake, such as `put key $UNSET` in a script.
-    if bytes.is_empty() && !is_asked_for {
+    if bytes.is_empty() && !is_explicit {
         let why = "nothing written: there is no VALUE, and standard input is empty; for an empty value give '' or -";
         return Err(Failure::Usage(why.to_owned()));
     }

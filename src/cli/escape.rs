@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 
 /// Whether a terminal may act on the character instead of showing it: a control character, a line separator, or a character that changes
 /// the direction of text (Unicode's `Bidi_Control`).
-fn is_obeyed(c: char) -> bool {
+fn is_terminal_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -26,7 +26,7 @@ fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
         return text.to_owned();
     }
     let mut out = String::with_capacity(text.len());
-    text.chars().for_each(|c| if is_obeyed(c) { escape(&mut out, c) } else { out.push(c) });
+    text.chars().for_each(|c| if is_terminal_control(c) { escape(&mut out, c) } else { out.push(c) });
     out
 }
 

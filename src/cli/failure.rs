@@ -122,7 +122,7 @@ impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
         match &error {
             client::Error::NotReachable { reason, socket, .. } => {
-                Self::Unavailable(format!("{error}; {}", what_to_do(socket, reason)))
+                Self::Unavailable(format!("{error}; {}", connect_advice(socket, reason)))
             }
             client::Error::Problem(problem) if problem.status == 401 => Self::Other(format!(
                 "{error}; name the file with a token that the node's rules take (--token-file, OUTRIGGER_TOKEN_FILE)"
@@ -135,7 +135,7 @@ impl From<client::Error> for Failure {
 }
 
 /// Advice for when connecting to the socket fails.
-fn what_to_do(socket: &Path, reason: &std::io::Error) -> &'static str {
+fn connect_advice(socket: &Path, reason: &std::io::Error) -> &'static str {
     match reason.kind() {
         std::io::ErrorKind::PermissionDenied => {
             "run as the socket's owner or in its group, or give it another mode (socket.mode, read at the node's start)"

@@ -15,7 +15,7 @@ use super::failure::Failure;
 use super::output;
 
 /// How long a node may take to answer. Shorter than the timeout that container runtimes give a check.
-const WITHIN: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The most that is read from the admin port, in bytes: the status of the largest cluster.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
@@ -47,11 +47,11 @@ impl Health {
     pub(super) async fn run(self, path: &str, socket: client::Builder) -> Result<(), Failure> {
         let said = match (self.admin, self.live) {
             (None, false) => ask_socket(socket).await?,
-            (None, true) => is_there(path).await?,
+            (None, true) => check_alive(path).await?,
             (Some(admin), false) => ask_port(&admin, "/readyz").await?,
             (Some(admin), true) => {
                 ask_port(&admin, "/livez").await?;
-                is_there(path).await?
+                check_alive(path).await?
             }
         };
         let line = match said.split_once("degraded: ") {
@@ -65,18 +65,18 @@ impl Health {
 
 /// The body that the admin port returns for `path`. Fails unless the status is 200.
 pub(super) async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
-    let why = match tokio::time::timeout(WITHIN, ask_admin(admin, path)).await {
+    let why = match tokio::time::timeout(TIMEOUT, ask_admin(admin, path)).await {
         Ok(Ok((StatusCode::OK, said))) => return Ok(said),
         Ok(Ok((status, said))) => format!("{admin} answers {}: {said}", status.as_u16()),
         Ok(Err(why)) => format!("no node answers at the admin port {admin}: {why}"),
-        Err(_) => format!("no answer from the admin port {admin} within {WITHIN:?}"),
+        Err(_) => format!("no answer from the admin port {admin} within {TIMEOUT:?}"),
     };
     Err(Failure::Unavailable(why))
 }
 
 /// Checks that a process accepts connections on the socket and reacts to them. An error response counts, and so does a silent close because
 /// of too many clients. Only a hung process does not react.
-async fn is_there(socket: &str) -> Result<String, Failure> {
+async fn check_alive(socket: &str) -> Result<String, Failure> {
     let ask = async {
         let mut stream = client::connect(socket.as_ref()).await?;
         // A node that refuses clients may close before it reads. The read below shows how it reacted.
@@ -85,16 +85,16 @@ async fn is_there(socket: &str) -> Result<String, Failure> {
         let _ = stream.read(&mut [0; 16]).await;
         Ok::<_, std::io::Error>(())
     };
-    match tokio::time::timeout(WITHIN, ask).await {
+    match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(Ok(())) => Ok("alive".to_owned()),
         Ok(Err(why)) => Err(Failure::Unavailable(format!("no node answers at the socket {socket}: {why}"))),
-        Err(_) => Err(Failure::Unavailable(format!("no answer from the socket {socket} within {WITHIN:?}"))),
+        Err(_) => Err(Failure::Unavailable(format!("no answer from the socket {socket} within {TIMEOUT:?}"))),
     }
 }
 
 /// Asks the node over its socket whether it can serve quorum operations.
 async fn ask_socket(socket: client::Builder) -> Result<String, Failure> {
-    match socket.answer_within(WITHIN).build().health().await {
+    match socket.answer_within(TIMEOUT).build().health().await {
         Ok(client::Health::Ready) => Ok("this node serves quorum operations".to_owned()),
         Ok(client::Health::Degraded(why)) => Ok(format!("degraded: {why}")),
         Ok(client::Health::Unready(reason)) => Err(Failure::Unavailable(reason)),

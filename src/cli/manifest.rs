@@ -27,10 +27,10 @@ use super::failure::{Failure, cannot};
 /// The file's name.
 pub(super) const MANIFEST: &str = "_manifest.json";
 /// The manifest's second name, and its only one before 0.1. An org may have this name, so a directory of this name is not a manifest.
-const MANIFEST_BEFORE: &str = "manifest.json";
+const LEGACY_MANIFEST: &str = "manifest.json";
 /// The format version of a backup that has only strings.
 const FORMAT: u32 = 1;
-/// The format in [`MANIFEST_BEFORE`] if the backup has values that expire. Builds without expiry would restore these as permanent. They
+/// The format in [`LEGACY_MANIFEST`] if the backup has values that expire. Builds without expiry would restore these as permanent. They
 /// read only that file, and so refuse the backup. Builds with expiry read [`MANIFEST`].
 const FORMAT_EXPIRING: u32 = 2;
 /// The format in both manifests if the backup has a collection, which older builds would restore as a string.
@@ -44,9 +44,9 @@ const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 /// The largest manifest, in bytes: a few hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// The characters that are escaped in the path of a SQLite URI: all except letters, digits and these five.
-const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const URI_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The manifest of a finished backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -138,14 +138,14 @@ impl Manifest {
             self.format
         };
         let manifest = Self { format, ..self.clone() };
-        if !directory.join(MANIFEST_BEFORE).is_dir() {
-            Self::write_as(&manifest.as_before(directory)?, directory, MANIFEST_BEFORE)?;
+        if !directory.join(LEGACY_MANIFEST).is_dir() {
+            Self::write_as(&manifest.to_legacy_json(directory)?, directory, LEGACY_MANIFEST)?;
         }
         Self::write_as(&manifest, directory, MANIFEST)
     }
 
-    /// The manifest in the form that readers of [`MANIFEST_BEFORE`] expect, with each `last_upd` as a JSON number instead of a string.
-    fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
+    /// The manifest in the form that readers of [`LEGACY_MANIFEST`] expect, with each `last_upd` as a JSON number instead of a string.
+    fn to_legacy_json(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
         let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry", "true")? {
             FORMAT_EXPIRING
         } else {
@@ -187,7 +187,7 @@ impl Manifest {
 
     /// Reads the manifest of the backup in `directory`.
     pub(super) fn read(directory: &Path) -> Result<Self, Failure> {
-        let before = directory.join(MANIFEST_BEFORE);
+        let before = directory.join(LEGACY_MANIFEST);
         let path = match directory.join(MANIFEST) {
             path if !path.exists() && before.is_file() => before,
             path => path,
@@ -213,7 +213,7 @@ impl Manifest {
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
         let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES, FORMAT_STREAMS].contains(&format)
-            || (format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE));
+            || (format == FORMAT_EXPIRING && path.ends_with(LEGACY_MANIFEST));
         if !known {
             let why = format!(
                 "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED}, {FORMAT_PAGES} and {FORMAT_STREAMS}: restore with the version that wrote it"
@@ -242,7 +242,7 @@ pub(super) fn verify(directory: &Path, entry: &Entry, read: impl Fn(u64)) -> Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(damaged("is missing".to_owned())),
         opened => opened.map_err(|error| cannot("open", &path, error))?,
     };
-    let (mut hash, mut piece, mut bytes) = (Hash::new(), vec![0; PIECE_BYTES], 0);
+    let (mut hash, mut piece, mut bytes) = (Hash::new(), vec![0; CHUNK_BYTES], 0);
     loop {
         let count = file.read(&mut piece).map_err(|error| cannot("read", &path, error))?;
         let Some(some) = piece.get(..count).filter(|some| !some.is_empty()) else { break };
@@ -285,7 +285,7 @@ impl Hash {
 pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     let path = path.to_str().ok_or_else(|| rusqlite::Error::InvalidPath(path.to_owned()))?;
     // An absolute path that begins with two slashes would name a host.
-    let uri = format!("file:{}?immutable=1", utf8_percent_encode(path, IN_URI));
+    let uri = format!("file:{}?immutable=1", utf8_percent_encode(path, URI_ESCAPED));
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     Connection::open_with_flags(uri, flags)
 }

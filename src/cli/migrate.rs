@@ -49,7 +49,7 @@ impl Migrate {
     pub(super) async fn run(self, client: &Client, shard: ShardId, json: bool) -> Result<(), Failure> {
         // With no node named, the shard returns to its default replicas.
         let to = self.target.to;
-        let is_now = match &*to {
+        let placement = match &*to {
             [] => "back where its name puts it".to_owned(),
             names => format!("pinned to {}", names.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")),
         };
@@ -58,7 +58,7 @@ impl Migrate {
         if json {
             return output::print_json(&done);
         }
-        let is_now = if self.wait.no_wait { format!("to be {is_now}") } else { is_now };
-        Ok(output::print(&format!("epoch {}: {shard} {is_now}{}\n", done.epoch, under_way(&done)))?)
+        let placement = if self.wait.no_wait { format!("to be {placement}") } else { placement };
+        Ok(output::print(&format!("epoch {}: {shard} {placement}{}\n", done.epoch, under_way(&done)))?)
     }
 }

@@ -78,7 +78,7 @@ struct MisplacedRow {
     /// The row's version when it was listed.
     upd: Ballot,
     /// Why it is not moved.
-    stays: Option<&'static str>,
+    skip_reason: Option<&'static str>,
 }
 
 // The reasons why a row stays where it is. "A later version" is 0.1.0 or later, whose rows are not misplaced.
@@ -109,7 +109,7 @@ impl MoveKeys {
             false => Failure::Other(format!("cannot list the rows, so nothing was moved: {why}")),
         })?;
         let found = rows.len() as u64;
-        rows.retain(|row| row.stays.is_none());
+        rows.retain(|row| row.skip_reason.is_none());
         let (verb, to) = (if self.copy { "copied" } else { "moved" }, &mover.to);
         output::tell(&format!("{} of {} can be {verb} into {to}.\n", rows.len(), output::count(found, "row")));
         if self.dry_run {
@@ -126,8 +126,8 @@ impl MoveKeys {
         let summary = if mover.json { json!({ verb: done.get(), "left": left }).to_string() } else { line() };
         output::print_line(&summary)?;
         if left > 0 {
-            let way_out = "compare with `outrigger get`, and delete the value that is not wanted";
-            return Err(Failure::Other(format!("{} not {verb}, as listed: {way_out}", output::count(left, "row"))));
+            let advice = "compare with `outrigger get`, and delete the value that is not wanted";
+            return Err(Failure::Other(format!("{} not {verb}, as listed: {advice}", output::count(left, "row"))));
         }
         Ok(())
     }
@@ -188,9 +188,9 @@ impl Mover<'_> {
                 for key in page.items.into_iter().map(|item| item.key).filter(is_wanted) {
                     let Some((kind, old)) = retried(|| read(&source, &key)).await? else { continue };
                     let new = retried(|| read(&target, &key)).await?;
-                    let stays = if kind.is_string() { obstacle(&old, new.as_ref()) } else { Some(IS_COLLECTION) };
+                    let skip_reason = if kind.is_string() { obstacle(&old, new.as_ref()) } else { Some(IS_COLLECTION) };
                     self.count(&key)?;
-                    rows.push(MisplacedRow { from: from.clone(), key, upd: old.upd, stays });
+                    rows.push(MisplacedRow { from: from.clone(), key, upd: old.upd, skip_reason });
                 }
                 after = page.next;
                 if after.is_none() {
@@ -211,14 +211,14 @@ impl Mover<'_> {
         Ok(())
     }
 
-    fn show(&self, MisplacedRow { from, key, upd, stays }: &MisplacedRow) -> std::io::Result<()> {
+    fn show(&self, MisplacedRow { from, key, upd, skip_reason }: &MisplacedRow) -> std::io::Result<()> {
         let org = &self.to.org;
         if self.json {
-            let line = json!({ "org": org, "namespace": from, "key": key, "upd": upd, "stays": stays });
+            let line = json!({ "org": org, "namespace": from, "key": key, "upd": upd, "stays": skip_reason });
             return output::print(&(escape::json_line(&line) + "\n"));
         }
-        let stays = stays.map_or_else(String::new, |why| format!("  stays: {why}"));
-        output::print(&format!("{org}/{from}  {}{stays}\n", escape::one_line(key)))
+        let skip_reason = skip_reason.map_or_else(String::new, |why| format!("  stays: {why}"));
+        output::print(&format!("{org}/{from}  {}{skip_reason}\n", escape::one_line(key)))
     }
 
     async fn move_all(&self, rows: &[MisplacedRow], done: &Cell<u64>) -> Result<(), Failure> {
@@ -233,8 +233,8 @@ impl Mover<'_> {
             let moved = self.move_one(&source, &target, row).await;
             match moved.map_err(|error| Failure::from(error).map(|why| format!("key {:?}: {why}", row.key)))? {
                 None => done.set(done.get() + 1),
-                stays => {
-                    let row = MisplacedRow { from: row.from.clone(), key: row.key.clone(), upd: row.upd, stays };
+                skip_reason => {
+                    let row = MisplacedRow { from: row.from.clone(), key: row.key.clone(), upd: row.upd, skip_reason };
                     self.show(&row).map_err(Failure::other)?;
                 }
             }

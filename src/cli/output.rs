@@ -38,11 +38,11 @@ pub(super) fn colours() -> bool {
 }
 
 /// A table as text, each row in its tone. Columns whose head starts with `>` are set flush right.
-pub(super) fn table(heads: &[&str], rows: &[(Vec<String>, Tone)], colours: bool) -> String {
+pub(super) fn table(headings: &[&str], rows: &[(Vec<String>, Tone)], colours: bool) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(heads.iter().map(|head| head.trim_start_matches('>')));
-    for (index, head) in heads.iter().enumerate() {
+    table.set_header(headings.iter().map(|head| head.trim_start_matches('>')));
+    for (index, head) in headings.iter().enumerate() {
         if let Some(column) = table.column_mut(index) {
             column.set_padding((0, 2));
             if head.starts_with('>') {

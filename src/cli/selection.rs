@@ -41,8 +41,8 @@ impl Selection {
         self.not_found("to back up").filter(|_| shards.is_empty()).map_or(Ok(shards), Err)
     }
 
-    /// The error for a selection that matches nothing. `place` ends its message. `None` if all shards are selected.
-    pub(super) fn not_found(&self, place: &str) -> Option<Failure> {
-        Some(Failure::Other(format!("there is no shard {} {place}", self.name()?)))
+    /// The error for a selection that matches nothing. `suffix` ends its message. `None` if all shards are selected.
+    pub(super) fn not_found(&self, suffix: &str) -> Option<Failure> {
+        Some(Failure::Other(format!("there is no shard {} {suffix}", self.name()?)))
     }
 }

@@ -48,9 +48,9 @@ impl Signals {
 
     pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
-            let came =
+            let received =
                 self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            came.map_or(Poll::Pending, Poll::Ready)
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }

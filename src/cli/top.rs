@@ -19,7 +19,7 @@ const REFRESH_EVERY: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[J";
 /// The column headings. A leading `>` aligns the column to the right.
-const HEADS: [&str; 13] = [
+const HEADINGS: [&str; 13] = [
     "NODE", "STATE", ">UP", ">REQ/S", ">PROP/S", ">LATE/S", ">CONNS", ">CPU", ">MEMORY", ">KEYS", ">STORED", ">FREE",
     ">OUTBOX",
 ];
@@ -91,7 +91,7 @@ async fn ask(client: &Client) -> Result<ClusterReport, Failure> {
 
 fn render(report @ ClusterReport { status, vitals, .. }: &ClusterReport, colours: bool) -> String {
     let rows: Vec<_> = status.nodes.iter().map(|node| row(node, vitals.get(&node.node))).collect();
-    format!("{}\n{}", render_heading(report, colours), output::table(&HEADS, &rows, colours))
+    format!("{}\n{}", render_heading(report, colours), output::table(&HEADINGS, &rows, colours))
 }
 
 fn row(node: &NodeStatus, vitals: Option<&Vitals>) -> (Vec<String>, Tone) {
@@ -102,13 +102,13 @@ fn row(node: &NodeStatus, vitals: Option<&Vitals>) -> (Vec<String>, Tone) {
         Role::Observer => ("observer", Tone::Plain),
         Role::Voter => ("voter", Tone::Plain),
     };
-    let figures = vitals.filter(|_| node.live).map(figures).unwrap_or_default();
-    let figures = figures.map(|figure| figure.unwrap_or_else(|| "-".to_owned()));
-    ([node.node.to_string(), state.to_owned()].into_iter().chain(figures).collect(), tone)
+    let cells = vitals.filter(|_| node.live).map(usage_cells).unwrap_or_default();
+    let cells = cells.map(|figure| figure.unwrap_or_else(|| "-".to_owned()));
+    ([node.node.to_string(), state.to_owned()].into_iter().chain(cells).collect(), tone)
 }
 
 /// The cells after NODE and STATE, from a node's resource usage. `None` for a figure that it could not measure.
-fn figures(vitals: &Vitals) -> [Option<String>; HEADS.len() - 2] {
+fn usage_cells(vitals: &Vitals) -> [Option<String>; HEADINGS.len() - 2] {
     let number = |number: u64| Some(number.to_string());
     [
         Some(uptime(vitals.uptime_s)),

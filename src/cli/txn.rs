@@ -67,7 +67,7 @@ impl Txn {
 /// Reads the transaction's JSON from `file`, or from standard input if that is `None` or `-`.
 fn transaction(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let file = file.filter(|file| *file != Path::new("-"));
-    let place = file.map_or_else(|| "standard input".to_owned(), |file| file.display().to_string());
+    let source_name = file.map_or_else(|| "standard input".to_owned(), |file| file.display().to_string());
     let read = |from: &mut dyn Read| {
         let mut bytes = Vec::new();
         from.take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
@@ -76,10 +76,13 @@ fn transaction(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
         Some(file) => File::open(file).and_then(|mut file| read(&mut file)),
         None => read(&mut io::stdin().lock()),
     };
-    let bytes = bytes.map_err(|why| Failure::Other(format!("cannot read the transaction from {place}: {why}")))?;
+    let bytes =
+        bytes.map_err(|why| Failure::Other(format!("cannot read the transaction from {source_name}: {why}")))?;
     if bytes.len() > INPUT_BYTES_MAX {
         let limit = output::bytes(INPUT_BYTES_MAX as u64);
-        return Err(Failure::Usage(format!("the transaction in {place} has more than {limit}, which no node takes")));
+        return Err(Failure::Usage(format!(
+            "the transaction in {source_name} has more than {limit}, which no node takes"
+        )));
     }
     Ok(bytes)
 }

@@ -70,7 +70,7 @@ fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8]
     // A field that is given twice keeps its first position and its last value.
     pairs.dedup_by(|(_, later), (_, first)| (later.0 == first.0).then(|| *first = *later).is_some());
     // A small hash appends new fields in the order in which they were given.
-    if !is_sorted(cells) {
+    if !is_stored_sorted(cells) {
         pairs.sort_unstable_by_key(|(arrival, _)| *arrival);
     }
     // A splice inserts or removes cells at an index of the old sequence. An existing field gets a new value, a new field two cells.
@@ -84,11 +84,11 @@ fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8]
     splices.sort_by_key(|splice| splice.range.start);
     let after = cells.spliced(splices.iter().cloned());
     // Sort once, when the hash grows past `UNSORTED_MAX`.
-    if is_sorted(&after) == is_sorted(cells) { after } else { sorted(&after) }
+    if is_stored_sorted(&after) == is_stored_sorted(cells) { after } else { sorted(&after) }
 }
 
 /// Whether the hash has so many fields that they are stored sorted. This does not check their order.
-fn is_sorted(cells: &Cells) -> bool {
+fn is_stored_sorted(cells: &Cells) -> bool {
     cells.len() / 2 > UNSORTED_MAX
 }
 
@@ -101,7 +101,7 @@ fn sorted(cells: &Cells) -> Cells {
 
 /// The index of a field, or the index at which it would be inserted.
 fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
-    if is_sorted(cells) {
+    if is_stored_sorted(cells) {
         return search(cells.len() / 2, |index| cells.get(2 * index), field);
     }
     cells.iter().step_by(2).position(|name| name == field).ok_or(cells.len() / 2)
@@ -110,6 +110,6 @@ fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
 /// Checks that the cells are a valid hash in the flat form.
 pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
     require(cells.len().is_multiple_of(2), "a field has no value")?;
-    require(!is_sorted(cells) || cells.iter().step_by(2).is_sorted(), "its fields are out of order")?;
+    require(!is_stored_sorted(cells) || cells.iter().step_by(2).is_sorted(), "its fields are out of order")?;
     require(are_distinct(cells.iter().step_by(2)), "a field is there twice")
 }

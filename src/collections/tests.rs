@@ -162,16 +162,16 @@ fn packed_forms_are_read_within_the_limit() {
 #[test]
 fn garbage_is_refused_or_harmless() {
     let mut random = StdRng::seed_from_u64(1);
-    let mut spoil = |bytes: &[u8]| {
+    let mut corrupt = |bytes: &[u8]| {
         let mut spoilt = bytes.to_vec();
         spoilt[random.random_range(0..bytes.len())] = random.random::<u8>() >> random.random_range(0..8);
         Bytes::from(spoilt)
     };
     for (object, _) in OBJECTS.iter().cycle().take(3_000) {
-        if let Ok((kind, bytes)) = rdb::read(&spoil(object), 1_000) {
+        if let Ok((kind, bytes)) = rdb::read(&corrupt(object), 1_000) {
             assert_eq!(check(kind, &bytes), Ok(()));
         }
-        let bytes = spoil(&rdb::read(object, 1_000).unwrap().1);
+        let bytes = corrupt(&rdb::read(object, 1_000).unwrap().1);
         let (cells, name) = (Form::Flat(Cells::or_empty(&bytes)), &b"a"[..]);
         let changed = [
             Hash(cells.clone()).without([name]).with([(name, name)]).0,

@@ -101,18 +101,18 @@ fn each<R: DeserializeOwned, T>(
     max: usize,
     read: impl Fn(R) -> Result<T, String>,
 ) -> Result<Vec<T>, ConfigError> {
-    let Some(placed) = layers.get(key) else { return Ok(Vec::new()) };
-    let tables: &[Table] = match &placed.raw {
+    let Some(setting) = layers.get(key) else { return Ok(Vec::new()) };
+    let tables: &[Table] = match &setting.raw {
         Raw::Tables(tables) if tables.len() <= max => tables,
         Raw::List(texts) if texts.is_empty() => &[],
         _ => return Err(layers.wrong(key, &format!("a list of at most {max} tables, as in config/outrigger.toml"))),
     };
-    let read = |(place, table): (usize, &Table)| {
+    let read = |(index, table): (usize, &Table)| {
         let strict = table.clone().try_into().map_err(|why: toml::de::Error| why.message().to_owned());
         strict.and_then(&read).map_err(|why| ConfigError::InvalidTable {
             key,
-            origin: placed.origin.clone(),
-            place: place + 1,
+            origin: setting.origin.clone(),
+            place: index + 1,
             why: shortened(why.escape_debug().to_string()),
         })
     };

@@ -51,9 +51,9 @@ mod tests {
         let nested = [("a/b/c/memory.max", "max"), ("a/b/memory.max", "500"), ("a/memory.max", "300")];
         assert_eq!(limit("0::/a/b/c", &nested), Some(300));
         // Version 1, in turn: a limit at the root of the mount, "unlimited", and a limit in the group of another controller.
-        let first = "5:cpu,cpuacct:/other\n4:memory:/docker/f00\n0::/";
-        assert_eq!(limit(first, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
-        assert_eq!(limit(first, &[("memory/docker/f00/memory.limit_in_bytes", "9223372036854771712")]), None);
-        assert_eq!(limit(first, &[("memory/other/memory.limit_in_bytes", "700")]), None);
+        let v1_groups = "5:cpu,cpuacct:/other\n4:memory:/docker/f00\n0::/";
+        assert_eq!(limit(v1_groups, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
+        assert_eq!(limit(v1_groups, &[("memory/docker/f00/memory.limit_in_bytes", "9223372036854771712")]), None);
+        assert_eq!(limit(v1_groups, &[("memory/other/memory.limit_in_bytes", "700")]), None);
     }
 }

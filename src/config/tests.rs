@@ -19,7 +19,7 @@ fn load_with(toml: &str, environment: &[(&str, &str)]) -> Result<Config, ConfigE
 }
 
 /// The error message for this file and these environment variables, which must be one line.
-fn refusal(toml: &str, environment: &[(&str, &str)]) -> String {
+fn error_message(toml: &str, environment: &[(&str, &str)]) -> String {
     let message = load_with(toml, environment).unwrap_err().to_string();
     assert!(!message.contains('\n'), "more than one line: {message:?}");
     message
@@ -113,7 +113,8 @@ fn the_replication_factor_is_read_from_every_layer_and_zero_means_all() {
     let variable = |value| [("OUTRIGGER__CLUSTER__REPLICATION_FACTOR", value)];
     assert_eq!((of(&three, &variable("255")), of(&three, &variable("0"))), (Some(255), None));
     assert!(
-        refusal(&three, &variable("three")).contains("environment variable OUTRIGGER__CLUSTER__REPLICATION_FACTOR")
+        error_message(&three, &variable("three"))
+            .contains("environment variable OUTRIGGER__CLUSTER__REPLICATION_FACTOR")
     );
     let flags = Overrides::default().text("cluster.replication_factor", Some("5".to_owned()));
     let config = Config::load(None, &variable("3").into_iter().collect(), flags).unwrap();
@@ -165,7 +166,7 @@ fn every_error_names_the_key_the_value_and_what_is_expected() {
         ("[cluster]\nkey_file = \"k\"\ntls = { ca = \"x\" }", &["cluster.key_file", "not both"]),
         ("[cluster]\nid = \"\"", &["cluster.id", "\"\""]),
     ] {
-        let message = refusal(toml, &[]);
+        let message = error_message(toml, &[]);
         for part in parts {
             assert!(message.contains(part), "{toml:?} gave {message:?}, which lacks {part:?}");
         }
@@ -174,10 +175,10 @@ fn every_error_names_the_key_the_value_and_what_is_expected() {
 
 #[test]
 fn unknown_variables_are_errors_too() {
-    let message = refusal("", &[("OUTRIGGER__NODE__NANE", "a")]);
+    let message = error_message("", &[("OUTRIGGER__NODE__NANE", "a")]);
     assert!(message.contains("environment variable OUTRIGGER__NODE__NANE") && message.contains("node.name"));
-    assert!(refusal("", &[("OUTRIGGER__node__name", "a")]).contains("unknown key"));
-    assert!(refusal("", &[("OUTRIGGER__NODE__NAME", "")]).contains("node.name: got \"\""));
+    assert!(error_message("", &[("OUTRIGGER__node__name", "a")]).contains("unknown key"));
+    assert!(error_message("", &[("OUTRIGGER__NODE__NAME", "")]).contains("node.name: got \"\""));
 }
 
 #[test]
@@ -190,11 +191,11 @@ fn a_missing_file_is_named() {
 fn the_advertised_address_is_one_that_peers_can_dial() {
     assert_eq!(load(THREE).unwrap().peer.advertise, "127.0.0.1:7117");
     let everywhere = THREE.replace("127.0.0.1", "0.0.0.0");
-    let message = refusal(&everywhere, &[]);
+    let message = error_message(&everywhere, &[]);
     assert!(message.contains("peer.advertise") && message.contains("POD_IP"), "{message}");
     assert_eq!(load_with(&everywhere, &[("POD_IP", "10.1.2.3")]).unwrap().peer.advertise, "10.1.2.3:7117");
     assert_eq!(load_with(&everywhere, &[("POD_IP", "fd00::7")]).unwrap().peer.advertise, "[fd00::7]:7117");
-    assert!(refusal(&everywhere, &[("POD_IP", "pod-7")]).contains("POD_IP"));
+    assert!(error_message(&everywhere, &[("POD_IP", "pod-7")]).contains("POD_IP"));
     let named = [("OUTRIGGER__PEER__ADVERTISE", "a.app.svc:7117")];
     assert_eq!(load_with(&everywhere, &named).unwrap().peer.advertise, "a.app.svc:7117");
 }
@@ -204,7 +205,7 @@ fn a_socket_path_longer_than_the_system_takes_is_refused() {
     let at_limit = format!("[socket]\npath = \"{}\"", "s".repeat(SOCKET_PATH_BYTES_MAX));
     assert!(load(&at_limit).is_ok());
     // One byte more than the limit of 107.
-    let message = refusal(&at_limit.replacen("= \"s", "= \"ss", 1), &[]);
+    let message = error_message(&at_limit.replacen("= \"s", "= \"ss", 1), &[]);
     assert!(message.contains("socket.path") && message.contains("107"), "{message}");
 }
 
@@ -244,8 +245,8 @@ proptest! {
             prop_assert!(!error.to_string().contains('\n'), "{error}");
         }
         // The same through the environment: any value for the key's variable, and a variable of any name.
-        let shouted = format!("OUTRIGGER__{}", KEYS[key].path.to_uppercase().replace('.', "__"));
-        let environment = [(shouted, variable.clone()), (format!("OUTRIGGER__{variable}"), value)];
+        let variable_name = format!("OUTRIGGER__{}", KEYS[key].path.to_uppercase().replace('.', "__"));
+        let environment = [(variable_name, variable.clone()), (format!("OUTRIGGER__{variable}"), value)];
         for pair in environment {
             if let Err(error) = Config::load(None, &[pair].into_iter().collect(), Overrides::default()) {
                 prop_assert!(!error.to_string().contains('\n'), "{error}");
@@ -315,7 +316,7 @@ fn what_a_rule_leaves_out_never_widens_it() {
         ("uid = 1, admim = true", "admim"),
         ("token_file = \"\", admin = true", "token_file"),
     ] {
-        let message = refusal(&format!("[access]\nrules = [{{ uid = 1, admin = true }}, {{ {rule} }}]"), &[]);
+        let message = error_message(&format!("[access]\nrules = [{{ uid = 1, admin = true }}, {{ {rule} }}]"), &[]);
         assert!(message.contains("access.rules, table 2"), "{rule}: {message}");
         assert!(message.contains(why), "{rule}: {message}");
     }
@@ -327,11 +328,11 @@ fn what_a_rule_leaves_out_never_widens_it() {
         ("[\"a\"]", "tables"),
         ("3", "tables"),
     ] {
-        let message = refusal(&format!("[limits]\norgs = {limits}"), &[]);
+        let message = error_message(&format!("[limits]\norgs = {limits}"), &[]);
         assert!(message.contains("limits.orgs") && message.contains(why), "{limits}: {message}");
     }
     for text in ["[{ uid = 1 ", "x", "[]\nother = 1", ""] {
-        assert!(refusal("", &[("OUTRIGGER__ACCESS__RULES", text)]).contains("access.rules"), "{text:?}");
+        assert!(error_message("", &[("OUTRIGGER__ACCESS__RULES", text)]).contains("access.rules"), "{text:?}");
     }
 }
 
@@ -354,6 +355,6 @@ fn defaults_scale_with_the_memory_limit_and_explicit_settings_do_not() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, setup.to_toml()).unwrap();
     assert_eq!(Setup::load(Some(file.path()), &Environment::default(), Overrides::default()).unwrap(), setup);
-    let refusal = load(None, &[("OUTRIGGER__NODE__MEMORY_MAX", "1MiB")]).unwrap_err().to_string();
-    assert!(refusal.contains("node.memory_max") && refusal.contains("at least 64MiB"), "{refusal}");
+    let error_message = load(None, &[("OUTRIGGER__NODE__MEMORY_MAX", "1MiB")]).unwrap_err().to_string();
+    assert!(error_message.contains("node.memory_max") && error_message.contains("at least 64MiB"), "{error_message}");
 }

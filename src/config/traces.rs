@@ -28,14 +28,14 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
     let fits = |name: &&str| (1..=SERVICE_NAME_BYTES_MAX).contains(&name.len());
     let mut resource = environment.get("OTEL_RESOURCE_ATTRIBUTES").and_then(resource_attributes).unwrap_or_default();
     let of_resource = resource.remove("service.name");
-    let usual = [environment.get("OTEL_SERVICE_NAME"), of_resource.as_deref()]
+    let default_name = [environment.get("OTEL_SERVICE_NAME"), of_resource.as_deref()]
         .into_iter()
         .flatten()
         .find(fits)
         .unwrap_or("outrigger");
     let want = format!("1 to {SERVICE_NAME_BYTES_MAX} bytes");
     let service_name =
-        layers.parsed("traces.service_name", usual, &want, |name| fits(&name).then(|| name.to_owned()))?;
+        layers.parsed("traces.service_name", default_name, &want, |name| fits(&name).then(|| name.to_owned()))?;
 
     let want = "a number from 0 to 1, as in 0.01";
     let ratio = layers.scalar("traces.ratio", 0.01_f64, want)?;

@@ -105,7 +105,7 @@ enum PostError {
 
 impl PostError {
     /// Whether OTLP/HTTP allows a retry. A timeout is not retried: the collector may have taken the batch, and needs no more load.
-    fn is_passing(&self) -> bool {
+    fn is_retryable(&self) -> bool {
         match self {
             Self::Web(_) => true,
             Self::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
@@ -116,7 +116,7 @@ impl PostError {
     /// The pause that the collector has asked for.
     fn retry_after(&self) -> Duration {
         match self {
-            Self::Refused { retry_after, .. } if self.is_passing() => *retry_after,
+            Self::Refused { retry_after, .. } if self.is_retryable() => *retry_after,
             _ => Duration::ZERO,
         }
     }
@@ -176,7 +176,7 @@ impl SpanPoster {
         loop {
             let posted = tokio::time::timeout(POST_WITHIN, self.post(body.clone())).await;
             match (posted.unwrap_or(Err(PostError::Late)), pauses.next()) {
-                (Err(error), Some(pause)) if error.is_passing() => {
+                (Err(error), Some(pause)) if error.is_retryable() => {
                     tokio::time::sleep(pause.max(error.retry_after())).await;
                 }
                 (posted, _) => return posted,

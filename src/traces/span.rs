@@ -153,12 +153,12 @@ impl Drop for OpenSpan {
         let tracer = &self.own.tracer;
         let ended = tracer.clock.monotonic();
         for (own, parent) in self.own.ids.iter().zip(self.parents.iter()) {
-            let Ok(place) = tracer.queue.try_reserve() else {
+            let Ok(permit) = tracer.queue.try_reserve() else {
                 tracer.overflowed.increment(1);
                 continue;
             };
             let date = |at| u64::try_from(own.origin.saturating_add(nanos(at))).unwrap_or_default();
-            place.send(SpanRecord {
+            permit.send(SpanRecord {
                 trace: own.trace,
                 id: own.span,
                 state: own.state.clone(),

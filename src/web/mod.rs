@@ -74,7 +74,7 @@ impl WebClient {
     pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>, WebError> {
         let agent = HeaderValue::from_static(concat!("outrigger/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        let time_limit = time_for(request.body().len());
+        let time_limit = timeout_for(request.body().len());
         let answer = tokio::time::timeout(time_limit, self.client.request(request.map(Full::new))).await;
         answer.map_err(|_| WebError::Late)?.map_err(|error| {
             let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
@@ -110,11 +110,11 @@ pub(crate) async fn read_body(mut incoming: Incoming, bytes_max: usize) -> Resul
         }
         Ok(body.into())
     };
-    tokio::time::timeout(time_for(bytes_max), read).await.map_err(|_| WebError::Late)?
+    tokio::time::timeout(timeout_for(bytes_max), read).await.map_err(|_| WebError::Late)?
 }
 
 /// The time limit for transferring this many bytes.
-fn time_for(bytes: usize) -> Duration {
+fn timeout_for(bytes: usize) -> Duration {
     ANSWER_TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64)
 }
 

@@ -14,7 +14,7 @@ use super::xml::ErrorResponse;
 use crate::backup::error::BackupError;
 
 /// Error codes that mean "retry", whatever the HTTP status.
-const PASSING_CODES: [&str; 6] = [
+const TRANSIENT_CODES: [&str; 6] = [
     "RequestTimeout",
     "OperationAborted",
     "Throttling",
@@ -105,33 +105,33 @@ impl CloudBucket {
             let why = refusal.source().map(ToString::to_string).unwrap_or_default();
             return BackupError::Failed(format!("cannot {doing} {object}: {why}; {check_address}"));
         };
-        let complaint = ErrorResponse::of(refusal.body().unwrap_or_default());
-        let said = format!("cannot {doing} {object}: {status}{}", complaint.shown());
-        let advice = match (status.as_u16(), complaint.code.as_str()) {
+        let error_response = ErrorResponse::of(refusal.body().unwrap_or_default());
+        let message = format!("cannot {doing} {object}: {status}{}", error_response.shown());
+        let advice = match (status.as_u16(), error_response.code.as_str()) {
             (_, "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated") => {
                 return BackupError::Archived(format!("{object} is archived: thaw it in the store first"));
             }
             (404, _) if is_from_gateway(error) => {
-                return BackupError::Unreachable(format!("{said}, and not from a store; {check_address}"));
+                return BackupError::Unreachable(format!("{message}, and not from a store; {check_address}"));
             }
             (507, _) => STORE_FULL_ADVICE,
-            (408 | 429 | 500 | 502.., _) => return BackupError::Busy(said),
-            (_, code) if PASSING_CODES.contains(&code) => return BackupError::Busy(said),
+            (408 | 429 | 500 | 502.., _) => return BackupError::Busy(message),
+            (_, code) if TRANSIENT_CODES.contains(&code) => return BackupError::Busy(message),
             (_, code) if code.ends_with("QuotaExceeded") => STORE_FULL_ADVICE,
             (_, code) if code.starts_with("KMS.") => "check the store's own key for it",
-            (_, "ExpiredToken") if self.renews_keys => return BackupError::Busy(said),
+            (_, "ExpiredToken") if self.renews_keys => return BackupError::Busy(message),
             (_, "RequestTimeTooSkewed") => "set the clock of this machine, or that of the store",
             (_, "ExpiredToken" | "InvalidIdentityToken" | "invalid_client" | "invalid_grant") => {
                 "renew the credentials"
             }
-            (400 | 501, _) if said.to_ascii_lowercase().contains("checksum") => {
+            (400 | 501, _) if message.to_ascii_lowercase().contains("checksum") => {
                 "uploads carry a checksum unless AWS_REQUEST_CHECKSUM_CALCULATION is when_required"
             }
             (401 | 403, _) => "check the credentials, and that they may list, read, write and delete there",
             (404, _) => "make the bucket first",
             _ => &check_address,
         };
-        BackupError::Failed(format!("{said}; {advice}"))
+        BackupError::Failed(format!("{message}; {advice}"))
     }
 }
 

@@ -54,7 +54,7 @@ pub(super) struct CloudSettings<'a> {
     pub(super) instance_credentials: bool,
 }
 
-fn unusable(why: impl std::fmt::Display) -> BackupError {
+fn settings_error(why: impl std::fmt::Display) -> BackupError {
     BackupError::Settings(why.to_string())
 }
 
@@ -73,7 +73,7 @@ impl CloudSettings<'_> {
         // The file of trusted certificate authorities, which is needed only for HTTPS.
         let authorities =
             (self.variable)("AWS_CA_BUNDLE").filter(|_| [&endpoint, &sts].iter().any(|url| url.starts_with("https")));
-        let client = WebClient::new("AWS_CA_BUNDLE", authorities.as_deref()).map_err(unusable)?;
+        let client = WebClient::new("AWS_CA_BUNDLE", authorities.as_deref()).map_err(settings_error)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
@@ -90,12 +90,12 @@ impl CloudSettings<'_> {
         let own =
             [("endpoint_url_sts".to_owned(), format!("{sts}/")), ("role_session_name".into(), "outrigger".into())];
         for (key, value) in own.into_iter().chain(self.options("S3", AWS_CREDENTIALS, &AWS_OPTIONS)?) {
-            builder = builder.with_config(key.parse().map_err(unusable)?, value);
+            builder = builder.with_config(key.parse().map_err(settings_error)?, value);
         }
         // Build a client once just to get the library's credential provider, and wrap that for the real client.
-        let source = Arc::clone(builder.clone().build().map_err(unusable)?.credentials());
-        let credentials = Arc::new(LastGoodKey { source, clock: OsClock::shared(), last: Mutex::default() });
-        Ok(Box::new(builder.with_credentials(credentials).build().map_err(unusable)?))
+        let source = Arc::clone(builder.clone().build().map_err(settings_error)?.credentials());
+        let credentials = Arc::new(LastGoodCredentials { source, clock: OsClock::shared(), last: Mutex::default() });
+        Ok(Box::new(builder.with_credentials(credentials).build().map_err(settings_error)?))
     }
 
     pub(super) fn google(&self, bucket: &str) -> Result<Box<dyn CloudStore>, BackupError> {
@@ -103,26 +103,26 @@ impl CloudSettings<'_> {
             .with_bucket_name(bucket)
             .with_disable_bulk_delete(true)
             .with_retry(quick_retries())
-            .with_http_connector(usual_connector()?);
+            .with_http_connector(system_ca_connector()?);
         if let Some(url) = self.endpoint(&["GOOGLE_BASE_URL"])? {
             builder = builder.with_config(GoogleConfigKey::BaseUrl, url);
         }
         for (key, value) in self.options("Google Cloud Storage", GOOGLE_CREDENTIALS, &[])? {
-            builder = builder.with_config(key.parse().map_err(unusable)?, value);
+            builder = builder.with_config(key.parse().map_err(settings_error)?, value);
         }
-        Ok(Box::new(builder.build().map_err(unusable)?))
+        Ok(Box::new(builder.build().map_err(settings_error)?))
     }
 
     pub(super) fn azure(&self, container: &str) -> Result<Box<dyn CloudStore>, BackupError> {
         let account = (self.variable)("AZURE_STORAGE_ACCOUNT_NAME");
         let account = account.filter(|name| name.chars().all(|c| c.is_ascii_alphanumeric()));
         let account =
-            account.ok_or_else(|| unusable("Azure needs AZURE_STORAGE_ACCOUNT_NAME, of letters and digits"))?;
+            account.ok_or_else(|| settings_error("Azure needs AZURE_STORAGE_ACCOUNT_NAME, of letters and digits"))?;
         let mut builder = MicrosoftAzureBuilder::new()
             .with_account(account)
             .with_container_name(container)
             .with_retry(quick_retries())
-            .with_http_connector(usual_connector()?);
+            .with_http_connector(system_ca_connector()?);
         for (name, key) in [
             ("AZURE_STORAGE_ENDPOINT", AzureConfigKey::Endpoint),
             ("AZURE_AUTHORITY_HOST", AzureConfigKey::AuthorityHost),
@@ -132,24 +132,28 @@ impl CloudSettings<'_> {
             }
         }
         for (key, value) in self.options("Azure", AZURE_CREDENTIALS, &["AZURE_CLIENT_ID"])? {
-            builder = builder.with_config(key.parse().map_err(unusable)?, value);
+            builder = builder.with_config(key.parse().map_err(settings_error)?, value);
         }
-        Ok(Box::new(builder.build().map_err(unusable)?))
+        Ok(Box::new(builder.build().map_err(settings_error)?))
     }
 
     /// The credentials, and the variables of `more` that are set, under the library's option names.
     fn options(&self, cloud: &str, sets: CredentialSets, more: &[&str]) -> Result<Vec<(String, String)>, BackupError> {
-        let whole = sets.iter().copied().find(|set| set.iter().all(|name| (self.variable)(name).is_some()));
-        if whole.is_none() && !self.instance_credentials {
+        let complete_set = sets.iter().copied().find(|set| set.iter().all(|name| (self.variable)(name).is_some()));
+        if complete_set.is_none() && !self.instance_credentials {
             let sets = sets.iter().map(|set| set.join(" and ")).collect::<Vec<_>>().join(", or ");
-            return Err(unusable(format!(
+            return Err(settings_error(format!(
                 "{cloud} needs credentials: set {sets}; or let the machine's metadata service give them \
                  (backup.instance_credentials, --instance-credentials)"
             )));
         }
-        let set = whole.unwrap_or_default().iter().chain(more).filter_map(|name| Some((*name, (self.variable)(name)?)));
+        let set = complete_set
+            .unwrap_or_default()
+            .iter()
+            .chain(more)
+            .filter_map(|name| Some((*name, (self.variable)(name)?)));
         set.map(|(name, value)| match name != GOOGLE_KEY && value.contains(char::is_control) {
-            true => Err(unusable(format!("{name} holds characters that no request can carry"))),
+            true => Err(settings_error(format!("{name} holds characters that no request can carry"))),
             false => Ok((name.to_ascii_lowercase(), value)),
         })
         .collect()
@@ -164,7 +168,7 @@ impl CloudSettings<'_> {
         let region = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(self.variable);
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         if !region.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_')) {
-            return Err(unusable(format!("AWS_REGION: got {region:?}, want a name such as eu-west-1")));
+            return Err(settings_error(format!("AWS_REGION: got {region:?}, want a name such as eu-west-1")));
         }
         Ok(region)
     }
@@ -196,13 +200,14 @@ impl CloudSettings<'_> {
             Some(format!("{scheme}://{}{port}{}", host.to_ascii_lowercase(), url.path().trim_end_matches('/')))
         };
         let url = text.parse().ok().filter(|_| !text.contains('@')).and_then(normal);
-        url.map(Some).ok_or_else(|| unusable(format!("{name} makes no address: want https://HOST or http://HOST:PORT")))
+        url.map(Some)
+            .ok_or_else(|| settings_error(format!("{name} makes no address: want https://HOST or http://HOST:PORT")))
     }
 }
 
 /// A connector that trusts the system's certificate authorities.
-fn usual_connector() -> Result<StoreConnector, BackupError> {
-    WebClient::new("SSL_CERT_FILE", None).map(StoreConnector).map_err(unusable)
+fn system_ca_connector() -> Result<StoreConnector, BackupError> {
+    WebClient::new("SSL_CERT_FILE", None).map(StoreConnector).map_err(settings_error)
 }
 
 /// The domain of Amazon's own services in `region`.
@@ -213,7 +218,7 @@ fn amazon(region: &str) -> String {
 /// The last valid credentials. The library renews credentials five minutes before they expire, and fails if the renewal does. The old ones
 /// are still worth trying then.
 #[derive(Debug)]
-struct LastGoodKey {
+struct LastGoodCredentials {
     source: AwsCredentialProvider,
     clock: Arc<dyn Clock>,
     /// The credentials, and the monotonic time at which `source` last returned them.
@@ -221,7 +226,7 @@ struct LastGoodKey {
 }
 
 #[async_trait]
-impl CredentialProvider for LastGoodKey {
+impl CredentialProvider for LastGoodCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {

@@ -13,7 +13,7 @@ use crate::backup::seal::OBJECT_BYTES_MAX;
 use crate::disk::{self, OsDisk};
 
 /// The deepest nesting of folders above an object.
-const FOLDERS_MAX: usize = 4;
+const DEPTH_MAX: usize = 4;
 
 /// Classifies an I/O error. Those of an unavailable network share may be transient.
 fn failed(doing: &str, path: &Path, error: &io::Error) -> BackupError {
@@ -43,11 +43,11 @@ pub(super) fn check_present(root: &Path) -> Result<(), BackupError> {
 
 /// Writes an object to a `.partial` file and then renames it, so that a reader never sees half of it.
 pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
-    let (folder, draft) = (path.parent().unwrap_or(path), path.with_extension("partial"));
+    let (folder, temp_path) = (path.parent().unwrap_or(path), path.with_extension("partial"));
     let made = disk::create_directory(&*OsDisk::shared(), folder);
-    made.and_then(|()| disk::replace_file(path, &draft, object)).map_err(|error| {
+    made.and_then(|()| disk::replace_file(path, &temp_path, object)).map_err(|error| {
         // The file may never have been created.
-        let _ = fs::remove_file(&draft);
+        let _ = fs::remove_file(&temp_path);
         failed("write", path, &error)
     })
 }
@@ -124,7 +124,7 @@ fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>)
                 // A file that was deleted meanwhile is not listed.
                 _ => {}
             }
-        } else if name.matches('/').count() <= FOLDERS_MAX && (name.as_str() > after || after.starts_with(&name)) {
+        } else if name.matches('/').count() <= DEPTH_MAX && (name.as_str() > after || after.starts_with(&name)) {
             walk(root, &name, after, objects)?;
         }
     }

@@ -16,7 +16,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 pub struct StoreRetries {
     limit: Duration,
     /// Whether failures are retried yet. With `once_answered`, this is false until the store's first answer.
-    is_in_force: AtomicBool,
+    is_enabled: AtomicBool,
     /// The error of a request that is waiting for its next attempt.
     waits_for: Mutex<Option<String>>,
 }
@@ -25,7 +25,7 @@ impl StoreRetries {
     /// Retries for up to `limit`, from the first request on.
     #[must_use]
     pub fn of(limit: Duration) -> Self {
-        Self { limit, is_in_force: true.into(), ..Self::default() }
+        Self { limit, is_enabled: true.into(), ..Self::default() }
     }
 
     /// Retries only once the store has answered. Until then, a wrong address is the likelier cause of a failure.
@@ -48,10 +48,10 @@ impl StoreRetries {
         loop {
             let outcome = Box::pin(attempt()).await;
             if !matches!(outcome, Err(BackupError::Unreachable(_))) {
-                self.is_in_force.store(true, Ordering::Relaxed);
+                self.is_enabled.store(true, Ordering::Relaxed);
             }
             let left = self.limit.saturating_sub(stopwatch.monotonic());
-            let may_wait = !left.is_zero() && self.is_in_force.load(Ordering::Relaxed);
+            let may_wait = !left.is_zero() && self.is_enabled.load(Ordering::Relaxed);
             match outcome {
                 Err(BackupError::Unreachable(why) | BackupError::Busy(why)) if may_wait => {
                     *self.waits_for.lock() = Some(why);

@@ -63,21 +63,21 @@ pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
         bytes,
         is_archived: class.is_some_and(|class| ARCHIVE_CLASSES.contains(&class.as_str())),
     };
-    let given = |token: Option<String>| token.filter(|token| !token.is_empty());
+    let non_empty = |token: Option<String>| token.filter(|token| !token.is_empty());
     let mut page = match quick_xml::de::from_reader(answer).ok()? {
         ListDocument::ListBucketResult { contents, is_truncated, next_continuation_token } => ObjectPage {
             objects: contents.into_iter().map(|entry| object(entry.key, entry.size, entry.storage_class)).collect(),
             next: match is_truncated {
-                Some(true) => Some(given(next_continuation_token)?),
+                Some(true) => Some(non_empty(next_continuation_token)?),
                 Some(false) => None,
-                None => given(next_continuation_token),
+                None => non_empty(next_continuation_token),
             },
         },
         ListDocument::EnumerationResults { blobs, next_marker } => {
             let of_blob = |blob: BlobEntry| object(blob.name, blob.properties.size, blob.properties.access_tier);
             let is_file = |blob: &BlobEntry| blob.properties.resource_type.as_deref() != Some("directory");
             let objects = blobs.entries.into_iter().filter(is_file).map(of_blob).collect();
-            ObjectPage { objects, next: given(next_marker) }
+            ObjectPage { objects, next: non_empty(next_marker) }
         }
     };
     // Consoles and gateways create such objects to mark folders.

@@ -131,7 +131,7 @@ pub(super) async fn restore_if_new(context: &SchedulerParts, lease: &BackupLease
     lease.save().await.map_err(BackupError::failed)
 }
 
-/// Rebuilds the plan that the lease record records, to resume an initial restore. Each source is a history and a date.
+/// Rebuilds the plan from the lease record, to resume an initial restore. Each source is a history and a date.
 async fn recorded_plan(
     repository: &Repository,
     base: (BackupId, i64),
@@ -146,7 +146,7 @@ async fn recorded_plan(
     Ok(plan)
 }
 
-/// Records the plan in the lease record, restores it, and gives the cluster a new history that succeeds the restored one.
+/// Writes the plan to the lease record, restores it, and gives the cluster a new history that succeeds the restored one.
 async fn run_plan(
     context: &SchedulerParts,
     repository: &Repository,
@@ -164,7 +164,7 @@ async fn run_plan(
         record.partial_backups = plan.partial.iter().map(history_and_date).collect();
     }
     lease.save().await.map_err(BackupError::failed)?;
-    plan.passed_over.iter().for_each(|note| tracing::warn!("{note}"));
+    plan.passed_over.iter().for_each(|warning| tracing::warn!("{warning}"));
     download_and_write(context, repository, lease, plan).await?;
     let history = repository.successor_history_id(context.date()).await?;
     let mut record = lease.record.lock();

@@ -233,7 +233,8 @@ impl BackupLease {
                 return Ok(());
             }
         }
-        Err(unconfirmed(&"earlier, unacknowledged renewals kept changing its version"))
+        // Both attempts found a version that an earlier, unacknowledged renewal had written.
+        Err(unconfirmed(&"earlier writes of it came between"))
     }
 
     /// Lets another node take over at once.

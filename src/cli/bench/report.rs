@@ -93,14 +93,14 @@ impl Tallies {
         all.filter(|(_, (count, _))| *count > 0).map(|(kind, (count, first))| (kind, *count, first.as_deref()))
     }
 
-    /// The progress line, after `passed` of a run that lasts `of`.
-    pub(super) fn progress(&self, passed: Duration, of: Duration) -> String {
+    /// The progress line, after `elapsed` of a run that lasts `of`.
+    pub(super) fn progress(&self, elapsed: Duration, of: Duration) -> String {
         let (ops, p99) = self.both().map_or((0, 0), |both| (both.len(), both.value_at_quantile(0.99)));
         format!(
             "bench: {:.0} of {} s, {ops} operations, {:.0}/s, p99 {}, {} errors",
-            passed.as_secs_f64(),
+            elapsed.as_secs_f64(),
             of.as_secs(),
-            per_second(ops, passed),
+            per_second(ops, elapsed),
             milliseconds(p99 as f64),
             self.failures()
         )

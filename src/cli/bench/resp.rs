@@ -90,7 +90,7 @@ impl Resp {
     /// Sends a request and reads its reply, connecting first if necessary.
     async fn exchange(&mut self, request: &[&[u8]]) -> Result<Reply, Failed> {
         if self.stream.is_none() {
-            let stream = connect(self.socket.as_ref()).await.map_err(|error| self.broken(&error))?;
+            let stream = connect(self.socket.as_ref()).await.map_err(|error| self.connection_failure(&error))?;
             self.stream = Some(stream);
             let (shard, reads) = (self.shard.clone(), self.reads.as_bytes());
             // AUTH needs a password even if there is no token.
@@ -111,7 +111,7 @@ impl Resp {
         let exchanged = self.try_round_trip(request).await;
         exchanged.map_err(|error| {
             self.close();
-            self.broken(&error)
+            self.connection_failure(&error)
         })
     }
 
@@ -135,7 +135,7 @@ impl Resp {
         }
     }
 
-    fn broken(&self, error: &io::Error) -> Failed {
+    fn connection_failure(&self, error: &io::Error) -> Failed {
         Failed { kind: FailureKind::Connection, reason: format!("over the socket {}: {error}", self.socket.display()) }
     }
 }

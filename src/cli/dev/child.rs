@@ -67,16 +67,16 @@ impl Children {
     pub(super) fn start(
         &mut self,
         index: usize,
-        place: &NodePaths,
+        paths: &NodePaths,
         program: &str,
         log: &logging::Options,
     ) -> Result<(), Failure> {
-        let cannot = |what: &str, error| Failure::Other(format!("cannot {what} of node {}: {error}", place.name));
-        let out = OpenOptions::new().create(true).append(true).open(&place.log);
+        let cannot = |what: &str, error| Failure::Other(format!("cannot {what} of node {}: {error}", paths.name));
+        let out = OpenOptions::new().create(true).append(true).open(&paths.log);
         let out = out.map_err(|error| cannot("open the log", error))?;
         let err = out.try_clone().map_err(|error| cannot("open the log", error))?;
         let mut command = Command::new(program);
-        command.arg("serve").arg("--config").arg(&place.config).arg("--exit-with-parent").args(log.as_flags());
+        command.arg("serve").arg("--config").arg(&paths.config).arg("--exit-with-parent").args(log.as_flags());
         // The node's file configures it. A variable meant for a single node would make all nodes the same, so only timeouts are inherited.
         let is_for_one = |name: &str| name.starts_with("OUTRIGGER__") && !name.starts_with("OUTRIGGER__TIMEOUTS__");
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_for_one(&name.to_string_lossy())) {
@@ -87,7 +87,7 @@ impl Children {
         let child = command.stdin(Stdio::piped()).stdout(out).stderr(err).spawn();
         let child = child.map_err(|error| cannot("start the process", error))?;
         self.pids.push((index, child.id()));
-        self.tasks.spawn(attend(index, child, self.order.subscribe()));
+        self.tasks.spawn(supervise(index, child, self.order.subscribe()));
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl Children {
 
 /// Waits for one process, and forwards orders to it as signals. Its pid is signalled only here, and only before the process is reaped, so
 /// the pid cannot have been reused.
-async fn attend(index: usize, mut child: Child, mut orders: watch::Receiver<Order>) -> ChildExit {
+async fn supervise(index: usize, mut child: Child, mut orders: watch::Receiver<Order>) -> ChildExit {
     let pid = child.id();
     // The node watches the other end of this pipe, and so notices if this process dies for any reason.
     let _lifeline = child.stdin.take();

@@ -93,7 +93,7 @@ pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) ->
     }
     let roster = match roster {
         Some(roster) => roster,
-        None => found(&dir, nodes.unwrap_or(NODES_DEFAULT))?,
+        None => create_cluster(&dir, nodes.unwrap_or(NODES_DEFAULT))?,
     };
     let count = roster.node.len();
     if let Some(wanted) = nodes.filter(|wanted| usize::from(*wanted) != count) {
@@ -153,7 +153,7 @@ fn read_roster(path: &Path) -> Result<Option<Roster>, Failure> {
 }
 
 /// Founds a new cluster: creates its secret, and picks free ports for `count` nodes.
-fn found(dir: &Path, count: u8) -> Result<Roster, Failure> {
+fn create_cluster(dir: &Path, count: u8) -> Result<Roster, Failure> {
     let key = dir.join("cluster.key");
     remove(&key)?;
     let mut secret = [0_u8; SECRET_BYTES];

@@ -29,7 +29,7 @@ use layout::{Layout, NODES_MAX, NodePaths};
 /// How long the nodes may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// How often the nodes are polled for readiness.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most characters of the "waiting for" text that are shown. It must fit on one terminal line.
 const WAITING_CHARS_MAX: usize = 50;
 /// How long a node may take to answer a poll.
@@ -76,9 +76,9 @@ impl Dev {
             () = children.stop() => {}
             _ = stop.next() => children.kill().await,
         }
-        for place in &layout.nodes {
-            if let Some(how_to_stop) = who_listens(place).await {
-                output::complain(&format!("{} was started by hand and still runs{how_to_stop}", place.name));
+        for paths in &layout.nodes {
+            if let Some(how_to_stop) = stop_hint_if_running(paths).await {
+                output::complain(&format!("{} was started by hand and still runs{how_to_stop}", paths.name));
             }
         }
         outcome
@@ -87,18 +87,18 @@ impl Dev {
 
 /// Starts every node and returns once all of them serve and see each other.
 async fn start(layout: &Layout, children: &mut Children, log: &logging::Options) -> Result<(), Failure> {
-    for place in &layout.nodes {
-        if let Some(how_to_stop) = who_listens(place).await {
-            let at = place.socket.display();
+    for paths in &layout.nodes {
+        if let Some(how_to_stop) = stop_hint_if_running(paths).await {
+            let at = paths.socket.display();
             return Err(Failure::Other(format!(
                 "a node already answers at {at}: this cluster is running{how_to_stop}"
             )));
         }
     }
-    for (index, place) in layout.nodes.iter().enumerate() {
-        children.start(index, place, &layout.program, log)?;
+    for (index, paths) in layout.nodes.iter().enumerate() {
+        children.start(index, paths, &layout.program, log)?;
     }
-    let starting = layout.nodes.iter().map(|place| format!("{} (starting)", place.name));
+    let starting = layout.nodes.iter().map(|paths| format!("{} (starting)", paths.name));
     let waiting = RefCell::new(starting.collect::<Vec<_>>());
     let line = || {
         let (waiting, total) = (waiting.borrow(), layout.nodes.len());
@@ -108,7 +108,7 @@ async fn start(layout: &Layout, children: &mut Children, log: &logging::Options)
     // Show `line` as a progress indicator while waiting. `Err(None)` stands for the timeout, whose message is built below.
     let agreed = progress::show(line, async {
         tokio::select! {
-            () = agree(layout, &waiting) => Ok(()),
+            () = wait_until_ready(layout, &waiting) => Ok(()),
             ended = children.next_ended() => Err(layout.failed_start(&ended)),
             () = tokio::time::sleep(READY_WITHIN) => Err(None),
         }
@@ -116,33 +116,33 @@ async fn start(layout: &Layout, children: &mut Children, log: &logging::Options)
     agreed.await.map_err(|failure| {
         failure.unwrap_or_else(|| {
             let shown = humantime::format_duration(READY_WITHIN);
-            let logs = layout.nodes.iter().map(|place| place.log.display().to_string()).collect::<Vec<_>>().join(", ");
+            let logs = layout.nodes.iter().map(|paths| paths.log.display().to_string()).collect::<Vec<_>>().join(", ");
             Failure::Other(format!("not ready within {shown}: {}; see {logs}", waiting.borrow().join(", ")))
         })
     })
 }
 
 /// Polls all nodes until each serves and sees all others. Records in `waiting` which do not yet, and why.
-async fn agree(layout: &Layout, waiting: &RefCell<Vec<String>>) {
+async fn wait_until_ready(layout: &Layout, waiting: &RefCell<Vec<String>>) {
     let clients: Vec<_> =
-        layout.nodes.iter().map(|place| Client::builder(&place.socket).answer_within(ANSWER_WITHIN).build()).collect();
+        layout.nodes.iter().map(|paths| Client::builder(&paths.socket).answer_within(ANSWER_WITHIN).build()).collect();
     loop {
         let mut still = Vec::new();
-        for (place, client) in layout.nodes.iter().zip(&clients) {
-            if let Some(reason) = waits_for(client).await {
-                still.push(format!("{} ({reason})", place.name));
+        for (paths, client) in layout.nodes.iter().zip(&clients) {
+            if let Some(reason) = not_ready_reason(client).await {
+                still.push(format!("{} ({reason})", paths.name));
             }
         }
         if still.is_empty() {
             return;
         }
         waiting.replace(still);
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Why a node is not ready yet, if it is not.
-async fn waits_for(client: &Client) -> Option<String> {
+async fn not_ready_reason(client: &Client) -> Option<String> {
     match client.health().await {
         Err(error) if error.is_unavailable() => return Some("starting".to_owned()),
         Err(error) => return Some(error.to_string()),
@@ -164,8 +164,8 @@ async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) ->
         tokio::select! {
             _ = stop.next() => return Ok(()),
             ended = children.next_ended() => {
-                if let Some(place) = layout.nodes.get(ended.index) {
-                    let note = format!("{} {}; start it again: {}\n", place.name, ended.how(), layout.start_command(place));
+                if let Some(paths) = layout.nodes.get(ended.index) {
+                    let note = format!("{} {}; start it again: {}\n", paths.name, ended.how(), layout.start_command(paths));
                     output::print(&note)?;
                 }
             }
@@ -175,18 +175,18 @@ async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) ->
 
 /// The text that is printed once the cluster is ready: a table of the nodes, and commands to try.
 fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
-    let row = |(index, place): (usize, &NodePaths)| {
+    let row = |(index, paths): (usize, &NodePaths)| {
         let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-        let (admin, redis) = (format!("http://{}/", place.admin), format!("redis://{}", place.tcp));
-        (vec![place.name.clone(), pid, place.socket.display().to_string(), admin, redis], Tone::Plain)
+        let (admin, redis) = (format!("http://{}/", paths.admin), format!("redis://{}", paths.tcp));
+        (vec![paths.name.clone(), pid, paths.socket.display().to_string(), admin, redis], Tone::Plain)
     };
     let rows: Vec<_> = layout.nodes.iter().enumerate().map(row).collect();
     let mut text = output::table(&["NODE", ">PID", "SOCKET", "ADMIN", "REDIS"], &rows, colours);
     let mut suggest = |comment: String, command: String| {
         text += &format!("\n{}\n{command}\n", output::paint(&format!("# {comment}"), Tone::Good, colours));
     };
-    let client = |place: &NodePaths, rest: &str| {
-        let socket = shell_word(&place.socket.display().to_string());
+    let client = |paths: &NodePaths, rest: &str| {
+        let socket = shell_word(&paths.socket.display().to_string());
         format!("{} --socket {socket} {rest}", shell_word(&layout.program))
     };
     if let Some(first) = layout.nodes.first() {
@@ -209,8 +209,8 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
 }
 
 /// If a process answers on a node's socket, a hint on how to stop it.
-async fn who_listens(place: &NodePaths) -> Option<String> {
-    let stream = UnixStream::connect(&place.socket).await.ok()?;
+async fn stop_hint_if_running(paths: &NodePaths) -> Option<String> {
+    let stream = UnixStream::connect(&paths.socket).await.ok()?;
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     Some(pid.map_or_else(String::new, |pid| format!("; to stop it: kill {pid}")))
 }
@@ -224,16 +224,16 @@ fn program() -> Result<String, Failure> {
 impl Layout {
     /// The error for a node that exited before all were ready. `None` only if its index is not in the layout.
     fn failed_start(&self, ended: &ChildExit) -> Option<Failure> {
-        let place = self.nodes.get(ended.index)?;
+        let paths = self.nodes.get(ended.index)?;
         let mut message =
-            format!("node {} {} while starting; its log, {}, ends:", place.name, ended.how(), place.log.display());
-        for line in child::last_lines(&place.log) {
+            format!("node {} {} while starting; its log, {}, ends:", paths.name, ended.how(), paths.log.display());
+        for line in child::last_lines(&paths.log) {
             message += &format!("\n  {line}");
         }
         Some(Failure::Other(message))
     }
 
-    fn start_command(&self, place: &NodePaths) -> String {
-        format!("{} serve --config {}", shell_word(&self.program), shell_word(&place.config.display().to_string()))
+    fn start_command(&self, paths: &NodePaths) -> String {
+        format!("{} serve --config {}", shell_word(&self.program), shell_word(&paths.config.display().to_string()))
     }
 }

@@ -29,12 +29,12 @@ impl LockedCommand {
     /// Starts the command, with the lock's fencing `token` in its environment. The watchdog process kills it after `time`, unless that is
     /// extended. Call it on the main thread: the kernel kills the command when the thread that started it ends.
     pub(super) fn start(
-        words: &[OsString],
+        argv: &[OsString],
         token: Ballot,
         watchdog: &Watchdog,
         time: Duration,
     ) -> Result<Self, Failure> {
-        let Some((program, arguments)) = words.split_first() else {
+        let Some((program, arguments)) = argv.split_first() else {
             return Err(Failure::Usage("want a command after --".to_owned()));
         };
         let mut command = Command::new(program);

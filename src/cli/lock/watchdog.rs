@@ -127,8 +127,8 @@ mod tests {
         let time = Duration::from_secs(7);
         let command = LockedCommand::start(&["true".into()], Ballot(1), &watchdog, time).unwrap();
         watchdog.dismiss();
-        let mut told = String::new();
-        theirs.read_to_string(&mut told).unwrap();
-        assert_eq!(told.strip_suffix('\n').and_then(parse), Some((command.group(), time)));
+        let mut received = String::new();
+        theirs.read_to_string(&mut received).unwrap();
+        assert_eq!(received.strip_suffix('\n').and_then(parse), Some((command.group(), time)));
     }
 }

@@ -71,7 +71,7 @@ impl RestoreJob {
     pub(super) async fn restore(&self, shard: &ShardId, rows: Vec<Row>) -> Result<(), Failure> {
         let (client, mut waiting) = (self.client(shard)?, vec![rows]);
         while let Some(mut rows) = waiting.pop() {
-            let Some(refused) = self.make_rounds(&client, shard, &mut rows).await? else { continue };
+            let Some(refused) = self.retry_until_done(&client, shard, &mut rows).await? else { continue };
             let half = rows.split_off(rows.len() / 2);
             if !rows.is_empty() {
                 waiting.extend([half, rows]);
@@ -80,9 +80,9 @@ impl RestoreJob {
             // The first half is empty, so `half` is the one refused row.
             for row in half {
                 // A collection gets one more try in a request of its own, which may be larger than a batch.
-                match row.kind.is_string() || row.goes_alone {
+                match row.kind.is_string() || row.needs_own_request {
                     true => self.counts.leave_out(shard, row.key, refused.to_string()),
-                    false => waiting.push(vec![Row { goes_alone: true, ..row }]),
+                    false => waiting.push(vec![Row { needs_own_request: true, ..row }]),
                 }
             }
         }
@@ -90,7 +90,7 @@ impl RestoreJob {
     }
 
     /// Repeats rounds until every row is done. If a remaining row is refused for its key or value, returns the reason.
-    async fn make_rounds(
+    async fn retry_until_done(
         &self,
         client: &Client,
         shard: &ShardId,
@@ -213,7 +213,7 @@ enum PutResult {
 /// Writes rows, as one batch if they fit. Returns one result per row.
 async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-    if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.goes_alone) {
+    if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.needs_own_request) {
         // Write the rows one by one. They are a single chunk at most, which `rows.rs` ends as soon as it is full, so there are few.
         let mut results = Vec::new();
         for row in rows {
@@ -232,7 +232,7 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
     let ops: Vec<_> = rows.iter().map(put).collect();
     let kinds: Vec<_> = rows.iter().map(|row| row.kind).collect();
     match client.batch_any(&ops, &kinds).await {
-        Ok(results) => results.into_iter().map(put_of).collect(),
+        Ok(results) => results.into_iter().map(to_put_result).collect(),
         Err(error) => {
             // No row has its own result. The error is reported once, and applies to all rows.
             let unknown = may_have_happened(&error);
@@ -254,7 +254,7 @@ fn no_result(unknown: bool) -> client::Error {
     })
 }
 
-fn put_of(result: Result<(ValueType, BatchDone), Problem>) -> Result<PutResult, client::Error> {
+fn to_put_result(result: Result<(ValueType, BatchDone), Problem>) -> Result<PutResult, client::Error> {
     match result {
         Ok(_) => Ok(PutResult::Written),
         Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),

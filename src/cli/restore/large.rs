@@ -19,7 +19,7 @@ use crate::cli::failure::Failure;
 const UPLOADS_MAX: usize = 3;
 
 /// Why an upload has not reached its key.
-enum Unsent {
+enum LargeValueError {
     /// The upload is gone, but a new one may succeed.
     Gone(String),
     /// No upload of this collection can succeed, but other rows may.
@@ -27,7 +27,7 @@ enum Unsent {
     Failed(Failure),
 }
 
-impl From<Failure> for Unsent {
+impl From<Failure> for LargeValueError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
@@ -35,11 +35,11 @@ impl From<Failure> for Unsent {
 
 /// Classifies an error: 404 means that the upload is gone, and 400, 409 and 413 that the node refuses this collection. Any other error
 /// is returned as `Ok`, for the caller to retry or fail on.
-fn classify(error: client::Error) -> Result<client::Error, Unsent> {
+fn classify(error: client::Error) -> Result<client::Error, LargeValueError> {
     match &error {
-        client::Error::Problem(problem) if problem.status == 404 => Err(Unsent::Gone(error.to_string())),
+        client::Error::Problem(problem) if problem.status == 404 => Err(LargeValueError::Gone(error.to_string())),
         client::Error::Problem(problem) if matches!(problem.status, 400 | 409 | 413) => {
-            Err(Unsent::LeftOut(error.to_string()))
+            Err(LargeValueError::LeftOut(error.to_string()))
         }
         _ => Ok(error),
     }
@@ -48,19 +48,19 @@ fn classify(error: client::Error) -> Result<client::Error, Unsent> {
 impl RestoreJob {
     /// Uploads one collection, again if the upload is lost, and counts it as written, kept or left out.
     pub(super) async fn restore_large(&self, shard: &ShardId, row: LargeRow) -> Result<(), Failure> {
-        let (client, mut is_tried, mut why) = (self.client(shard)?, false, String::new());
+        let (client, mut may_be_written, mut why) = (self.client(shard)?, false, String::new());
         for _ in 0..UPLOADS_MAX {
-            match self.upload(&client, shard, &row, &mut is_tried).await {
+            match self.upload(&client, shard, &row, &mut may_be_written).await {
                 Ok(is_written) => {
                     // If an earlier try may have written the key, the value that `--if-absent` found is taken to be the restored one.
-                    let count = if is_written || is_tried { &self.counts.written } else { &self.counts.kept };
+                    let count = if is_written || may_be_written { &self.counts.written } else { &self.counts.kept };
                     count.fetch_add(1, Ordering::Relaxed);
                     return Ok(());
                 }
-                Err(Unsent::Failed(failure)) => return Err(failure),
+                Err(LargeValueError::Failed(failure)) => return Err(failure),
                 // A node that is too old to know uploads would answer 404 as well, hence the hint.
-                Err(Unsent::Gone(gone)) => why = format!("{gone}; the node has to be as new as this program"),
-                Err(Unsent::LeftOut(refusal)) => {
+                Err(LargeValueError::Gone(gone)) => why = format!("{gone}; the node has to be as new as this program"),
+                Err(LargeValueError::LeftOut(refusal)) => {
                     why = refusal;
                     break;
                 }
@@ -70,30 +70,30 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns false if the key has a value that must be kept. `is_tried` is set once the key may have been written.
+    /// Returns false if the key has a value that must be kept. `may_be_written` is set once the key may have been written.
     async fn upload(
         &self,
         client: &Client,
         shard: &ShardId,
         row: &LargeRow,
-        is_tried: &mut bool,
-    ) -> Result<bool, Unsent> {
+        may_be_written: &mut bool,
+    ) -> Result<bool, LargeValueError> {
         if self.if_absent && self.has_value(client, shard, &row.key).await? {
             return Ok(false);
         }
         let mut upload = client.upload_any(row.tree.value_type());
         let ended = match self.send_chunks(&mut upload, shard, &row.tree).await {
-            Ok(()) => self.finish(&upload, shard, row, is_tried).await,
+            Ok(()) => self.finish(&upload, shard, row, may_be_written).await,
             Err(unsent) => Err(unsent),
         };
-        if matches!(ended, Ok(false) | Err(Unsent::LeftOut(_))) {
+        if matches!(ended, Ok(false) | Err(LargeValueError::LeftOut(_))) {
             // If this fails, the upload expires.
             let _ = upload.discard().await;
         }
         ended
     }
 
-    async fn has_value(&self, client: &Client, shard: &ShardId, key: &str) -> Result<bool, Unsent> {
+    async fn has_value(&self, client: &Client, shard: &ShardId, key: &str) -> Result<bool, LargeValueError> {
         let mut backoff = self.backoff();
         loop {
             match client.describe(key).await {
@@ -104,7 +104,12 @@ impl RestoreJob {
     }
 
     /// Uploads the collection's elements, one chunk per request. `tree` is its pages in the backup.
-    async fn send_chunks(&self, upload: &mut Upload<'_>, shard: &ShardId, tree: &SavedTree) -> Result<(), Unsent> {
+    async fn send_chunks(
+        &self,
+        upload: &mut Upload<'_>,
+        shard: &ShardId,
+        tree: &SavedTree,
+    ) -> Result<(), LargeValueError> {
         let mut next = Some(0);
         while let Some(start) = next {
             let tree = tree.clone();
@@ -115,7 +120,7 @@ impl RestoreJob {
             });
             let (json, elements, next_start) = match read.await.map_err(Failure::other)? {
                 Ok(read) => read,
-                Err(damage @ BackupError::Damaged { .. }) => return Err(Unsent::LeftOut(damage.to_string())),
+                Err(damage @ BackupError::Damaged { .. }) => return Err(LargeValueError::LeftOut(damage.to_string())),
                 Err(error) => return Err(Failure::from(error).into()),
             };
             let mut backoff = self.backoff();
@@ -134,15 +139,15 @@ impl RestoreJob {
         upload: &Upload<'_>,
         shard: &ShardId,
         row: &LargeRow,
-        is_tried: &mut bool,
-    ) -> Result<bool, Unsent> {
+        may_be_written: &mut bool,
+    ) -> Result<bool, LargeValueError> {
         let mut backoff = self.backoff();
         loop {
             let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
             match upload.finish(&row.key, self.if_absent.then_some(Expect::Absent), ttl).await {
                 Ok(ended) => return Ok(matches!(ended, Cas::Written(_))),
                 Err(error) => {
-                    *is_tried |= may_have_happened(&error);
+                    *may_be_written |= may_have_happened(&error);
                     backoff.wait(shard, classify(error)?).await?;
                 }
             }

@@ -105,7 +105,7 @@ struct Source<F> {
     /// A line for each thing that the backup is known to lack.
     lacks: Vec<String>,
     /// No damaged object was skipped.
-    is_whole: bool,
+    is_complete: bool,
     /// The date of the backup's state. `None` for a plain directory.
     moment: Option<String>,
     shards: usize,
@@ -203,7 +203,7 @@ struct Row {
     /// An earlier round has tried to write the row, and may have succeeded.
     tried: bool,
     /// The row was refused as part of a batch, so it is sent in a request of its own, which accepts a larger collection.
-    goes_alone: bool,
+    needs_own_request: bool,
 }
 
 impl Restore {
@@ -233,7 +233,7 @@ impl Restore {
             ),
             lacks: manifest.lacks(),
             moment: None,
-            is_whole: true,
+            is_complete: true,
             shards: chosen.len(),
             rows: chosen.iter().map(|entry| entry.keys).sum(),
             read: move |chunks: &_, counts: &_| {
@@ -279,7 +279,7 @@ impl Restore {
         }
         let source = Source {
             about,
-            is_whole: skipped == 0,
+            is_complete: skipped == 0,
             lacks: staged.lacks.clone(),
             moment: Some(moment),
             shards: staged.shards.len(),
@@ -305,7 +305,7 @@ impl Restore {
         self.announce(&source, &cluster.cluster, cluster.node.as_str());
         output::confirm(self.yes, "restored")?;
 
-        let (counts, Source { shards, rows, moment, read, is_whole, .. }) = (Arc::new(Counts::default()), source);
+        let (counts, Source { shards, rows, moment, read, is_complete, .. }) = (Arc::new(Counts::default()), source);
         let line = || {
             let of_rows =
                 format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
@@ -316,7 +316,7 @@ impl Restore {
         };
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
         let took = stopwatch.now().monotonic;
-        let summary = summary((shards, rows, moment), &counts, took, ended.is_ok() && is_whole, global.client.json);
+        let summary = summary((shards, rows, moment), &counts, took, ended.is_ok() && is_complete, global.client.json);
         // The figures matter most if the restore is incomplete.
         if ended.is_ok() || global.client.json {
             output::print(&summary)?;
@@ -325,7 +325,7 @@ impl Restore {
         let so_far = format!("; of {rows} rows {written} were written, {unchanged} were there, {kept} kept");
         ended.map_err(|failure| failure.with(&so_far).with("; run it again to go on"))?;
         counts.check_complete()?;
-        if is_whole { Ok(()) } else { Err(Failure::Command(super::backup::INCOMPLETE)) }
+        if is_complete { Ok(()) } else { Err(Failure::Command(super::backup::INCOMPLETE)) }
     }
 
     /// Compares every file of the backup with the manifest.
@@ -369,8 +369,8 @@ impl Restore {
     async fn write_all(&self, global: &Global, read: impl ReadRows, counts: &Arc<Counts>) -> Result<(), Failure> {
         let jobs = usize::from(self.jobs);
         let (sender, chunks) = mpsc::channel(jobs);
-        let noted = counts.clone();
-        let reading = tokio::task::spawn_blocking(move || read(&sender, &noted));
+        let reader_counts = counts.clone();
+        let reading = tokio::task::spawn_blocking(move || read(&sender, &reader_counts));
         let chunks = Arc::new(tokio::sync::Mutex::new(chunks));
         let mut working: JoinSet<Result<(), Failure>> = JoinSet::new();
         for _ in 0..jobs {

@@ -37,8 +37,8 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
     let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(failed)?));
     let tree = |head| {
         let (pages, path) = (Arc::clone(&pages), path.clone());
-        let unread = move |why| BackupError::Failed(format!("cannot read {}: {why}", path.display()));
-        SavedTree::new(head, move |key| page_in(&pages.lock(), key).map_err(&unread))
+        let read_error = move |why| BackupError::Failed(format!("cannot read {}: {why}", path.display()));
+        SavedTree::new(head, move |key| page_in(&pages.lock(), key).map_err(&read_error))
     };
     let mut chunker = Chunker::new(entry.shard(), &tree, chunks, counts);
     while let Some(row) = stored.next().map_err(failed)? {
@@ -132,7 +132,7 @@ impl<'a> Chunker<'a> {
             }
             Ok(Sent::Whole(kind, value)) => {
                 self.bytes += value.len();
-                self.rows.push(Row { key, kind, value, expires, tried: false, goes_alone: false });
+                self.rows.push(Row { key, kind, value, expires, tried: false, needs_own_request: false });
             }
             Err(why) => self.counts.leave_out(&self.shard, key, why),
         }

@@ -99,13 +99,13 @@ impl Address {
         let (scheme, rest) = url.split_once("://").ok_or_else(malformed)?;
         // In `unix:///PATH` there is no login, and an `@` is part of the path.
         let is_path = scheme == "unix" && rest.starts_with('/');
-        let (user_info, place) = rest.rsplit_once('@').filter(|_| !is_path).unwrap_or(("", rest));
+        let (user_info, location) = rest.rsplit_once('@').filter(|_| !is_path).unwrap_or(("", rest));
         let (route, database, name) = match scheme {
-            "unix" if place.starts_with('/') && !place.contains('?') => {
-                (Route::Unix(place.to_owned()), None, format!("unix://{place}"))
+            "unix" if location.starts_with('/') && !location.contains('?') => {
+                (Route::Unix(location.to_owned()), None, format!("unix://{location}"))
             }
             "redis" | "rediss" => {
-                let (host, port, database) = host_port_database(place).ok_or_else(malformed)?;
+                let (host, port, database) = host_port_database(location).ok_or_else(malformed)?;
                 let name = format!("{scheme}://{host}:{port}");
                 let tls = (scheme == "rediss").then(|| files.connector()).transpose()?;
                 (Route::Tcp { host: host.trim_matches(['[', ']']).to_owned(), port, tls }, database, name)
@@ -134,8 +134,8 @@ impl Address {
 }
 
 /// Parses `HOST[:PORT][/DATABASE]`. An IPv6 host keeps its brackets.
-fn host_port_database(place: &str) -> Option<(&str, u16, Option<u64>)> {
-    let (authority, path) = place.split_once('/').unwrap_or((place, ""));
+fn host_port_database(location: &str) -> Option<(&str, u16, Option<u64>)> {
+    let (authority, path) = location.split_once('/').unwrap_or((location, ""));
     let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
         Some((host, port)) => (host, port.parse().ok()?),
         None => (authority, DEFAULT_PORT),

@@ -51,13 +51,13 @@ impl Backlog {
 
     /// Claims up to `count` keys that had changed by `until`, by database.
     pub(super) fn take(&mut self, count: usize, until: Duration) -> BTreeMap<u64, Vec<Vec<u8>>> {
-        // `passed` collects keys that another worker is still copying. They return to the front of the queue.
-        let (mut taken, mut passed, mut left) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), count);
+        // `skipped` collects keys that another worker is still copying. They return to the front of the queue.
+        let (mut taken, mut skipped, mut left) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), count);
         while left > 0
             && let Some((key, since)) = self.queue.pop_front_if(|(_, since)| *since <= until)
         {
             if self.claimed.contains_key(&*key) {
-                passed.push((key, since));
+                skipped.push((key, since));
                 continue;
             }
             self.waiting.remove(&key);
@@ -66,7 +66,7 @@ impl Backlog {
             self.claimed.insert(Rc::unwrap_or_clone(key), Some(since));
             left -= 1;
         }
-        passed.into_iter().rev().for_each(|entry| self.queue.push_front(entry));
+        skipped.into_iter().rev().for_each(|entry| self.queue.push_front(entry));
         taken
     }
 

@@ -14,7 +14,7 @@ use super::writer::Destination;
 use crate::cli::failure::Failure;
 
 /// A checkpoint expires after this, as the source will have changed too much.
-const LIFE_SECONDS: &[u8] = b"86400";
+const TTL_SECONDS: &[u8] = b"86400";
 
 /// The progress in one database, stored as JSON.
 #[derive(Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub(super) struct Checkpoints<'a> {
     pub(super) is_target_empty: bool,
     /// The databases that have a checkpoint.
     written: RefCell<BTreeSet<u64>>,
-    under_way: RefCell<BatchesUnderWay>,
+    in_flight: RefCell<BatchesUnderWay>,
 }
 
 /// The key that holds a database's checkpoint.
@@ -51,17 +51,17 @@ fn name() -> Vec<u8> {
 }
 
 impl<'a> Checkpoints<'a> {
-    /// Reads the checkpoints of the databases that `moved` selects. Their positions are used only if `resumes` is set.
+    /// Reads the checkpoints of the databases that `is_selected` selects. Their positions are used only if `resumes` is set.
     pub(super) async fn load(
         to: &'a Destination,
         source: Option<String>,
-        moved: impl Fn(u64) -> bool,
+        is_selected: impl Fn(u64) -> bool,
         resumes: bool,
     ) -> Result<Self, Failure> {
         // Include the target's identity: a target that restarts can lose keys, and then be given a checkpoint that counts them as done.
         let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
         let mut databases_with_foreign_keys: BTreeSet<_> =
-            to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
+            to.server.key_counts().await?.into_keys().filter(|n| is_selected(*n)).collect();
         let (is_target_empty, mut link) = (databases_with_foreign_keys.is_empty(), to.server.listing_link());
         let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
         for database in databases_with_foreign_keys.clone().into_iter().filter(|_| !to.is_check) {
@@ -80,8 +80,8 @@ impl<'a> Checkpoints<'a> {
         if !earlier.is_empty() {
             to.tally.remark("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
-        let (written, under_way) = (RefCell::new(written), RefCell::default());
-        Ok(Self { to, source, earlier, databases_with_foreign_keys, is_target_empty, written, under_way })
+        let (written, in_flight) = (RefCell::new(written), RefCell::default());
+        Ok(Self { to, source, earlier, databases_with_foreign_keys, is_target_empty, written, in_flight })
     }
 
     /// Where to begin in a database.
@@ -95,12 +95,12 @@ impl<'a> Checkpoints<'a> {
 
     /// Registers a batch that starts at `position`, and returns its number. Batches begin in order, and may end in any order.
     pub(super) fn begin(&self, database: u64, position: u64) -> u64 {
-        self.under_way.borrow_mut().begin(database, position)
+        self.in_flight.borrow_mut().begin(database, position)
     }
 
     /// Marks a batch as done, and writes its database's checkpoint if the position has advanced.
     pub(super) async fn end(&self, batch: u64, link: &mut Link<'_>) -> Result<(), Failure> {
-        let reached = self.under_way.borrow_mut().end(batch);
+        let reached = self.in_flight.borrow_mut().end(batch);
         let reached = reached.filter(|(database, _)| !self.to.is_check && self.to.server.has_database(*database));
         let Some(((database, position), source)) = reached.zip(self.source.clone()) else { return Ok(()) };
         let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
@@ -112,7 +112,7 @@ impl<'a> Checkpoints<'a> {
         };
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
         link.database = database;
-        if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", LIFE_SECONDS]).await?.error() {
+        if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", TTL_SECONDS]).await?.error() {
             self.to.tally.remark(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
         } else {
             self.written.borrow_mut().insert(database);
@@ -171,12 +171,12 @@ mod tests {
 
     #[test]
     fn a_checkpoint_never_passes_a_batch_that_is_under_way() {
-        let mut under_way = BatchesUnderWay::default();
+        let mut in_flight = BatchesUnderWay::default();
         // Pairs of database and position. Cursors of `SCAN` are not ordered, so only the order of the batches counts.
-        let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| under_way.begin(db, at));
+        let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| in_flight.begin(db, at));
         // `b` ends before the older `a`, which changes nothing. The end of `a` advances to the start of `c`, and the end of `c` to the
         // start of `d`. `other` is the only batch of its database, so there is no later position to advance to.
-        let reached = [b, a, d, other, c].map(|batch| under_way.end(batch));
+        let reached = [b, a, d, other, c].map(|batch| in_flight.end(batch));
         assert_eq!(reached, [None, Some((0, 20)), None, None, Some((0, 50))]);
     }
 }

@@ -76,7 +76,7 @@ impl NotifySetting {
             return Ok(false);
         }
         if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
-            return Err(not_on(source));
+            return Err(notifications_off_error(source));
         }
         complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
         *self.former.borrow_mut() = Some(flags.to_vec());
@@ -95,7 +95,7 @@ impl NotifySetting {
 }
 
 /// The error for a source whose notifications are off and cannot be turned on.
-fn not_on(source: &Server) -> Failure {
+fn notifications_off_error(source: &Server) -> Failure {
     Failure::Other(format!(
         "--follow needs keyspace notifications. {} does not send them all, and does not allow CONFIG SET. Set \
          notify-keyspace-events to EA where its settings are kept, such as a parameter group",
@@ -146,7 +146,7 @@ impl<'a> Subscription<'a> {
             }
         };
         listened.await.map_err(|why| Failure::Unavailable(format!("cannot listen to {}: {why}", source.name())))?;
-        if missing.is_empty() { Ok(()) } else { Err(not_on(source)) }
+        if missing.is_empty() { Ok(()) } else { Err(notifications_off_error(source)) }
     }
 
     /// Notes changes in the backlog, and subscribes again when the connection breaks. Returns only if that fails.
@@ -184,7 +184,7 @@ async fn subscribe(endpoints: &Endpoints) -> Result<Wire, StepFailure> {
     let link = endpoints.source.link();
     let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", endpoints.source.name()));
     let mut wire = link.dial().await?;
-    for (place, database) in databases.iter().enumerate() {
+    for (index, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
         wire.commands.send(&command).await.map_err(broken)?;
         // Notifications that come before the reply can be dropped: the pass that follows sees those changes.
@@ -196,7 +196,7 @@ async fn subscribe(endpoints: &Endpoints) -> Result<Wire, StepFailure> {
         };
         match reply.error() {
             // A database that the caller may not read is not listed either.
-            Some(line) if place > 0 && line.starts_with("NOPERM") => {}
+            Some(line) if index > 0 && line.starts_with("NOPERM") => {}
             Some(line) => return Err(link.step_failure(line)),
             None => {}
         }

@@ -21,7 +21,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The total back-off in one outage. It is longer than a restart or a failover takes.
-const PAUSES_MAX: Duration = Duration::from_secs(120);
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// Why a step was not done.
 pub(super) enum StepFailure {
@@ -65,13 +65,13 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) async fn wait(&mut self, why: &str) -> Result<(), Failure> {
-        if self.paused >= PAUSES_MAX {
-            return Err(Failure::Unavailable(format!("{why}; gave up after {} s", PAUSES_MAX.as_secs())));
+        if self.paused >= OUTAGE_MAX {
+            return Err(Failure::Unavailable(format!("{why}; gave up after {} s", OUTAGE_MAX.as_secs())));
         }
         let pause = self.paused.clamp(PAUSE_MIN, PAUSE_MAX);
         // Warn once, when the outage is no longer brief.
         if self.paused < PAUSE_MAX && self.paused + pause >= PAUSE_MAX {
-            complain(&format!("{why}; trying again for {} s", PAUSES_MAX.as_secs()));
+            complain(&format!("{why}; trying again for {} s", OUTAGE_MAX.as_secs()));
         }
         self.paused += pause;
         sleep(pause).await;
@@ -101,12 +101,12 @@ impl<'a> Link<'a> {
     /// Classifies an error reply.
     pub(super) fn step_failure(&self, line: &str) -> StepFailure {
         let Address { name, login_advice, .. } = self.address;
-        let said = format!("{name} answers: {line}");
+        let message = format!("{name} answers: {line}");
         match first_word(line) {
-            _ if is_transient(line) => StepFailure::Transient(said),
-            "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::KeyError(said),
+            _ if is_transient(line) => StepFailure::Transient(message),
+            "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::KeyError(message),
             "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
-            _ => Failure::Other(said).into(),
+            _ => Failure::Other(message).into(),
         }
     }
 
@@ -136,14 +136,14 @@ impl<'a> Link<'a> {
             wire.exchange(&greeting, 0).await.map(|replies| (wire, replies))
         });
         let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&why))?;
-        match replies.iter().enumerate().find_map(|(place, reply)| Some((place, reply.error()?))) {
+        match replies.iter().enumerate().find_map(|(index, reply)| Some((index, reply.error()?))) {
             None => Ok(wire),
             // Only the first word is shown: the rest of the line may repeat the password.
             Some((0, line)) if !login.is_empty() => {
-                let said = format!("{} refuses the login ({})", self.address.name, first_word(line));
+                let message = format!("{} refuses the login ({})", self.address.name, first_word(line));
                 Err(match is_transient(line) || line.starts_with("ERR max number of clients") {
-                    true => StepFailure::Transient(said),
-                    false => Failure::Other(format!("{said}: {}", self.address.login_advice)).into(),
+                    true => StepFailure::Transient(message),
+                    false => Failure::Other(format!("{message}: {}", self.address.login_advice)).into(),
                 })
             }
             Some((_, line)) => Err(self.step_failure(line)),
@@ -188,10 +188,10 @@ impl<'a> Link<'a> {
                 Err(other) => return Err(other.into_failure()),
             };
             let (asked, mut why) = (open.len(), None);
-            for (place, reply) in std::mem::take(&mut open).into_iter().zip(answered) {
-                match (reply, replies.get_mut(place)) {
+            for (index, reply) in std::mem::take(&mut open).into_iter().zip(answered) {
+                match (reply, replies.get_mut(index)) {
                     (Frame::Error(line), _) if is_transient(&line) => {
-                        open.push(place);
+                        open.push(index);
                         why = Some(line);
                     }
                     (reply, Some(slot)) => *slot = reply,
@@ -225,10 +225,10 @@ impl<'a> Link<'a> {
                 return Ok(replies.pop().unwrap_or_default());
             };
             // Nothing was written if `MULTI` was accepted and `EXEC` failed as a whole, except by a timeout, whose outcome is unknown.
-            let is_undone =
+            let had_no_effect =
                 matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
             match self.step_failure(line) {
-                StepFailure::Transient(why) if is_undone => backoff.wait(&why).await?,
+                StepFailure::Transient(why) if had_no_effect => backoff.wait(&why).await?,
                 step_failure => return Err(step_failure),
             }
         }

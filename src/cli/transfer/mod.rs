@@ -141,7 +141,7 @@ impl Import {
         let line = || format!("{}; {}", done(&to, clock.monotonic()), read());
         progress::show(line, Box::pin(file.import(&to, &checkpoints))).await?;
         checkpoints.remove().await?;
-        options.conclude(&to, &checkpoints, clock.monotonic(), global)
+        options.report_outcome(&to, &checkpoints, clock.monotonic(), global)
     }
 }
 
@@ -188,7 +188,7 @@ impl TransferOptions {
         let (source, to) = (Server::open(source).await?, self.destination(target, global).await?);
         let endpoints =
             &Endpoints { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
-        let keys = self.survey(endpoints).await?;
+        let keys = self.preflight(endpoints).await?;
         // `--follow` does not resume: it has missed the changes since the earlier run, so it compares all keys.
         let (source, resumes) = (endpoints.source.identity.clone(), !self.restart && !self.follow);
         let checkpoints =
@@ -213,11 +213,11 @@ impl TransferOptions {
             checkpoints.remove().await?;
             Box::pin(fail_if_restarted(endpoints)).await?;
         }
-        self.conclude(&endpoints.to, checkpoints, endpoints.clock.monotonic(), global)
+        self.report_outcome(&endpoints.to, checkpoints, endpoints.clock.monotonic(), global)
     }
 
     /// Warns of what will not be copied as it is. Returns how many keys there are to move.
-    async fn survey(&self, endpoints: &Endpoints) -> Result<u64, Failure> {
+    async fn preflight(&self, endpoints: &Endpoints) -> Result<u64, Failure> {
         let Endpoints { source, to: Destination { server: target, tally, .. }, .. } = endpoints;
         if source.is_in_cluster {
             let part = format!("{} has only its part of a Redis Cluster's keys", source.name());
@@ -250,7 +250,7 @@ impl TransferOptions {
     }
 
     /// Prints the summary. Fails if this run, or the one that it resumed, left keys out.
-    fn conclude(
+    fn report_outcome(
         &self,
         to: &Destination,
         earlier: &Checkpoints<'_>,

@@ -51,12 +51,12 @@ pub(super) struct Record {
 
 impl Record {
     /// Decodes the value once, by calling `read` with a size limit and a sink for the parts. `read` also returns the value's dump, unless
-    /// that exceeds the limit. `again` is the same value in encoded form, which is kept if it has to be written in chunks.
+    /// that exceeds the limit. `encoded` is the same value in encoded form, which is kept if it has to be written in chunks.
     pub(super) fn new(
         key: Vec<u8>,
         expires_at: Option<i64>,
         read: impl FnOnce(usize, PartSink<'_>) -> Result<DecodedObject, DecodeError>,
-        again: Encoded,
+        encoded: Encoded,
     ) -> Result<Self, DecodeError> {
         let (mut text, mut bytes, mut longest) = (None, 0, 0);
         let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |part| {
@@ -68,10 +68,10 @@ impl Record {
             ControlFlow::Continue(())
         })?;
         let payload = match (text, dump) {
-            _ if bytes > DUMPS_BYTES_MAX => Payload::Large(again),
+            _ if bytes > DUMPS_BYTES_MAX => Payload::Large(encoded),
             (Some(text), _) => Payload::Text(text),
             (None, Some(dump)) => Payload::Whole(Arc::new(dump)),
-            (None, None) => Payload::Large(again),
+            (None, None) => Payload::Large(encoded),
         };
         Ok(Self { key, expires_at, payload, bytes, longest, omission })
     }

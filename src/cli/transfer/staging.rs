@@ -11,7 +11,7 @@ use super::wire::{Frame, Pipeline, word};
 use crate::cli::failure::Failure;
 
 /// The temporary key's time to live, ten minutes. Every chunk renews it.
-const LIFE_MILLIS: &[u8] = b"600000";
+const TTL_MILLIS: &[u8] = b"600000";
 /// The most parts in one transaction if some are a stream's *pending entries* (delivered to a consumer, but not acknowledged). Each of
 /// those takes two costly commands, and a node stops a transaction that runs too long.
 const PENDING_PARTS_MAX: usize = 128;
@@ -46,7 +46,7 @@ impl Staging {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"EXISTS", &self.name]);
         self.commands(parts, &mut commands);
-        commands.push(&[b"PEXPIRE", &self.name, LIFE_MILLIS]);
+        commands.push(&[b"PEXPIRE", &self.name, TTL_MILLIS]);
         commands.push(&[b"EXEC"]);
         let was_begun = std::mem::replace(&mut self.is_begun, true);
         // `EXISTS` must find the key for every chunk but the first. Otherwise it has expired or was evicted.

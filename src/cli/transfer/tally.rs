@@ -70,7 +70,7 @@ impl Tally {
         let line = if self.is_json {
             json_line(&json!({ "database": database, "key": String::from_utf8_lossy(key), "problem": why }))
         } else {
-            format!("{}: {}", named(database, key), crate::cli::escape::one_line(why))
+            format!("{}: {}", describe_key(database, key), crate::cli::escape::one_line(why))
         };
         // A closed pipe must not end the transfer with a status of success.
         let _ = output::print_line(&line);
@@ -96,7 +96,7 @@ impl Tally {
             Some(Omission::KeyMetadata) => "what modules have attached to it",
             Some(omission) => return Err(reason(omission)),
         };
-        self.remark(&format!("{} goes without {lost}", named(database, key)));
+        self.remark(&format!("{} goes without {lost}", describe_key(database, key)));
         Ok(())
     }
 
@@ -123,7 +123,7 @@ fn reason(omission: &Omission) -> String {
     }
 }
 
-fn named(database: u64, key: &[u8]) -> String {
+fn describe_key(database: u64, key: &[u8]) -> String {
     let (shown, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES_MAX));
     format!("database {database}, key \"{}{}\"", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
 }

@@ -48,9 +48,9 @@ impl Pipeline {
     }
 
     /// The commands at these indexes.
-    pub(super) fn only(&self, places: &[usize]) -> Self {
+    pub(super) fn only(&self, indexes: &[usize]) -> Self {
         let mut only = Self::default();
-        for &place in places {
+        for &place in indexes {
             let start = place.checked_sub(1).and_then(|before| self.endpoints.get(before)).copied().unwrap_or(0);
             let command = self.endpoints.get(place).and_then(|end| self.bytes.get(start..*end));
             only.bytes.extend_from_slice(command.unwrap_or_default());
@@ -204,10 +204,10 @@ impl FrameReader {
         }
     }
 
-    /// Reads a bulk string, and deducts it from the memory budget `room`. Skips it if it does not fit.
-    async fn bulk(&mut self, length: usize, room: &mut usize) -> io::Result<Frame> {
-        let frame = if length <= SHORT_BYTES_MAX.max(*room) {
-            *room = room.saturating_sub(length);
+    /// Reads a bulk string, and deducts it from the memory budget `budget`. Skips it if it does not fit.
+    async fn bulk(&mut self, length: usize, budget: &mut usize) -> io::Result<Frame> {
+        let frame = if length <= SHORT_BYTES_MAX.max(*budget) {
+            *budget = budget.saturating_sub(length);
             let mut bytes = vec![0; length];
             self.reader.read_exact(&mut bytes).await?;
             Frame::Text(bytes)

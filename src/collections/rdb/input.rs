@@ -68,18 +68,18 @@ impl<'a> RdbInput<'a> {
     /// A string that is plain, encoded as an integer, or compressed. A compressed one may expand to at most `bytes_max`.
     pub(super) fn string(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
         // 0xc0 to 0xc2 mark an integer of 1, 2 or 4 bytes, and 0xc3 a compressed string.
-        let [form @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
+        let [tag @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
         self.0 = rest;
-        if *form < 0xc3 {
-            return Ok(self.integer(1 << (form & 3))?.to_string().into_bytes().into());
+        if *tag < 0xc3 {
+            return Ok(self.integer(1 << (tag & 3))?.to_string().into_bytes().into());
         }
         // The compressed length, then the uncompressed length, then the compressed bytes.
-        let (packed, bytes) = (self.length()?, self.length()?);
-        let packed = self.take(packed)?;
+        let (compressed, bytes) = (self.length()?, self.length()?);
+        let compressed = self.take(compressed)?;
         if bytes > bytes_max {
             return Err(Unreadable::TooLarge { bytes });
         }
-        decompress(packed, bytes).map(Cow::Owned).ok_or(Unreadable::Malformed)
+        decompress(compressed, bytes).map(Cow::Owned).ok_or(Unreadable::Malformed)
     }
 
     /// A score as text, as Redis wrote it before version 4.
@@ -95,15 +95,15 @@ impl<'a> RdbInput<'a> {
 }
 
 /// Decompresses LZF, which Redis uses for longer strings. It consists of literal bytes and back-references.
-pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
+pub(super) fn decompress(mut compressed: &[u8], length: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
-    while let Some((&control, rest)) = packed.split_first() {
+    while let Some((&control, rest)) = compressed.split_first() {
         let control = usize::from(control);
         // A control byte below 0x20 is followed by `control + 1` literal bytes. Any other begins a back-reference.
         if control < 0x20 {
             let (plain, rest) = rest.split_at_checked(control + 1)?;
             bytes.extend_from_slice(plain);
-            packed = rest;
+            compressed = rest;
         } else {
             // The top 3 bits are the length less 2; if they are 7, a further byte adds to it. 13 bits give the distance less 1.
             let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
@@ -114,7 +114,7 @@ pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
                 // A back-reference may overlap the bytes that it produces.
                 bytes.push(*bytes.get(index)?);
             }
-            packed = rest;
+            compressed = rest;
         }
         if bytes.len() > length {
             return None;

@@ -1,11 +1,11 @@
-//! Values in RDB, Redis' serialization format, for `DUMP` and `RESTORE`: one byte for the type (`form` in the code), followed by the
+//! Values in RDB, Redis' serialization format, for `DUMP` and `RESTORE`: one byte for the type (`type_byte` in the code), followed by the
 //! object.
 //!
 //! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
 //!
 //! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `Form::Flat` is unrelated to
-//! `form`: it is Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
+//! `type_byte`: it is Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
 
 pub mod file;
 mod input;
@@ -95,8 +95,8 @@ pub fn read(object: &[u8], bytes_max: usize) -> Result<(ValueType, Bytes), Unrea
 /// Like [`read`], with a limit on the number of fields or members. Sorting short ones takes more memory than their bytes do.
 pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> Result<(ValueType, Bytes), Unreadable> {
     let mut input = RdbInput(object);
-    let [form] = input.array()?;
-    let kind = match form {
+    let [type_byte] = input.array()?;
+    let kind = match type_byte {
         STRING => ValueType::String,
         HASH | HASH_ZIPLIST | HASH_LISTPACK | HASH_LISTPACK_EXPIRING => ValueType::Hash,
         HASH_EXPIRING | HASH_EXPIRING_OF_VALKEY => return Err(Unreadable::ExpiringFields),
@@ -108,18 +108,22 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
     };
     let bytes = match kind {
         ValueType::String => input.string(bytes_max)?.into_owned().into(),
-        ValueType::Stream => stream::read(form, &mut input, bytes_max)?,
-        _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::with_limits(kind, bytes_max, names_max))?)
-            .ok_or(Unreadable::Malformed)?,
+        ValueType::Stream => stream::read(type_byte, &mut input, bytes_max)?,
+        _ => assemble(
+            kind,
+            type_byte,
+            &unpack(type_byte, &mut input, Unpacked::with_limits(kind, bytes_max, names_max))?,
+        )
+        .ok_or(Unreadable::Malformed)?,
     };
     input.end()?;
     if bytes.len() > bytes_max { Err(Unreadable::TooLarge { bytes: bytes.len() }) } else { Ok((kind, bytes)) }
 }
 
 /// Reads all strings of a collection into `items`, whichever way they are packed.
-fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unpacked, Unreadable> {
+fn unpack(type_byte: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unpacked, Unreadable> {
     // The number of entries that follow. A collection that is packed into a single string has one.
-    let count = match form {
+    let count = match type_byte {
         HASH => input.length()?.saturating_mul(2),
         LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
         // The listpack follows the earliest expiry time of the fields.
@@ -127,9 +131,9 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
         _ => 1,
     };
     for _ in 0..count {
-        let node = if form == LIST_LISTPACKS { Some(input.length()?) } else { None };
+        let node = if type_byte == LIST_LISTPACKS { Some(input.length()?) } else { None };
         let string = input.string(items.packed_bytes_max())?;
-        match (form, node) {
+        match (type_byte, node) {
             (HASH | LIST | SET | ZSET | ZSET_TEXT, _) | (_, Some(ONE_ELEMENT)) => items.push(&string)?,
             (HASH_LISTPACK | SET_LISTPACK | ZSET_LISTPACK, _) | (_, Some(ONE_LISTPACK)) => items.listpack(&string)?,
             (HASH_ZIPLIST | LIST_ZIPLIST | LIST_ZIPLISTS | ZSET_ZIPLIST, _) => items.ziplist(&string)?,
@@ -138,7 +142,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
             _ => return Err(Unreadable::Malformed),
         }
         // In a sorted set that is not packed, each member is followed by its score.
-        match form {
+        match type_byte {
             ZSET => items.push(input.take(size_of::<f64>())?)?,
             ZSET_TEXT => items.push(input.score_text()?)?,
             _ => {}
@@ -148,9 +152,9 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
 }
 
 /// Builds the stored value from the unpacked strings. `None` if they do not form a valid collection, or name a field or member twice.
-fn assemble(kind: ValueType, form: u8, items: &Unpacked) -> Option<Bytes> {
+fn assemble(kind: ValueType, type_byte: u8, items: &Unpacked) -> Option<Bytes> {
     let pairs = items.iter().step_by(2).zip(items.iter().skip(1).step_by(2));
-    let score = |bytes: &[u8]| match form {
+    let score = |bytes: &[u8]| match type_byte {
         ZSET => bytes.try_into().ok().map(f64::from_le_bytes),
         _ => std::str::from_utf8(bytes).ok()?.parse().ok(),
     };

@@ -49,14 +49,14 @@ impl ListpackWriter {
         }
     }
 
-    /// Writes an item: its tag `form`, then `bytes`, then the length of both for reading backward. That length has seven bits in each byte,
+    /// Writes an item: its tag `tag`, then `bytes`, then the length of both for reading backward. That length has seven bits in each byte,
     /// the highest first, and all its bytes but the first have their top bit set.
-    fn item(&mut self, form: &[u8], bytes: &[u8]) {
-        let length = form.len() + bytes.len();
+    fn item(&mut self, tag: &[u8], bytes: &[u8]) {
+        let length = tag.len() + bytes.len();
         // How many bytes the length takes. The array has the smallest length that takes 1, 2, 3, 4 and 5 bytes.
         let width = [0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length);
         let digit = |index: usize| (length >> (7 * index)) as u8 & 0x7f | u8::from(index + 1 < width) << 7;
-        self.items.extend(form.iter().chain(bytes).copied().chain((0..width).rev().map(digit)));
+        self.items.extend(tag.iter().chain(bytes).copied().chain((0..width).rev().map(digit)));
         self.len += 1;
     }
 

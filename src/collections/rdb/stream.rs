@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A listpack begins with the counts of its live and deleted entries, and the `n` field names of its first entry. An entry with the same
-//! fields stores only its `n` values; any other stores its `m` fields with their values. `form` is the RDB type byte.
+//! fields stores only its `n` values; any other stores its `m` fields with their values. `type_byte` is the RDB type byte.
 
 use std::collections::BTreeMap;
 
@@ -112,14 +112,14 @@ fn write_group(stream: &Stream, group: &ConsumerGroup, out: &mut Vec<u8>) {
 
 /// Reads a stream of one of the three forms, and validates it. The entries are finished first, because the oldest form lacks a group's
 /// count of entries read, which is then derived from them.
-pub(super) fn read(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Bytes, Unreadable> {
-    let none = Stream::default();
-    let mut reader = StreamReader { form, input, edit: none.edit(), bytes_max };
+pub(super) fn read(type_byte: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Bytes, Unreadable> {
+    let empty = Stream::default();
+    let mut reader = StreamReader { type_byte, input, edit: empty.edit(), bytes_max };
     reader.entries()?;
     reader.header()?;
     let entries = reader.edit.finish();
     let bytes_max = bytes_max.saturating_sub(entries.bytes().len());
-    let mut reader = StreamReader { form, input, edit: entries.edit(), bytes_max };
+    let mut reader = StreamReader { type_byte, input, edit: entries.edit(), bytes_max };
     for _ in 0..reader.input.length()? {
         reader.group(&entries)?;
     }
@@ -128,7 +128,7 @@ pub(super) fn read(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Resu
 }
 
 struct StreamReader<'r, 'i> {
-    form: u8,
+    type_byte: u8,
     input: &'r mut RdbInput<'i>,
     edit: StreamEdit<'r>,
     bytes_max: usize,
@@ -136,7 +136,7 @@ struct StreamReader<'r, 'i> {
 
 impl StreamReader<'_, '_> {
     /// Checks the edit after a setter that returned `is_new`. Fails if the stream is too large, or if an item appeared twice.
-    fn note(&self, is_new: bool) -> Result<(), Unreadable> {
+    fn check_added(&self, is_new: bool) -> Result<(), Unreadable> {
         match self.edit.bytes() {
             bytes if bytes > self.bytes_max => Err(Unreadable::TooLarge { bytes }),
             _ => is_new.then_some(()).ok_or(Unreadable::Malformed),
@@ -194,7 +194,7 @@ impl StreamReader<'_, '_> {
             let [_] = integers(&mut items)?;
             if flags & IS_DELETED == 0 {
                 let is_new = self.edit.set_entry(id, words.into_iter());
-                self.note(is_new)?;
+                self.check_added(is_new)?;
             }
         }
         Ok(())
@@ -203,7 +203,7 @@ impl StreamReader<'_, '_> {
     fn header(&mut self) -> Result<(), Unreadable> {
         let (_length, last_id) = (self.number()?, self.id()?);
         self.edit.header.last_id = last_id;
-        if self.form >= STREAM_COUNTED {
+        if self.type_byte >= STREAM_COUNTED {
             let (_first_id, max_deleted_id, added) = (self.id()?, self.id()?, self.number()?);
             (self.edit.header.max_deleted_id, self.edit.header.entries_added) = (max_deleted_id, added.cast_signed());
         }
@@ -214,7 +214,7 @@ impl StreamReader<'_, '_> {
     /// must have exactly one owner.
     fn group(&mut self, entries: &Stream) -> Result<(), Unreadable> {
         let (group, last_delivered_id) = (self.name()?, self.id()?);
-        let entries_read = match self.form {
+        let entries_read = match self.type_byte {
             STREAM => entries.added_up_to(last_delivered_id),
             _ => known(self.number()?.cast_signed()),
         };
@@ -225,19 +225,19 @@ impl StreamReader<'_, '_> {
         }
         for _ in 0..self.input.length()? {
             let (name, seen_at) = (self.name()?, self.input.integer(8)?);
-            let active_at = if self.form >= STREAM_ACTIVE { known(self.input.integer(8)?) } else { Some(seen_at) };
+            let active_at = if self.type_byte >= STREAM_ACTIVE { known(self.input.integer(8)?) } else { Some(seen_at) };
             for _ in 0..self.input.length()? {
                 let id = StreamId::from_bytes(self.input.array()?);
                 let (delivered_at, deliveries) = unowned.remove(&id).ok_or(Unreadable::Malformed)?;
                 let pending = PendingEntry { id, consumer: name.clone(), delivered_at, deliveries };
                 let is_new = self.edit.set_pending(&group, pending);
-                self.note(is_new)?;
+                self.check_added(is_new)?;
             }
             let is_new = self.edit.set_consumer(&group, StreamConsumer { name, seen_at, active_at });
-            self.note(is_new)?;
+            self.check_added(is_new)?;
         }
         let is_new = self.edit.set_group(ConsumerGroup { name: group, last_delivered_id, entries_read });
-        self.note(is_new && unowned.is_empty())
+        self.check_added(is_new && unowned.is_empty())
     }
 }
 

@@ -133,9 +133,9 @@ impl Stream {
     /// Parses a stream. Refuses duplicate ids or names, and excessive growth. Any other validation is up to the caller.
     pub(in crate::collections) fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         let stream: JsonStream<JsonText, Vec<JsonEntry<JsonText>>> = serde_json::from_slice(json)?;
-        let (none, bytes_max) = (Self::default(), 2 * json.len() + EXPANSION_BYTES_MAX);
+        let (empty, bytes_max) = (Self::default(), 2 * json.len() + EXPANSION_BYTES_MAX);
         // Build the stream as an edit of an empty one. Each setter returns false if its item was set before.
-        let (mut edit, mut is_distinct) = (none.edit(), true);
+        let (mut edit, mut is_distinct) = (empty.edit(), true);
         (edit.header.last_id, edit.header.max_deleted_id) = (stream.last_id.0, stream.max_deleted_id.0);
         edit.header.entries_added = stream.entries_added;
         for JsonEntry { id, fields } in stream.entries {

@@ -36,10 +36,10 @@ impl Stream {
         if header.entries_added == 0 || id == header.last_id || (header.length == 0 && id < header.last_id) {
             return Some(header.entries_added);
         }
-        // If no entry was deleted from the first remaining one on, exactly the `gone` entries were added before it. That gives the count
+        // If no entry was deleted from the first remaining one on, exactly the `removed` entries were added before it. That gives the count
         // for an id up to the first entry's. For a later id the count is unknown.
-        let (first, gone) = (self.first_entry_id(), header.entries_added.saturating_sub(header.length as i64));
-        (id <= first && id < header.last_id && header.max_deleted_id < first).then(|| gone + i64::from(id == first))
+        let (first, removed) = (self.first_entry_id(), header.entries_added.saturating_sub(header.length as i64));
+        (id <= first && id < header.last_id && header.max_deleted_id < first).then(|| removed + i64::from(id == first))
     }
 
     /// Whether an entry with this id or a higher one was deleted.

@@ -22,8 +22,8 @@ fn stream() -> impl Strategy<Value = Stream> {
     let word = prop_oneof![8 => name(), 1 => (0..5_000_usize).prop_map(|length| vec![b'7'; length])];
     let entries = prop::collection::vec((id(), prop::collection::vec([word.clone(), word], 1..3)), 0..30);
     (entries, prop::collection::vec((name(), name(), id(), any::<i64>()), 0..20)).prop_map(|(entries, pending)| {
-        let none = Stream::default();
-        let mut edit = none.edit();
+        let empty = Stream::default();
+        let mut edit = empty.edit();
         for (id, fields) in entries {
             edit.set_entry(id, fields.as_flattened().iter().map(Vec::as_slice));
         }
@@ -71,14 +71,14 @@ proptest! {
     #[test]
     fn changed_bytes_do_no_harm(stream in stream(), index: prop::sample::Index, byte: u8) {
         // With one byte overwritten, reading the stored form must not panic, and a dump must be refused or yield a valid value.
-        let spoilt = |bytes: &[u8]| {
+        let corrupted = |bytes: &[u8]| {
             let mut bytes = bytes.to_vec();
             *index.get_mut(&mut bytes) = byte;
             Bytes::from(bytes)
         };
-        let stored = spoilt(stream.bytes());
+        let stored = corrupted(stream.bytes());
         _ = (collections::check(ValueType::Stream, &stored), collections::to_json(ValueType::Stream, &stored));
-        if let Ok((kind, read)) = rdb::read(&spoilt(&rdb::write(ValueType::Stream, stream.bytes())), 1 << 20) {
+        if let Ok((kind, read)) = rdb::read(&corrupted(&rdb::write(ValueType::Stream, stream.bytes())), 1 << 20) {
             prop_assert_eq!(collections::check(kind, &read), Ok(()));
         }
     }
@@ -88,8 +88,8 @@ proptest! {
 /// limit, here 20,000 bytes.
 #[test]
 fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
-    let (none, field) = (Stream::default(), [b'f'; 30]);
-    let mut edit = none.edit();
+    let (empty, field) = (Stream::default(), [b'f'; 30]);
+    let mut edit = empty.edit();
     (1..=1_000).for_each(|millis| _ = edit.set_entry(StreamId { millis, sequence: 0 }, [&field[..], b""].into_iter()));
     let dump = rdb::write(ValueType::Stream, edit.finish().bytes());
     assert!(matches!(rdb::read(&dump, 20_000), Err(rdb::Unreadable::TooLarge { bytes: ..20_100 })), "{}", dump.len());

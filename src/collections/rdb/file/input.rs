@@ -55,7 +55,7 @@ impl<R: Read> FileInput<R> {
     }
 
     /// Accounts for bytes that were just read: advances the offset, and appends them to `recorded`.
-    fn note(&mut self, bytes: &[u8]) {
+    fn account_for(&mut self, bytes: &[u8]) {
         self.offset += bytes.len() as u64;
         match &mut self.recorded {
             Some(recorded) if recorded.len() + bytes.len() <= self.recorded_bytes_max => {
@@ -76,7 +76,7 @@ impl<R: Read> FileInput<R> {
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let mut bytes = [0; N];
         self.reader.read_exact(&mut bytes)?;
-        self.note(&bytes);
+        self.account_for(&bytes);
         Ok(bytes)
     }
 
@@ -84,7 +84,7 @@ impl<R: Read> FileInput<R> {
     pub(super) fn bytes(&mut self, length: usize) -> Result<Vec<u8>, DecodeError> {
         let mut bytes = vec![0; length];
         self.reader.read_exact(&mut bytes)?;
-        self.note(&bytes);
+        self.account_for(&bytes);
         Ok(bytes)
     }
 
