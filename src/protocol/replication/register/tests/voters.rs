@@ -28,11 +28,6 @@ impl Voters {
         Self { epoch: 1, old: voters, new: voters }
     }
 
-    /// The next epoch. It begins a change to the voters `next`, or ends the current change if `next` equals `self.new`.
-    pub(in crate::replication::register) fn then(self, next: u8) -> Self {
-        Self { epoch: self.epoch + 1, old: self.new, new: next }
-    }
-
     pub(in crate::replication::register) fn is_joint(self) -> bool {
         self.old != self.new
     }
