@@ -190,8 +190,8 @@ impl Members {
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
     }
 
-    /// [`Members::why_not_joined`], plus a peer's answer to this node's request for a slot. Never send it to a peer: the peer would quote
-    /// it in its own answers, and the quotes would nest.
+    /// [`Members::why_not_joined`], plus a peer's answer to this node's request for a slot. It is only for this node's users, and must not
+    /// be sent to a peer: peers repeat the reasons that they are sent, so a peer's own words would come back to it.
     pub(crate) fn why_not_joined_for_users(&self) -> Option<String> {
         let why = self.why_not_joined()?;
         Some(match self.handles.handshake.unregistered() {
