@@ -16,7 +16,7 @@ use super::precedence::{self, CandidateSummary, covers};
 use super::repository::{REQUESTS_MAX, Repository};
 use crate::types::ShardId;
 
-/// In a location without backups, how many listing pages are searched for signs that it is the wrong location.
+/// In a location without backups, how many listing pages are searched for signs that it is the wrong one.
 const SEARCHED_PAGES_MAX: usize = 10;
 
 /// What to restore. The default is the latest state of all shards.

@@ -52,8 +52,8 @@ impl BackupError {
         matches!(self, Self::Damaged { .. } | Self::Archived(_))
     }
 
-    /// Whether one object cannot be read, while others may. Unlike `is_unsound`, this includes causes that need not lie in the object, such
-    /// as a wrong key.
+    /// Whether one object cannot be read, while others may. Beyond damage and archiving, this includes causes that need not lie in the
+    /// object, such as a wrong key.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
         self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_) | Self::Withheld(_))

@@ -106,7 +106,7 @@ impl Keyring {
         Ok([head, body].concat().into())
     }
 
-    /// Verifies and unwraps the object `name`. `location` is the repository's location, for error messages.
+    /// Verifies and unwraps the object `name`. `location` names the repository in error messages.
     pub(super) fn open(&self, location: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{location}/{name}"), why: why.to_owned() };
         let key_error = |why: &str| BackupError::Key(format!("{location}/{name} {why}"));

@@ -1,5 +1,5 @@
 //! The two forms of a collection, and reading elements from either. A *flat* collection is one value. A *paged* one is a tree of rows
-//! (pages), to which the key's own row, the *head*, points. A `index` is an element's index.
+//! (pages), to which the key's own row, the *head*, points.
 
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;

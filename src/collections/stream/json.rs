@@ -1,7 +1,7 @@
 //! A stream as JSON. Ids are strings, and times are Unix milliseconds.
 //!
 //! The `Json*` types mirror what Redis keeps of a stream: entries, consumer groups, and each consumer's *pending* entries, which were
-//! delivered but not acknowledged. A `index` is the index of such an item within the stored stream.
+//! delivered but not acknowledged.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
