@@ -89,7 +89,6 @@ pub(super) async fn run(
     for database in server.key_counts().await?.into_keys() {
         // There is no need to scan a database in which keys would be neither deleted nor listed.
         let is_idle = matches!(task, Task::Sweep { spared_databases, reports_undeleted: false, .. } if spared_databases.contains(&database));
-        // `moves` is false for the other databases if only one was selected.
         if endpoints.moves(database) && !is_idle && endpoints.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
         }
