@@ -268,7 +268,7 @@ impl Node {
         tasks.spawn(api::quota::watch_caches(member.service()));
         tasks.spawn(api::quota::report_use(member.service(), Arc::clone(authorizer)));
         tasks.spawn(sampler.run());
-        tasks.spawn(sampler::publish_pool_metrics(member.service()));
+        tasks.spawn(sampler::publish_pool_metrics(member.service(), view.replicator.idle.clone()));
         tasks.spawn(sampler::count_stored(view.clone()));
     }
 
@@ -285,6 +285,7 @@ impl Node {
             Arc::clone(&self.authorizer),
             self.member.service(),
             Arc::new(read),
+            self.member.view.replicator.idle.clone(),
         ));
     }
 
@@ -295,6 +296,7 @@ impl Node {
             Arc::clone(&self.authorizer),
             self.member.service(),
             Arc::new(read),
+            self.member.view.replicator.idle.clone(),
         ));
     }
 

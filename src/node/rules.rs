@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::api::{Authorizer, Service};
 use crate::blocking;
 use crate::config::{Config, ConfigError, Setup, ShardLimit};
+use crate::replication::quorum::IdleTimer;
 use crate::telemetry;
 
 /// Reads the configuration as it is now.
@@ -21,12 +22,12 @@ const REREAD_EVERY: Duration = Duration::from_secs(2);
 
 /// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would
 /// be worse to open the socket to everybody, or to nobody, because of a typo.
-pub(super) async fn reload_periodically(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader) {
+pub(super) async fn reload_periodically(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader, idle: IdleTimer) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     // The error of the previous attempt, so that the same one is logged only once.
     let mut last_error = None;
     loop {
-        tokio::time::sleep(REREAD_EVERY).await;
+        idle.sleep(REREAD_EVERY).await;
         let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
         let renew = move || {
             let (config, shard_limits) = read().map_err(|why| why.to_string())?;

@@ -13,6 +13,7 @@ use super::view::NodeView;
 use crate::api::Service;
 use crate::cluster::status::Vitals;
 use crate::disk::Disk;
+use crate::replication::quorum::IdleTimer;
 use crate::store::KeyCounter;
 use crate::{blocking, telemetry};
 
@@ -105,10 +106,10 @@ impl Sampler {
 }
 
 /// Periodically publishes, as metrics, how full the memory pools and other bounds on clients are.
-pub(super) async fn publish_pool_metrics(service: Arc<Service>) {
+pub(super) async fn publish_pool_metrics(service: Arc<Service>, idle: IdleTimer) {
     loop {
         service.show_pools();
-        tokio::time::sleep(SAMPLE_EVERY).await;
+        idle.sleep(SAMPLE_EVERY).await;
     }
 }
 

@@ -65,7 +65,7 @@ use self::copies::Copies;
 use self::garbage::collect;
 use self::handles::Subscribers;
 pub use self::handshake::NodeHandshake;
-use self::idle::IdleTimer;
+pub(crate) use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::LagWatch;
 pub use self::startup::Foundations;

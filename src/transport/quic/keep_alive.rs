@@ -21,14 +21,27 @@ pub(super) const DATAGRAM_BUFFER_BYTES: usize = 64;
 
 /// Runs until the transport is dropped.
 pub(super) async fn send_together(shared: Weak<QuicState>) {
+    let Some(mut link_changes) = shared.upgrade().map(|shared| shared.registry.changes()) else { return };
     let mut ticks = tokio::time::interval(KEEP_ALIVE - HEAD_START);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(shared) = shared.upgrade() else { return };
-        for link in shared.registry.all().iter().filter(|link| link.connection.side().is_server()) {
-            // This fails if the connection has ended, or the peer takes no datagrams.
-            let _ = link.connection.send_datagram(Bytes::new());
+        link_changes.mark_unchanged();
+        let Some(accepted_count) = shared.upgrade().map(|shared| send_on_accepted(&shared)) else { return };
+        // An observer accepts no connections, and so never wakes for this.
+        if accepted_count == 0 && link_changes.changed().await.is_err() {
+            return;
         }
     }
+}
+
+/// Sends an empty datagram on each connection that this node has accepted, and returns their number.
+fn send_on_accepted(shared: &QuicState) -> usize {
+    let mut links = shared.registry.all();
+    links.retain(|link| link.connection.side().is_server());
+    for link in &links {
+        // This fails if the connection has ended, or the peer takes no datagrams.
+        let _ = link.connection.send_datagram(Bytes::new());
+    }
+    links.len()
 }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
@@ -169,7 +170,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         }
         tokio::select! {
             biased;
-            _ = check_timer.tick() => {
+            _ = handles.idle.next_tick_if_idle().then(|()| check_timer.tick()) => {
                 handles.manager.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
             }
             Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
