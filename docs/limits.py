@@ -196,7 +196,7 @@ Outside `MULTI`, an `MSET` of more keys is not refused: it runs as [separate wri
 | what the keys hold beforehand | {size transaction::FOUND_BYTES_MAX} |
 | entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |
 | commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
-| time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time member::TIMEOUT_MAX} |
+| time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time settings::TIMEOUT_MAX} |
 | messages that it publishes | {size transaction_buffer::MESSAGES_BYTES_MAX} |
 | pending stream entries that one command changes | about 500,000; 16,000 with the longest names |
 
@@ -211,7 +211,7 @@ Outside `MULTI`, an `MSET` of more keys is not refused: it runs as [separate wri
 | keys that one `SCAN` looks at, whatever `COUNT` says | {count rows::PAGE_ITEMS_MAX} |
 | elements in a page of `HSCAN`, `SSCAN` or `ZSCAN` | {count scans::COUNT_MAX} |
 | keys of a blocking pop, or streams of one read | {count operation::WAITED_KEYS_MAX} |
-| time for `KEYS`, matching in `SCAN`, or `LCS` | {time member::TIMEOUT_MAX} |
+| time for `KEYS`, matching in `SCAN`, or `LCS` | {time settings::TIMEOUT_MAX} |
 | `LCS` | {count lcs::PAIRS_MAX} pairs of bytes, as in Redis |
 | a number in `INCRBYFLOAT` | {count float::TEXT_BYTES_MAX} characters, as in Redis |
 | names in `COMMAND`, `CONFIG GET` or `INFO` | {count args::TOPICS_MAX}, of {size args::TOPICS_BYTES_MAX} together |
@@ -261,7 +261,7 @@ The node closes a connection that exceeds one of these:
 | request head | {size http::HEAD_BYTES_MAX}, {count http::HEADERS_MAX} headers, a target of {size http::TARGET_BYTES_MAX}, {count update::VERSIONS_MAX} versions in a condition |
 | idle connection | {time http::HEAD_TIMEOUT} |
 | time to send a body | {time request::BODY_WITHIN}, with no pause of {time request::BODY_TIMEOUT} |
-| `?timeout=` | {time member::TIMEOUT_MAX} |
+| `?timeout=` | {time settings::TIMEOUT_MAX} |
 | batch | {count batch::OPS_MAX} operations, a body of {size batch::BODY_BYTES_MAX} |
 | body of a transaction | {size txn::BODY_BYTES_MAX} |
 | values that a batch or transaction returns | {size batch::BATCH_REPLY_BYTES_MAX}; further gets have 413 as their result |

@@ -1,6 +1,6 @@
 """A repository's life with three real nodes, by a seed, beside a plain model of what each restore must bring.
 
-SEEDS="1 2 3" plays others, and EVENTS="stop clocks" these events alone. `src/backup/tests/life.rs` plays many more without nodes.
+SEEDS="1 2 3" plays others, and EVENTS="stop clocks" these events alone. `src/backup/tests/lifecycle.rs` plays many more without nodes.
 """
 
 import glob

@@ -50,14 +50,14 @@ pub(super) fn starts_with_ignore_case(text: &[u8], word: &str) -> bool {
 /// The number at the start of a text and its length in bytes, as C's `strtod` parses it.
 pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
     match text {
-        [b'-', rest @ ..] => abs_as_usize(rest).map(|(number, length)| (-number, length + 1)),
-        [b'+', rest @ ..] => abs_as_usize(rest).map(|(number, length)| (number, length + 1)),
-        _ => abs_as_usize(text),
+        [b'-', rest @ ..] => parse_unsigned_float_prefix(rest).map(|(number, length)| (-number, length + 1)),
+        [b'+', rest @ ..] => parse_unsigned_float_prefix(rest).map(|(number, length)| (number, length + 1)),
+        _ => parse_unsigned_float_prefix(text),
     }
 }
 
 /// Like `parse_float_prefix`, for a text without a sign.
-fn abs_as_usize(text: &[u8]) -> Option<(f64, usize)> {
+fn parse_unsigned_float_prefix(text: &[u8]) -> Option<(f64, usize)> {
     let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
     if let Some((word, number)) = words.into_iter().find(|(word, _)| starts_with_ignore_case(text, word)) {
         return Some((number, word.len()));
