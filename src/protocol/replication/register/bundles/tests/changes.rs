@@ -1,9 +1,11 @@
-//! Changes of voters in the test worlds, one after the other. Each is a joint epoch, in which new voters compare their rows with old ones
-//! as `quorum/voters/scan.rs` does, and then the next epoch. Rows are copied a few at a time, and anything may happen in between.
+//! Changes of voters in the simulated cluster, one after the other. This file has no tests: it adds these steps to `World`.
 //!
-//! This file has no tests: it adds these steps to `World`. Sets of nodes are bits, with bit n for node n. A *scan* is the comparison
-//! of a joint epoch, and a *repair* is an ordinary fetch of missed rows. `pump(n)` carries out node n's queued actions and writes its
-//! journal, and `sync(n)` makes that journal durable.
+//! A change publishes a *joint* epoch, in which the new voters compare their rows with the old ones as `quorum/voters/scan.rs` does, and
+//! then an epoch with the new voters alone. To compare, a node *fetches* the rows that are newer on the other node. It does so a few rows
+//! at a time, and anything may happen in between.
+//!
+//! `n` is a node's index. A set of nodes is a `u8` with bit n for node n. `run_node(n)` carries out the node's queued actions and writes
+//! its journal, and `sync(n)` makes that journal durable.
 
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
@@ -17,81 +19,106 @@ const ROWS_AT_ONCE: usize = 3;
 
 /// The progress of the latest change of voters.
 #[derive(Clone)]
-pub(super) struct Changing {
+pub(super) struct VoterChangeProgress {
+    /// The voters of the latest epoch that was published.
     pub(super) voters: Voters,
-    /// With whom each node has compared its rows in this epoch, as bits.
+    /// For each node, the set of old voters with which it has compared its rows in this epoch.
     compared: Vec<u8>,
-    copying: Option<Copying>,
+    fetch: Option<Fetch>,
 }
 
-/// One node fetches what is newer on another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FetchPurpose {
+    /// A new voter compares its rows with an old one in a joint epoch.
+    VoterChange,
+    /// An ordinary fetch of missed rows.
+    Repair,
+}
+
+/// Node `to` fetches the rows that are newer on node `from`.
 #[derive(Clone)]
-struct Copying {
+struct Fetch {
     from: usize,
     to: usize,
-    /// Whether this is the comparison of a joint epoch.
-    is_scan: bool,
-    /// The keys that are yet to be fetched.
-    left: Vec<Key>,
-    /// The other node's GC floor when the copy began.
+    purpose: FetchPurpose,
+    keys_left: Vec<Key>,
+    /// The GC floor of `from` when the fetch began.
     floor: Ballot,
-    /// The keys that the other node has deleted and garbage-collected. `None` until all rows are fetched.
-    forgotten: Option<Vec<Key>>,
+    /// The keys that `from` has deleted and garbage-collected. `None` until all rows are fetched.
+    deleted_keys: Option<Vec<Key>>,
 }
 
-impl Changing {
+impl VoterChangeProgress {
     pub(super) fn new(voters: Voters, nodes: usize) -> Self {
-        Self { voters, compared: vec![0; nodes], copying: None }
+        Self { voters, compared: vec![0; nodes], fetch: None }
+    }
+
+    fn has_compared(&self, new: usize, old: usize) -> bool {
+        self.compared[new] & 1 << old != 0
+    }
+
+    fn set_compared(&mut self, new: usize, old: usize) {
+        self.compared[new] |= 1 << old;
+    }
+
+    /// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
+    fn have_enough_compared(&self) -> bool {
+        self.voters.is_level(&self.compared)
     }
 }
 
 impl World {
-    /// Publishes the next epoch, whose new voters are `next`. As with the real configuration's register, that succeeds only if a quorum
-    /// has installed the previous epoch.
-    fn publish(&mut self, next: u8) {
-        let latest = self.changing.voters;
-        if latest.quorums().is_met(|n| self.nodes[n].voters == latest) {
-            self.changing = Changing::new(latest.then(next), self.nodes.len());
-        }
-    }
-
     /// Begins a change to these voters, unless one is under way.
-    pub(super) fn change_voters(&mut self, next: u8) {
-        let latest = self.changing.voters;
-        if !latest.is_joint() && latest.new != next {
-            self.publish(next);
+    pub(super) fn change_voters(&mut self, new: u8) {
+        let current = self.voter_change.voters;
+        if !current.is_joint() && current.new != new {
+            self.publish(Voters { epoch: current.epoch + 1, old: current.new, new });
         }
     }
 
-    /// A node hears of the latest epoch.
-    pub(super) fn begin_latest(&mut self, n: usize) {
-        let latest = self.changing.voters;
+    fn end_joint_epoch(&mut self) {
+        let joint = self.voter_change.voters;
+        self.publish(Voters { epoch: joint.epoch + 1, old: joint.new, new: joint.new });
+    }
+
+    /// Publishes the next epoch. As with the real configuration's register, that succeeds only if a quorum has installed the current one.
+    fn publish(&mut self, next: Voters) {
+        let current = self.voter_change.voters;
+        if current.quorums().is_met(|n| self.nodes[n].voters == current) {
+            self.voter_change = VoterChangeProgress::new(next, self.nodes.len());
+        }
+    }
+
+    pub(super) fn install_latest_epoch(&mut self, n: usize) {
+        let latest = self.voter_change.voters;
         if self.nodes[n].voters != latest {
             self.nodes[n].voters = latest;
             let now = self.now(n);
             self.nodes[n].proposer.set_electorate(now, latest.quorums());
-            self.begin_epoch(n);
-            self.pump(n);
+            self.sort_out_open_votes(n);
+            self.run_node(n);
         }
     }
 
-    /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node scans its rows. Drops
+    /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node compares with it. Drops
     /// the open votes if the node no longer votes.
-    pub(super) fn begin_epoch(&mut self, n: usize) {
+    pub(super) fn sort_out_open_votes(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
         let open = node.acceptor.all_pending().filter(|_| voters.is_joint());
         node.inherited = open.map(|(address, ballot)| (address.key, ballot)).collect();
-        for (address, _) in node.acceptor.let_go(|_| voters.has(n)) {
+        let keeps_votes = voters.has(n);
+        let dropped_votes = node.acceptor.let_go(|_shard| keeps_votes);
+        for (address, _) in dropped_votes {
             node.inherited.remove(&address.key);
         }
     }
 
     /// Node `n` has crashed. It loses its comparisons, finished or not, since they are kept in memory only.
     pub(super) fn forget_comparisons(&mut self, n: usize) {
-        let Changing { compared, copying, .. } = &mut self.changing;
+        let VoterChangeProgress { compared, fetch, .. } = &mut self.voter_change;
         compared[n] = 0;
-        copying.take_if(|copying| copying.from == n || copying.to == n);
+        fetch.take_if(|fetch| fetch.from == n || fetch.to == n);
     }
 
     /// Whether each vote that node `n` had open when the joint epoch began is decided: its row has that ballot or a higher one.
@@ -100,87 +127,89 @@ impl World {
         node.inherited.iter().all(|(key, open)| node.table.get(key).ballot() >= *open)
     }
 
-    /// Takes the next step that the change waits for. `at` selects one if there are several.
-    pub(super) fn go_on_changing(&mut self, at: usize) {
-        let Changing { voters, compared, copying } = &self.changing;
-        let voters = *voters;
-        if copying.is_some() {
-            return self.copy();
+    /// Takes the next step of the change of voters, or of a running fetch. If several pairs of nodes could compare, `choice` picks one.
+    pub(super) fn advance_voter_change(&mut self, choice: usize) {
+        if self.is_fetching() {
+            return self.advance_fetch();
         }
+        let voters = self.voter_change.voters;
         if !voters.is_joint() {
             return;
         }
-        // End the joint epoch once a majority of the new voters have each compared their rows with a majority of the old ones.
-        if voters.is_level(compared) || self.fault == Some(Fault::NoScan) {
-            return self.publish(voters.new);
+        if self.voter_change.have_enough_compared() || self.fault == Some(Fault::NoComparison) {
+            return self.end_joint_epoch();
         }
-        let may_compare = |new: usize, old: usize| {
-            let has_begun = |n: usize| self.nodes[n].voters == voters;
-            let is_settled = || self.has_settled(old) || self.fault == Some(Fault::ScanBeforeSettling);
-            compared[new] & 1 << old == 0 && has_begun(new) && has_begun(old) && is_settled()
-        };
         let pairs = nodes(voters.new).flat_map(|new| nodes(voters.old).map(move |old| (new, old)));
-        let pairs: Vec<_> = pairs.filter(|(new, old)| may_compare(*new, *old)).collect();
-        match pairs.get(at % pairs.len().max(1)) {
-            Some((new, old)) if new == old => self.changing.compared[*new] |= 1 << old,
-            Some((new, old)) => self.begin_copying(*old, *new, true),
-            None => {}
+        let ready: Vec<_> = pairs.filter(|(new, old)| self.may_compare(*new, *old)).collect();
+        if ready.is_empty() {
+            return;
         }
+        let (new, old) = ready[choice % ready.len()];
+        if new == old {
+            self.voter_change.set_compared(new, old);
+        } else {
+            self.begin_fetch(old, new, FetchPurpose::VoterChange);
+        }
+    }
+
+    fn may_compare(&self, new: usize, old: usize) -> bool {
+        let is_in_joint_epoch = |n: usize| self.nodes[n].voters == self.voter_change.voters;
+        !self.voter_change.has_compared(new, old)
+            && is_in_joint_epoch(new)
+            && is_in_joint_epoch(old)
+            && (self.has_settled(old) || self.fault == Some(Fault::CompareBeforeSettling))
     }
 
     /// Begins a repair, in which node `to` fetches the rows that are newer on `from`, unless a fetch is under way.
     pub(super) fn repair(&mut self, from: usize, to: usize) {
-        if from != to && self.changing.copying.is_none() {
-            self.begin_copying(from, to, false);
+        if from != to && !self.is_fetching() {
+            self.begin_fetch(from, to, FetchPurpose::Repair);
         }
     }
 
-    fn begin_copying(&mut self, from: usize, to: usize, is_scan: bool) {
+    fn begin_fetch(&mut self, from: usize, to: usize, purpose: FetchPurpose) {
         let table = &self.nodes[from].table;
-        let (left, floor) = (table.rows.keys().cloned().collect(), table.floor);
-        self.changing.copying = Some(Copying { from, to, is_scan, left, floor, forgotten: None });
+        let (keys_left, floor) = (table.rows.keys().cloned().collect(), table.floor);
+        self.voter_change.fetch = Some(Fetch { from, to, purpose, keys_left, floor, deleted_keys: None });
     }
 
-    pub(super) fn is_copying(&self) -> bool {
-        self.changing.copying.is_some()
+    pub(super) fn is_fetching(&self) -> bool {
+        self.voter_change.fetch.is_some()
     }
 
     /// Takes one step of the fetch under way: copies a few rows, and after the last one adopts the source's GC floor if that is higher.
-    pub(super) fn copy(&mut self) {
-        let Some(mut copying) = self.changing.copying.take() else { return };
-        let Copying { from, to, is_scan, floor, .. } = copying;
-        for key in copying.left.drain(..copying.left.len().min(ROWS_AT_ONCE)) {
-            self.copy_row(from, to, &key, is_scan);
+    pub(super) fn advance_fetch(&mut self) {
+        let Some(mut fetch) = self.voter_change.fetch.take() else { return };
+        let batch = fetch.keys_left.len().min(ROWS_AT_ONCE);
+        for key in fetch.keys_left.drain(..batch) {
+            self.copy_row(fetch.from, fetch.to, &key, fetch.purpose);
         }
-        let is_fetched = copying.left.is_empty();
-        if is_fetched && floor > self.nodes[to].table.floor {
-            let forgotten = copying.forgotten.get_or_insert_with(|| self.deleted_since(from, to, floor)).clone();
-            if !self.adopt_floor(to, floor, &forgotten) {
-                self.changing.copying = Some(copying);
-                return;
-            }
-        }
-        if !is_fetched {
-            self.changing.copying = Some(copying);
-        } else if is_scan {
-            // The old voter may have promised any ballot up to its ceiling. The new one keeps those promises, by raising its promise floor.
-            let ceiling = self.nodes[from].acceptor.ceiling();
-            let now = self.now(to);
-            let _ = self.nodes[to].acceptor.raise_floor(ceiling, now, ());
-            self.pump(to);
-            self.sync(to);
-            self.changing.compared[to] |= 1 << from;
+        let is_finished = fetch.keys_left.is_empty() && self.try_adopt_floor(&mut fetch);
+        if !is_finished {
+            self.voter_change.fetch = Some(fetch);
+        } else if fetch.purpose == FetchPurpose::VoterChange {
+            self.finish_comparison(fetch.to, fetch.from);
         }
     }
 
-    fn copy_row(&mut self, from: usize, to: usize, key: &Key, is_scan: bool) {
+    /// The old voter may have promised any ballot up to its ceiling. The new one keeps those promises, by raising its promise floor.
+    fn finish_comparison(&mut self, new: usize, old: usize) {
+        let (now, ceiling) = (self.now(new), self.nodes[old].acceptor.ceiling());
+        let _ = self.nodes[new].acceptor.raise_floor(ceiling, now, ());
+        self.run_node(new);
+        self.sync(new);
+        self.voter_change.set_compared(new, old);
+    }
+
+    fn copy_row(&mut self, from: usize, to: usize, key: &Key, purpose: FetchPurpose) {
         let Some(StoredRow { op, upd, ballot }) = self.nodes[from].table.rows.get(key).cloned() else { return };
         let mine = self.stored(to, key);
-        // A repair copies newer versions only. A scan also copies a row of the same version that was chosen again at a higher ballot.
-        let is_raised = is_scan && ballot > upd && mine.row.as_ref().is_none_or(|row| row.ballot < ballot);
-        if is_missed(upd, mine.row.as_ref().map(|row| row.upd), mine.floor) || is_raised {
+        // A repair copies newer versions only. A new voter also copies a row of the same version that was chosen again at a higher ballot.
+        let was_chosen_again = ballot > upd && mine.row.as_ref().is_none_or(|row| row.ballot < ballot);
+        let is_newer = is_missed(upd, mine.row.as_ref().map(|row| row.upd), mine.floor);
+        if is_newer || (was_chosen_again && purpose == FetchPurpose::VoterChange) {
             self.install(to, &address(key), Record { ballot, upd, op, lineage: Lineage::default() });
-            self.pump(to);
+            self.run_node(to);
         }
     }
 
@@ -193,14 +222,20 @@ impl World {
         mine.iter().filter(is_deleted).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Raises the GC floor of node `n`, and drops the rows `forgotten`. Returns false instead if votes up to the floor are still open.
-    fn adopt_floor(&mut self, n: usize, floor: Ballot, forgotten: &[Key]) -> bool {
-        self.nodes[n].acceptor.refuse_upto(&shard(), floor);
-        self.pump(n);
-        self.sync(n);
-        let is_settled = self.nodes[n].acceptor.is_settled(&shard(), floor);
+    /// Raises the GC floor of the fetching node to the source's, and drops the rows that the source has deleted. Returns false if that has
+    /// to wait, because the node has open votes up to that floor.
+    fn try_adopt_floor(&mut self, fetch: &mut Fetch) -> bool {
+        let Fetch { from, to, floor, .. } = *fetch;
+        if floor <= self.nodes[to].table.floor {
+            return true;
+        }
+        let deleted_keys = fetch.deleted_keys.get_or_insert_with(|| self.deleted_since(from, to, floor));
+        self.nodes[to].acceptor.refuse_upto(&shard(), floor);
+        self.run_node(to);
+        self.sync(to);
+        let is_settled = self.nodes[to].acceptor.is_settled(&shard(), floor);
         if is_settled {
-            self.raise_floor(n, floor, forgotten);
+            self.raise_floor(to, floor, deleted_keys);
         }
         is_settled
     }

@@ -31,7 +31,7 @@ impl Table {
     }
 
     /// The digest of the rows with versions up to `upto`. Of the tombstones among them, only those above `above` count.
-    pub(super) fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Digest {
+    pub(super) fn digest_up_to(&self, above: Ballot, upto: Ballot) -> Digest {
         let mut digest = Digest::new(above);
         for (key, row) in self.rows.iter().filter(|(_, row)| row.upd <= upto) {
             digest.add(bucket_of(key.as_str()), Sum::of_stored(above, key.as_str(), Some(row)));
@@ -39,11 +39,11 @@ impl Table {
         digest
     }
 
-    /// Raises the GC floor. Of the rows with ballots up to the new floor, drops the tombstones and those whose keys are in `forgotten`.
-    pub(super) fn raise(&mut self, floor: Ballot, forgotten: &[Key]) {
+    /// Raises the GC floor. Of the rows with ballots up to the new floor, drops the tombstones and those whose keys are in `deleted_keys`.
+    pub(super) fn raise_gc_floor(&mut self, floor: Ballot, deleted_keys: &[Key]) {
         if floor > self.floor {
             self.floor = floor;
-            self.rows.retain(|key, row| row.ballot > floor || row.op != Op::Del && !forgotten.contains(key));
+            self.rows.retain(|key, row| row.ballot > floor || row.op != Op::Del && !deleted_keys.contains(key));
         }
     }
 }

@@ -1,14 +1,20 @@
 //! Tests of contention: three nodes whose clients keep writing the same keys, over links with a delay.
 //!
-//! They run on the `World` of `world.rs`. `world.network` has the packets in flight, and `deliver(0, false)` delivers the first one without
-//! keeping a duplicate. `settle` syncs the disks and delivers what nodes send to themselves; it does not settle votes. `deliver_among` lets
-//! the given nodes talk until they are silent. `adds_to` makes a transaction that adds one to each key.
+//! They run on the `World` of `world.rs`. `world.network` has the packets in flight. `flush_local` syncs the disks and delivers what nodes
+//! send to themselves. `deliver_among` delivers all messages between the given nodes. `adds_to` makes a transaction that adds one to each
+//! key.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::world::{Packet, Said};
-use super::*;
+use super::adds_to;
+use super::messages::Packet;
+use super::world::{VOTERS, World, key};
+use crate::replication::register::OpId;
+use crate::store::update::{Change, Update};
 
 const RUN_MILLIS: u64 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -16,64 +22,65 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 struct Run {
     /// How many writes each node got through.
-    made: [u64; VOTERS],
+    completed: [u64; VOTERS],
     /// A write that ends without an answer counts as [`TIMEOUT`].
     longest_wait: Duration,
     /// How often a client was told that the outcome of its write is unknown.
-    unknown_fates: u64,
+    unknown_outcomes: u64,
 }
 
 /// Runs one client on each node for `RUN_MILLIS`. It sends its next write once the last is answered or has timed out. A message between
 /// nodes takes `delay` ms and up to `jitter` more. On average one write in `period` is a transaction, and the others have one key.
 fn run(delay: u64, jitter: u64, period: u64) -> Run {
-    let (mut world, mut run) = (World::new(VOTERS, None), Run::default());
-    let mut chance = StdRng::seed_from_u64(delay);
+    let (mut world, mut run) = (World::three_voters(), Run::default());
+    let mut rng = StdRng::seed_from_u64(delay);
     let mut on_the_way: BTreeMap<u64, Vec<Packet>> = BTreeMap::new();
     // When the last message on each link arrives, so that no message overtakes another.
     let mut last_due = [[0; VOTERS]; VOTERS];
     // Each node's write in flight, and when it began.
-    let mut asked: [Option<(OpId, Duration)>; VOTERS] = [None; VOTERS];
+    let mut in_flight: [Option<(OpId, Duration)>; VOTERS] = [None; VOTERS];
     for millis in 0..RUN_MILLIS {
-        for (n, asked) in asked.iter_mut().enumerate() {
-            let is_answered = asked.is_some_and(|(id, _)| world.answers.iter().any(|(answered, _)| *answered == id));
-            let waited = asked.map(|(_, since)| world.now.monotonic - since);
-            run.made[n] += u64::from(is_answered);
+        for (n, in_flight) in in_flight.iter_mut().enumerate() {
+            let is_answered =
+                in_flight.is_some_and(|(id, _)| world.answers.iter().any(|(answered, _)| *answered == id));
+            let waited = in_flight.map(|(_, since)| world.now.monotonic - since);
+            run.completed[n] += u64::from(is_answered);
             run.longest_wait = run.longest_wait.max(waited.unwrap_or_default());
             if is_answered || waited.is_none_or(|waited| waited > TIMEOUT) {
-                let id = match chance.random_range(0..period) {
+                let id = match rng.random_range(0..period) {
                     0 => world.transact(n, adds_to(&["a", "b"]), TIMEOUT),
                     _ => world.propose(n, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
                 };
-                *asked = Some((id, world.now.monotonic));
+                *in_flight = Some((id, world.now.monotonic));
             }
         }
         world.answers.clear();
         for packet in on_the_way.remove(&millis).unwrap_or_default() {
             world.network.insert(0, packet);
-            world.deliver(0, false);
+            world.deliver_first();
         }
         world.tick(Duration::from_millis(1));
-        world.settle();
+        world.flush_local();
         for packet in world.network.drain(..) {
             let due = &mut last_due[packet.from][packet.to];
-            *due = (millis + delay + chance.random_range(0..=jitter)).max(*due);
+            *due = (millis + delay + rng.random_range(0..=jitter)).max(*due);
             on_the_way.entry(*due).or_default().push(packet);
         }
     }
-    Run { unknown_fates: world.unknown_fates, ..run }
+    Run { unknown_outcomes: world.unknown_outcomes, ..run }
 }
 
 #[test]
 fn contended_transactions_get_through_however_long_a_step_takes() {
     for delay in [1, 5, 12, 25, 60] {
-        let Run { made, .. } = run(delay, 0, 1);
+        let Run { completed, .. } = run(delay, 0, 1);
         // What one node would get through without contention: a transaction takes three round trips.
         let alone = RUN_MILLIS / (6 * delay);
         // No node may starve: each must reach a twentieth of that, and all together a third.
-        let is_shared = made.iter().all(|made| *made >= alone / 20);
+        let is_shared = completed.iter().all(|completed| *completed >= alone / 20);
         assert!(
-            is_shared && made.iter().sum::<u64>() >= alone / 3,
-            "{delay} ms: {made:?}, and {alone} without contention"
+            is_shared && completed.iter().sum::<u64>() >= alone / 3,
+            "{delay} ms: {completed:?}, and {alone} without contention"
         );
     }
 }
@@ -86,7 +93,7 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
         for period in [1, 2, 5] {
             let run = run(delay, jitter, period);
             println!("{delay} ms and up to {jitter} more, one transaction in {period}: {run:?}");
-            assert!(run.unknown_fates == 0 && run.longest_wait < Duration::from_secs(2));
+            assert!(run.unknown_outcomes == 0 && run.longest_wait < Duration::from_secs(2));
         }
     }
 }
@@ -106,7 +113,7 @@ fn a_transaction_completed_by_a_busy_node_still_gets_its_answer() {
         world.deliver_among(&[0, 1, 2]);
     }
     // The 21st answer is node 0's, and it is not "unknown".
-    assert_eq!((world.answers.len(), world.unknown_fates), (21, 0));
+    assert_eq!((world.answers.len(), world.unknown_outcomes), (21, 0));
 }
 
 /// The write has lost to another node, and has not lacked a quorum.
@@ -114,12 +121,12 @@ fn a_transaction_completed_by_a_busy_node_still_gets_its_answer() {
 #[test]
 fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
     for is_transaction in [true, false] {
-        let (mut world, within) = (World::new(VOTERS, None), Duration::from_millis(50));
+        let (mut world, timeout) = (World::three_voters(), Duration::from_millis(50));
         match is_transaction {
-            true => world.transact(0, adds_to(&["a", "b"]), within),
-            false => world.propose(0, &key("a"), Update::always(Change::Add(1)), within),
+            true => world.transact(0, adds_to(&["a", "b"]), timeout),
+            false => world.propose(0, &key("a"), Update::always(Change::Add(1)), timeout),
         };
-        world.settle();
+        world.flush_local();
         // Hold back node 0's Prepares until node 1 has outbid them.
         let late = std::mem::take(&mut world.network);
         world.tick(Duration::from_millis(1));
@@ -127,9 +134,9 @@ fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
         world.deliver_among(&[1, 2]);
         world.network = late;
         world.deliver_among(&[0, 1, 2]);
-        world.tick(within);
+        world.tick(timeout);
         // Node 1's transaction was answered, and node 0's write was rejected as busy.
-        assert_eq!((world.answers.len(), world.told_busy.len()), (1, 1), "{is_transaction}");
+        assert_eq!((world.answers.len(), world.rejected_busy.len()), (1, 1), "{is_transaction}");
     }
 }
 
@@ -138,17 +145,17 @@ fn a_write_that_loses_until_its_deadline_is_rejected_as_busy() {
 #[test]
 fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
     for is_transaction in [true, false] {
-        let mut world = World::new(VOTERS, None);
+        let mut world = World::three_voters();
         match is_transaction {
             true => world.transact(0, adds_to(&["a", "b"]), TIMEOUT),
             false => world.propose(0, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
         };
-        world.settle();
+        world.flush_local();
         // Hold back node 0's Prepares until node 1 has promised its own, higher ballot. Node 1's messages to the others are lost.
         let late = std::mem::take(&mut world.network);
         world.tick(Duration::from_millis(1));
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
-        world.settle();
+        world.flush_local();
         world.network = late;
         while world.answers.is_empty() && world.now.monotonic < TIMEOUT {
             world.deliver_among(&[0, 1]);
@@ -160,15 +167,13 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
 
 /// A world in which these nodes have accepted a transaction of the first node, which goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
-    let mut world = World::new(VOTERS, None);
+    let mut world = World::three_voters();
     world.transact(0, adds_to(names), TIMEOUT);
-    let is_elsewhere = |Packet { to, said, .. }: &Packet| {
-        matches!(said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. })) && !nodes.contains(to)
-    };
-    while nodes.iter().any(|n| world.nodes[*n].acceptor.bundles() == 0) {
+    let is_elsewhere = |packet: &Packet| packet.is_bundle_accept() && !nodes.contains(&packet.to);
+    while nodes.iter().any(|n| world.nodes[*n].acceptor.bundle_count() == 0) {
         (0..VOTERS).for_each(|n| world.sync(n));
         world.network.retain(|packet| !is_elsewhere(packet));
-        world.deliver(0, false);
+        world.deliver_first();
     }
     world.network.clear();
     world

@@ -1,0 +1,192 @@
+//! Drives a node of the simulated cluster as the real driver does: carries out its proposer's actions, writes and syncs its journal, and
+//! stores chosen records. `n` is always a node's index.
+//!
+//! An `Effect` that needs the disk is `Sealed` until the journal is synced. A *bundle* is the records of one transaction. It is *settled*
+//! once a majority has noted that it is chosen, and then its records become rows.
+
+use super::messages::Payload;
+use super::world::{Answer, Effect, SETTLING_OP, World, shard};
+use crate::replication::Decision;
+use crate::replication::register::*;
+use crate::store::Rejection;
+use crate::store::transaction::Transacted;
+use crate::types::Ballot;
+
+impl World {
+    /// Proposes the node's waiting local writes, carries out its proposer's actions, and writes its journal without a sync.
+    pub(super) fn run_node(&mut self, n: usize) {
+        self.propose_local_writes(n);
+        loop {
+            let actions = self.nodes[n].proposer.take_actions();
+            if actions.is_empty() {
+                break;
+            }
+            for action in actions {
+                self.run_action(n, action);
+            }
+        }
+        let node = &mut self.nodes[n];
+        node.disk.write(&mut node.acceptor);
+    }
+
+    /// Sends a request to every replica, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
+    fn send_to_all(&mut self, n: usize, ballot: Ballot, payload: &Payload) {
+        for to in self.nodes[n].proposer.electors(&shard()).replicas.clone() {
+            let (now, packet) = (self.now(n), self.packet(n, to, payload.clone()));
+            let sealed = self.nodes[n].acceptor.seal(ballot, now, Effect::Send(packet));
+            self.run_when_durable(n, sealed);
+        }
+    }
+
+    /// Sends `payload(to)` to each other replica `to`, without waiting for a sync. Used to announce what is chosen.
+    fn announce(&mut self, n: usize, payload: impl Fn(usize) -> Payload) {
+        for to in self.nodes[n].proposer.electors(&shard()).replicas.iter().copied().filter(|to| *to != n) {
+            self.network.push(self.packet(n, to, payload(to)));
+        }
+    }
+
+    /// Carries out one action of node `n`'s proposer.
+    fn run_action(&mut self, n: usize, action: Action) {
+        match action {
+            Action::Start(address) => {
+                let (now, stored) = (self.now(n), self.stored(n, &address.key));
+                let node = &mut self.nodes[n];
+                let outbox_version = node.outbox.get(&address).map(|write| write.upd).unwrap_or_default();
+                node.proposer.start(now, &address, &mut node.acceptor, &stored, outbox_version);
+            }
+            Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Payload::Key(message)),
+            Action::AskAll { ballot, message } => self.send_to_all(n, ballot, &Payload::Bundle(message)),
+            Action::Chosen { address, record, announce, decisions } => {
+                if announce {
+                    let body = Body::Chosen { record: record.clone() };
+                    self.announce(n, |_| Payload::Key(Message { address: address.clone(), body: body.clone() }));
+                }
+                let is_stored_already = self.stored(n, &address.key).ballot() >= record.ballot;
+                if is_stored_already {
+                    self.nodes[n].acceptor.on_stored(&address, record.ballot);
+                }
+                self.install(n, &address, record);
+                decisions.into_iter().for_each(|(id, decision)| self.decide(n, id, decision));
+            }
+            Action::Decide(id, decision) => self.decide(n, id, decision),
+            // Only a hint that the key is hot, which these tests ignore.
+            Action::Contended(_) => {}
+            // The replicas in `noted` have the bundle already, and are sent only its id.
+            Action::Settled { bundle, noted, ended: answer } => {
+                self.announce(n, |to| {
+                    let has_bundle = noted.contains(&to);
+                    let body =
+                        if has_bundle { BundleBody::Settled(bundle.id) } else { BundleBody::Chosen(bundle.clone()) };
+                    Payload::of_bundle(body)
+                });
+                self.settle_and_answer(n, bundle, answer);
+            }
+            Action::Transacted(id, Decision::Accept(transacted)) => {
+                self.answers.push((id, Answer::Transaction(transacted)))
+            }
+            Action::Transacted(id, decision) => self.count_failure(id, &decision),
+        }
+    }
+
+    fn count_failure<T>(&mut self, id: OpId, decision: &Decision<T>) {
+        match decision {
+            Decision::Timeout => self.unknown_outcomes += 1,
+            Decision::Reject(Rejection::Busy(_)) => self.rejected_busy.push(id),
+            _ => {}
+        }
+    }
+
+    /// Node `n` learns from another node that the bundle is settled.
+    pub(super) fn on_bundle_settled_elsewhere(&mut self, n: usize, bundle: Bundle) {
+        let now = self.now(n);
+        let answer = self.nodes[n].proposer.on_settled_elsewhere(now, &bundle);
+        self.settle_and_answer(n, bundle, answer);
+    }
+
+    /// Makes a settled bundle visible on node `n`, and then answers its client, if that is on this node.
+    fn settle_and_answer(&mut self, n: usize, bundle: Bundle, answer: Option<(OpId, Transacted)>) {
+        self.settle_bundle(n, bundle);
+        if let Some((id, transacted)) = answer {
+            // The answer waits until everything in the journal so far is durable.
+            let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, transacted));
+            self.run_when_durable(n, sealed);
+        }
+    }
+
+    /// Settles the earlier bundles on node `n` that `chosen` was built on.
+    pub(super) fn settle_predecessors(&mut self, n: usize, chosen: &Bundle) {
+        for predecessor in self.nodes[n].acceptor.known_beneath_all(chosen) {
+            self.settle_bundle(n, predecessor);
+        }
+    }
+
+    fn settle_bundle(&mut self, n: usize, bundle: Bundle) {
+        self.settle_predecessors(n, &bundle);
+        let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
+        let now = self.now(n);
+        if let Some(commits) = self.nodes[n].acceptor.settle(now, bundle, &stored) {
+            self.run_when_durable(n, commits.map(Effect::Commit));
+        }
+    }
+
+    /// Stores a chosen record on node `n`, after the bundle that it was built on, if that still has an intent on the key.
+    pub(super) fn install(&mut self, n: usize, address: &Address, record: Record) {
+        if let Some(bundle) = self.nodes[n].acceptor.known_beneath(address, record.ballot).cloned() {
+            self.settle_bundle(n, bundle);
+        }
+        let (now, stored) = (self.now(n), self.stored(n, &address.key));
+        if let Some(commit) = self.nodes[n].acceptor.install(now, address, record, &stored) {
+            self.run_when_durable(n, commit.map(|commit| Effect::Commit(vec![commit])));
+        }
+    }
+
+    /// Carries out the effect now, or after the sync that it waits for.
+    pub(super) fn run_when_durable(&mut self, n: usize, sealed: Sealed<Effect>) {
+        if let Some(effect) = self.nodes[n].disk.hold(sealed) {
+            self.run_effect(n, effect);
+        }
+    }
+
+    fn run_effect(&mut self, n: usize, effect: Effect) {
+        match effect {
+            // Drop requests and answers of an epoch that is over on this node.
+            Effect::Send(packet) if packet.payload.is_of_epoch() && packet.epoch != self.nodes[n].voters.epoch => {}
+            Effect::Send(packet) => self.network.push(packet),
+            Effect::AcknowledgeLocalWrite(key, upd) => self.acknowledge_local_write(n, key, upd),
+            Effect::Answer(id, transacted) => self.answers.push((id, Answer::Transaction(transacted))),
+            Effect::Commit(commits) => {
+                let node = &mut self.nodes[n];
+                for commit in commits {
+                    let Commit { address, record } = &commit;
+                    node.table.apply(&address.key, record);
+                    node.outbox.on_chosen(address, record.upd);
+                    node.acceptor.on_applied(&commit);
+                    node.proposer.on_chosen(address, record);
+                    if self.latest_chosen.get(&address.key).is_none_or(|latest| latest.ballot < record.ballot) {
+                        self.latest_chosen.insert(address.key.clone(), record.clone());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Passes the decision on a single-key request to its client. Settling rounds and proposals from the outbox have no client.
+    fn decide(&mut self, n: usize, id: OpId, decision: Decision) {
+        if id == SETTLING_OP || self.route_outbox_decision(n, id, &decision) {
+            return;
+        }
+        self.count_failure(id, &decision);
+        if let Decision::Accept(outcome) = decision {
+            self.answers.push((id, Answer::Update(outcome)));
+        }
+    }
+
+    /// Syncs node `n`'s journal, and carries out the effects that waited for that.
+    pub(super) fn sync(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        for effect in node.disk.sync(&mut node.acceptor) {
+            self.run_effect(n, effect);
+        }
+        self.run_node(n);
+    }
+}

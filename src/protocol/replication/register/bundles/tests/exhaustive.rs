@@ -1,0 +1,450 @@
+//! An exhaustive model check of transactions in small worlds: three nodes, two or three keys, and a few clients with one request each.
+//! Messages arrive in any order, late or never, and nodes time out and crash. After each answer, the history must be linearizable:
+//! some order of all requests must respect real time and explain every answer.
+//!
+//! A *bundle* is the records of one transaction. A node that accepts it keeps a *write intent* on each key, until the bundle is settled.
+
+use std::collections::{BTreeMap, HashSet};
+use std::hash::Hash;
+use std::time::Duration;
+
+use super::messages::{Packet, Payload};
+use super::world::{Answer, Fault, VOTERS, World, key};
+use crate::replication::register::model::fingerprint::{self, Fingerprint};
+use crate::replication::register::{BundleBody, OnLoss, OpId};
+use crate::store::StoredRow;
+use crate::store::transaction::{Before, Transaction};
+use crate::store::update::{Change, Op, Outcome, Row, Update};
+use crate::types::{Ballot, Key};
+
+/// How far one `Step::Tick` advances time: more than any back-off or timeout within a round, and less than a client's timeout.
+const TICK: Duration = Duration::from_secs(60);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_000_000);
+const HOUR_NANOS: i64 = 3_600_000_000_000;
+const VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// A client's request: an update of one key, a transaction, or a local write.
+#[derive(Debug, Clone)]
+enum ClientRequest {
+    Update(&'static str, Update),
+    Transaction(Transaction),
+    /// A local write of a key and a value. It takes effect at any time after the request, or never.
+    Local(&'static str, &'static str),
+}
+
+/// How often each kind of disturbance may still happen. These bounds keep the number of states finite.
+#[derive(Debug, Clone, Copy, Default, Hash)]
+struct Budget {
+    /// Advances of time, which make rounds time out and back-offs end.
+    ticks: u8,
+    /// Crashes of node 0.
+    crashes: u8,
+    /// Crashes after which node 0's ceiling is an hour ahead of the clock, so that node 2 has to settle an open bundle for it.
+    crashes_ahead: u8,
+    /// Messages that overtake others on their way between two nodes.
+    overtaking: u8,
+}
+
+#[derive(Debug, Clone)]
+struct Scenario {
+    name: &'static str,
+    /// For each client, the node that it asks and its request.
+    clients: Vec<(usize, ClientRequest)>,
+    budget: Budget,
+    /// A rule that is broken on purpose, to show that the check notices.
+    fault: Option<Fault>,
+    /// Whether a round that finds another bundle may add that one's keys to its Prepare. If not, it yields to a separate round that settles
+    /// the bundle. That makes for many more states, so node 2 then receives nothing.
+    may_widen: bool,
+    /// Whether a transaction that loses to another is retried, or returned to its client.
+    on_loss: OnLoss,
+}
+
+/// What can happen next. `Ask` has a client's index. `Deliver` and `Overtake` have a packet's index in the network: `Deliver` if it is the
+/// oldest between its two nodes, and `Overtake` if it is not.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Ask(usize),
+    Deliver(usize),
+    Overtake(usize),
+    Tick,
+    Crash,
+    CrashAhead,
+}
+
+/// A request that a client has made, and its answer once that has come.
+#[derive(Debug, Clone)]
+struct Call {
+    /// The clients that already had their answer when this request was made, with bit n for client n.
+    predecessors: u8,
+    answer: Option<Answer>,
+}
+
+#[derive(Clone)]
+struct State {
+    world: World,
+    /// One for each client. `None` until it has asked.
+    calls: Vec<Option<Call>>,
+    budget: Budget,
+}
+
+impl State {
+    fn new(scenario: &Scenario) -> Self {
+        let calls = vec![None; scenario.clients.len()];
+        let mut world = World { on_loss: scenario.on_loss, ..World::new(VOTERS, scenario.fault) };
+        if !scenario.may_widen {
+            world.forbid_widening();
+        }
+        Self { world, calls, budget: scenario.budget }
+    }
+
+    /// All steps that are possible in this state.
+    fn steps(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        if self.budget.crashes > 0 {
+            steps.push(Step::Crash);
+        }
+        let node_0_has_intent = self.world.nodes[0].acceptor.covered().next().is_some();
+        if self.budget.crashes_ahead > 0 && node_0_has_intent {
+            steps.push(Step::CrashAhead);
+        }
+        if self.budget.ticks > 0 && self.world.nodes.iter().any(|node| node.proposer.is_busy()) {
+            steps.push(Step::Tick);
+        }
+        for at in 0..self.world.network.len() {
+            if self.queue_position(at) == 0 {
+                steps.push(Step::Deliver(at));
+            } else if self.budget.overtaking > 0 {
+                steps.push(Step::Overtake(at));
+            }
+        }
+        steps.extend((0..self.calls.len()).filter(|client| self.calls[*client].is_none()).map(Step::Ask));
+        steps
+    }
+
+    /// How many messages are ahead of this one between the same two nodes.
+    fn queue_position(&self, at: usize) -> usize {
+        let network = &self.world.network;
+        network[..at].iter().filter(|other| (other.from, other.to) == (network[at].from, network[at].to)).count()
+    }
+
+    /// The state after a step, or what is wrong with it.
+    fn after(&self, scenario: &Scenario, step: Step) -> Result<Self, String> {
+        let mut next = self.clone();
+        match step {
+            Step::Ask(client) => next.ask(scenario, client),
+            Step::Deliver(at) => next.world.deliver(at),
+            Step::Overtake(at) => {
+                next.budget.overtaking -= 1;
+                next.world.deliver(at);
+            }
+            Step::Tick => {
+                next.budget.ticks -= 1;
+                next.world.tick(TICK);
+            }
+            Step::Crash => {
+                next.budget.crashes -= 1;
+                next.world.crash(0);
+            }
+            Step::CrashAhead => {
+                next.budget.crashes_ahead -= 1;
+                next.world.crash_ahead(0, HOUR_NANOS);
+                let helper = 2;
+                next.world.settle_for(helper, 0, CLIENT_TIMEOUT);
+            }
+        }
+        // Sync all disks, and deliver the messages that nodes send to themselves. These are not separate steps of the search.
+        next.world.flush_local();
+        if !scenario.may_widen {
+            next.world.network.retain(|packet| packet.to != 2);
+        }
+        next.drop_obsolete_messages();
+        let answers = std::mem::take(&mut next.world.answers);
+        for (id, answer) in answers {
+            let call = next.calls[client_of(id)].as_mut().expect("an answer needs a request");
+            assert!(call.answer.replace(answer).is_none(), "an answer came twice");
+        }
+        if next.is_linearizable(scenario) { Ok(next) } else { Err(format!("no order explains {:?}", next.calls)) }
+    }
+
+    /// Drops the messages that no node waits for any more. They change nothing, and each would double the number of states.
+    fn drop_obsolete_messages(&mut self) {
+        let Self { world: World { nodes, network, .. }, .. } = self;
+        network.retain(|Packet { from, to, payload, .. }| {
+            let Payload::Bundle(message) = payload else { return true };
+            let requester = match message.body {
+                BundleBody::Read { .. } => from,
+                BundleBody::Held { .. }
+                | BundleBody::Promised { .. }
+                | BundleBody::Accepted(_)
+                | BundleBody::Noted(_)
+                | BundleBody::Refused { .. } => to,
+                _ => return true,
+            };
+            nodes[*requester].proposer.transactions.waits_for(message.ballot())
+        });
+    }
+
+    fn ask(&mut self, scenario: &Scenario, client: usize) {
+        let mut predecessors = 0;
+        for (answered, _) in self.made_calls().filter(|(_, call)| call.answer.is_some()) {
+            predecessors |= 1 << answered;
+        }
+        self.calls[client] = Some(Call { predecessors, answer: None });
+        // Makes the request's id the one that `client_of` expects.
+        self.world.next_op = client as u64;
+        let (n, request) = scenario.clients[client].clone();
+        match request {
+            ClientRequest::Update(name, update) => drop(self.world.propose(n, &key(name), update, CLIENT_TIMEOUT)),
+            ClientRequest::Transaction(transaction) => drop(self.world.transact(n, transaction, CLIENT_TIMEOUT)),
+            ClientRequest::Local(name, value) => self.world.write_locally(n, &key(name), |_| Op::Put(value.into())),
+        }
+    }
+
+    /// The requests made so far, each with its client's index.
+    fn made_calls(&self) -> impl Iterator<Item = (usize, &Call)> {
+        self.calls.iter().enumerate().filter_map(|(client, call)| Some((client, call.as_ref()?)))
+    }
+
+    fn is_linearizable(&self, scenario: &Scenario) -> bool {
+        self.can_extend_order(scenario, 0, &Rows::new())
+    }
+
+    /// Searches depth first for an order of the calls that explains their answers. `ordered` has a bit for each client whose call is in the
+    /// order already, and `rows` is the state after those. A call without an answer may be left out.
+    fn can_extend_order(&self, scenario: &Scenario, ordered: u8, rows: &Rows) -> bool {
+        let are_ordered = |clients: u8| clients & !ordered == 0;
+        // A request that was rejected as busy has written nothing, so it has no place in the order.
+        let is_rejected = |client: usize| self.world.rejected_busy.iter().any(|id| client_of(*id) == client);
+        let remaining = || self.made_calls().filter(|(client, _)| !are_ordered(1 << client) && !is_rejected(*client));
+        if remaining().all(|(_, call)| call.answer.is_none()) {
+            return true;
+        }
+        // Any ballot will do that rises along the order.
+        let ballot = Ballot(i64::from(ordered) + 1);
+        remaining().filter(|(_, call)| are_ordered(call.predecessors)).any(|(client, call)| {
+            let (_, request) = &scenario.clients[client];
+            let mut next_rows = rows.clone();
+            let expected = evaluate(request, &mut next_rows, ballot);
+            let explains_answer = match (&call.answer, &expected) {
+                (Some(received), Some(expected)) => is_same_answer(received, expected),
+                _ => true,
+            };
+            explains_answer && self.can_extend_order(scenario, ordered | 1 << client, &next_rows)
+        })
+    }
+
+    /// A hash of the state, by which the search recognizes states that it has visited. Disks count only while a crash can still happen.
+    fn fingerprint(&self) -> u128 {
+        let mut hasher = Fingerprint::default();
+        for node in &self.world.nodes {
+            fingerprint::cores(&node.acceptor, &node.proposer, &mut hasher);
+            node.outbox.print(&mut hasher);
+            node.table.rows.len().hash(&mut hasher);
+            for (key, row) in &node.table.rows {
+                (key, row.ballot, row.upd, &row.op).hash(&mut hasher);
+            }
+            if self.budget.crashes + self.budget.crashes_ahead > 0 {
+                node.disk.print(&mut hasher);
+            }
+        }
+        // Sums and sets, so that neither the order of packets on different links matters, nor that of rejections.
+        let mut network = 0_u128;
+        for (at, packet) in self.world.network.iter().enumerate() {
+            network = network.wrapping_add(Fingerprint::of(&(self.queue_position(at), packet)));
+        }
+        let rejected = self.world.rejected_busy.iter().fold(0_u8, |clients, id| clients | 1 << client_of(*id));
+        (network, self.budget, rejected).hash(&mut hasher);
+        for call in &self.calls {
+            call.as_ref().map(|call| call.predecessors).hash(&mut hasher);
+            match call.as_ref().and_then(|call| call.answer.as_ref()) {
+                None => 0_u8.hash(&mut hasher),
+                Some(Answer::Update(outcome)) => fingerprint::hash_outcome(outcome, &mut hasher),
+                Some(Answer::Transaction(transacted)) => transacted.hash(&mut hasher),
+            }
+        }
+        hasher.done()
+    }
+}
+
+/// A request's id is its client's index plus one, so that states do not differ merely by the order of the calls.
+fn client_of(id: OpId) -> usize {
+    id.0 as usize - 1
+}
+
+/// Each key's row, if it has one, and its version.
+type Rows = BTreeMap<Key, Before>;
+
+/// Carries out a request on `rows`, as a store without concurrency would. Returns its answer. A local write has none.
+fn evaluate(request: &ClientRequest, rows: &mut Rows, ballot: Ballot) -> Option<Answer> {
+    match request {
+        ClientRequest::Update(name, update) => {
+            let (row, version) = rows.get(&key(name)).cloned().unwrap_or_default();
+            let outcome = update.evaluate(row, version, ballot, VALUE_BYTES_MAX);
+            rows.insert(key(name), (outcome.after.clone(), ballot));
+            Some(Answer::Update(outcome))
+        }
+        ClientRequest::Local(name, value) => {
+            let row = Row { value: (*value).into(), upd: ballot };
+            rows.insert(key(name), (Some(row), ballot));
+            None
+        }
+        ClientRequest::Transaction(transaction) => {
+            let transacted = transaction.evaluate(rows, ballot, VALUE_BYTES_MAX);
+            for (key, op) in transaction.writes(&transacted) {
+                let row = StoredRow { op, upd: ballot, ballot }.into_row();
+                rows.insert(key.clone(), (row, ballot));
+            }
+            Some(Answer::Transaction(transacted))
+        }
+    }
+}
+
+fn is_same_answer(received: &Answer, expected: &Answer) -> bool {
+    match (received, expected) {
+        (Answer::Update(received), Answer::Update(expected)) => is_same_outcome(received, expected),
+        (Answer::Transaction(received), Answer::Transaction(expected)) => {
+            let mut pairs = received.outcomes.iter().zip(&expected.outcomes);
+            received.succeeded == expected.succeeded && pairs.all(|(one, other)| is_same_outcome(one, other))
+        }
+        _ => false,
+    }
+}
+
+/// Compares the verdicts and the values found. Versions are left out, because the search for an order makes up its own ballots.
+fn is_same_outcome(received: &Outcome, expected: &Outcome) -> bool {
+    let value = |row: &Option<Row>| row.as_ref().map(|row| row.value.clone());
+    received.verdict == expected.verdict && value(&received.before) == value(&expected.before)
+}
+
+/// Visits every state once, up to `states_max`. Returns their number, and whether the search was complete.
+fn explore(scenario: &Scenario, states_max: usize) -> Result<(usize, bool), String> {
+    let first = State::new(scenario);
+    let mut visited = HashSet::from([first.fingerprint()]);
+    let mut frontier = vec![first];
+    while let Some(state) = frontier.pop() {
+        for step in state.steps() {
+            let next = state.after(scenario, step)?;
+            if visited.insert(next.fingerprint()) {
+                frontier.push(next);
+            }
+        }
+        if visited.len() >= states_max {
+            return Ok((visited.len(), false));
+        }
+    }
+    Ok((visited.len(), true))
+}
+
+/// A transaction that adds one to each key.
+fn adds(keys: &[&str]) -> ClientRequest {
+    ClientRequest::Transaction(super::adds_to(keys))
+}
+
+/// A transaction that adds one to the key `name`, if the key `other` is absent.
+fn adds_if_absent(name: &str, other: &str) -> ClientRequest {
+    ClientRequest::Transaction(super::adds_if_absent(name, other))
+}
+
+fn reads(keys: &[&str]) -> ClientRequest {
+    ClientRequest::Transaction(Transaction::read(keys.iter().map(|name| key(name))))
+}
+
+/// The scenarios. In their names, a "snapshot" is a transaction that only reads.
+fn scenarios() -> Vec<Scenario> {
+    let scenario = |name, clients: &[(usize, ClientRequest)], budget| Scenario {
+        name,
+        clients: clients.to_vec(),
+        budget,
+        fault: None,
+        may_widen: true,
+        on_loss: OnLoss::Retry,
+    };
+    let (both, no_failures) = (["x", "y"], Budget::default());
+    let overtaking = Budget { overtaking: 1, ..no_failures };
+    let add = ClientRequest::Update("x", Update::always(Change::Add(1)));
+    vec![
+        scenario("a transaction and a snapshot", &[(0, adds(&both)), (1, reads(&both))], overtaking),
+        scenario(
+            "a snapshot, and a round timeout",
+            &[(0, adds(&both)), (1, reads(&both))],
+            Budget { ticks: 1, ..no_failures },
+        ),
+        scenario(
+            "a snapshot, and a crash",
+            &[(0, adds(&both)), (1, reads(&both))],
+            Budget { crashes: 1, ..no_failures },
+        ),
+        scenario(
+            "two that each write if the other key is absent",
+            &[(0, adds_if_absent("x", "y")), (1, adds_if_absent("y", "x"))],
+            no_failures,
+        ),
+        scenario("two on the same keys", &[(0, adds(&both)), (1, adds(&both))], no_failures),
+        scenario("two with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], no_failures),
+        scenario("beside a single write", &[(0, adds(&both)), (1, add)], overtaking),
+        scenario("beside a local write", &[(0, adds(&both)), (1, ClientRequest::Local("x", "7"))], overtaking),
+        Scenario {
+            may_widen: false,
+            ..scenario(
+                "a round that yields instead of widening",
+                &[(0, adds(&both)), (1, adds(&["y", "z"]))],
+                overtaking,
+            )
+        },
+        Scenario {
+            on_loss: OnLoss::Return,
+            ..scenario("two on the same keys, without retries", &[(0, adds(&both)), (1, adds(&both))], no_failures)
+        },
+        scenario(
+            "a snapshot, and a disk that comes back ahead",
+            &[(0, adds(&both)), (1, reads(&both))],
+            Budget { crashes_ahead: 1, ..no_failures },
+        ),
+    ]
+}
+
+/// More states than any scenario has. A search that reaches this number fails its test.
+const STATES_MAX: usize = 400_000;
+
+/// Searches the scenarios whose index `is_wanted`, and panics at a violation.
+fn check_scenarios(is_wanted: impl Fn(usize) -> bool) {
+    for (_, scenario) in scenarios().into_iter().enumerate().filter(|(index, _)| is_wanted(*index)) {
+        let name = scenario.name;
+        let (states, is_complete) = explore(&scenario, STATES_MAX).unwrap_or_else(|why| panic!("{name}: {why}"));
+        println!("| {name} | {states} |");
+        assert!(is_complete, "{name} has outgrown the limit on states: {states}");
+    }
+}
+
+#[test]
+fn the_first_world_of_transactions_holds_in_every_state() {
+    check_scenarios(|index| index == 0);
+}
+
+#[test]
+#[ignore = "long"]
+fn small_worlds_of_transactions_hold_in_every_state() {
+    check_scenarios(|index| index > 0 && index % 2 == 0);
+}
+
+/// The other half of the scenarios. They are split between two tests, so that they run on two cores.
+#[test]
+#[ignore = "long"]
+fn small_worlds_of_transactions_hold_in_every_state_too() {
+    check_scenarios(|index| index % 2 == 1);
+}
+
+/// Shows that the check can find violations. The other faults need longer histories, which the randomized and scripted tests cover.
+#[test]
+fn faults_in_the_rule_of_bundles_are_caught_in_small_worlds() {
+    for (fault, name) in [
+        (Fault::IntentIgnored, "beside a single write"),
+        (Fault::OnlyFirstRecordStored, "a transaction and a snapshot"),
+    ] {
+        let world = scenarios().into_iter().find(|world| world.name == name).unwrap();
+        let why =
+            explore(&Scenario { fault: Some(fault), ..world }, STATES_MAX).expect_err("a check must catch the fault");
+        println!("{fault:?}, in {name:?}: {why}");
+    }
+}

@@ -1,0 +1,253 @@
+//! Randomized tests of transactions beside single-key rounds. A seed decides the clients' requests, the order, loss and duplication of
+//! messages, and the crashes. `bank.rs` has the workload, and checks every answer and the final state.
+//!
+//! The basic tests have three voters. The *extended* ones add a fourth node, changes of voters, garbage collection and local writes.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
+
+use super::bank::{ACCOUNTS, Bank, EXTENDED_NODES, SIDES};
+use super::world::{Fault, VOTERS};
+
+/// The sets of voters that the extended tests may change to. Bit n stands for node n.
+const VOTER_SETS: [u8; 6] = [0b0111, 0b1011, 0b1110, 0b1111, 0b1100, 0b1000];
+
+/// One random step of a test. The first ones are clients' requests to `node`, and are named like the methods of `Bank` that make them.
+#[derive(Debug, Clone)]
+pub(super) enum Event {
+    Transfer {
+        node: usize,
+        from: usize,
+        to: usize,
+    },
+    Deposit {
+        node: usize,
+        account: usize,
+    },
+    WriteSide {
+        node: usize,
+        side: usize,
+    },
+    DeleteSide {
+        node: usize,
+        side: usize,
+    },
+    DeleteSidesAndNote {
+        node: usize,
+    },
+    DeleteSideLocally {
+        node: usize,
+        side: usize,
+    },
+    WriteNoteLocally {
+        node: usize,
+    },
+    IncrementFirstStep {
+        node: usize,
+    },
+    Snapshot {
+        node: usize,
+    },
+    SnapshotAsWriter {
+        node: usize,
+    },
+    /// The packet at this index, modulo the number of packets, arrives. The next two pick a packet in the same way.
+    Deliver(usize),
+    Duplicate(usize),
+    Lose(usize),
+    /// This node syncs its journal.
+    Sync(usize),
+    /// This node crashes and restarts.
+    Crash(usize),
+    AdvanceMillis(u64),
+    /// Every node begins to settle its open votes.
+    SettleOpenVotes,
+    /// This node receives nothing, while the others deliver all their messages to each other.
+    DeliverAllExcept(usize),
+    /// Begins a change of voters to this set.
+    ChangeVoters(u8),
+    /// This node installs the latest epoch.
+    InstallEpoch(usize),
+    /// The change of voters takes a step. The number picks one of those that are possible.
+    AdvanceVoterChange(usize),
+    /// Node `to` begins to fetch the rows that it has missed.
+    Repair {
+        from: usize,
+        to: usize,
+    },
+    /// Begins to collect the tombstones that are older than this.
+    BeginGc {
+        age_millis: i64,
+    },
+    AdvanceGc,
+}
+
+/// The events of the basic tests. The number before each is its relative frequency.
+pub(super) fn event(nodes: usize) -> impl Strategy<Value = Event> {
+    let account = || 0..ACCOUNTS.len();
+    let snapshot =
+        |(node, as_writer)| if as_writer { Event::SnapshotAsWriter { node } } else { Event::Snapshot { node } };
+    prop_oneof![
+        3 => (0..nodes, account(), account()).prop_map(|(node, from, to)| Event::Transfer { node, from, to }),
+        1 => (0..nodes, account()).prop_map(|(node, account)| Event::Deposit { node, account }),
+        1 => (0..nodes, 0..SIDES.len()).prop_map(|(node, side)| Event::WriteSide { node, side }),
+        1 => (0..nodes).prop_map(|node| Event::IncrementFirstStep { node }),
+        2 => (0..nodes, any::<bool>()).prop_map(snapshot),
+        40 => any::<usize>().prop_map(Event::Deliver),
+        2 => any::<usize>().prop_map(Event::Duplicate),
+        2 => any::<usize>().prop_map(Event::Lose),
+        16 => (0..nodes).prop_map(Event::Sync),
+        1 => (0..nodes).prop_map(Event::Crash),
+        3 => (0_u64..600).prop_map(Event::AdvanceMillis),
+        1 => Just(Event::SettleOpenVotes),
+        1 => (0..nodes).prop_map(Event::DeliverAllExcept),
+    ]
+}
+
+fn extended_event() -> impl Strategy<Value = Event> {
+    let node = || 0..EXTENDED_NODES;
+    // A deletion and a local write each have three forms, which are equally likely.
+    let deletion = |(node, form)| match form {
+        side @ (0 | 1) => Event::DeleteSide { node, side },
+        _ => Event::DeleteSidesAndNote { node },
+    };
+    let local_write = |(node, form)| match form {
+        side @ (0 | 1) => Event::DeleteSideLocally { node, side },
+        _ => Event::WriteNoteLocally { node },
+    };
+    prop_oneof![
+        60 => event(EXTENDED_NODES),
+        2 => (node(), 0..SIDES.len()).prop_map(|(node, side)| Event::WriteSide { node, side }),
+        3 => (node(), 0_usize..3).prop_map(deletion),
+        1 => (node(), 0_usize..3).prop_map(local_write),
+        1 => (0..VOTER_SETS.len()).prop_map(|index| Event::ChangeVoters(VOTER_SETS[index])),
+        4 => node().prop_map(Event::InstallEpoch),
+        6 => any::<usize>().prop_map(Event::AdvanceVoterChange),
+        1 => (node(), node()).prop_map(|(from, to)| Event::Repair { from, to }),
+        2 => (1_i64..300).prop_map(|age_millis| Event::BeginGc { age_millis }),
+        8 => Just(Event::AdvanceGc),
+        3 => node().prop_map(Event::DeliverAllExcept),
+    ]
+}
+
+/// Lets the event happen, and checks the answers that clients get from it.
+pub(super) fn apply(bank: &mut Bank, event: &Event) {
+    match *event {
+        Event::Transfer { node, from, to } => bank.transfer(node, from, to),
+        Event::Deposit { node, account } => bank.deposit(node, account),
+        Event::WriteSide { node, side } => bank.write_side(node, side),
+        Event::DeleteSide { node, side } => bank.delete_side(node, side),
+        Event::DeleteSidesAndNote { node } => bank.delete_sides_and_note(node),
+        Event::DeleteSideLocally { node, side } => bank.delete_side_locally(node, side),
+        Event::WriteNoteLocally { node } => bank.write_note_locally(node),
+        Event::IncrementFirstStep { node } => bank.increment_step(node, 0),
+        Event::Snapshot { node } => bank.snapshot(node),
+        Event::SnapshotAsWriter { node } => bank.snapshot_as_writer(node),
+        Event::Deliver(index) => bank.world.deliver(index),
+        Event::Duplicate(index) => bank.world.deliver_duplicate(index),
+        Event::Lose(index) => {
+            if let Some(index) = index.checked_rem(bank.world.network.len()) {
+                bank.world.network.swap_remove(index);
+            }
+        }
+        Event::Sync(node) => bank.world.sync(node),
+        Event::Crash(node) => bank.world.crash(node),
+        Event::AdvanceMillis(millis) => bank.world.tick(Duration::from_millis(millis)),
+        Event::SettleOpenVotes => bank.world.settle_open_votes(),
+        Event::DeliverAllExcept(node) => {
+            let others: Vec<_> = (0..bank.world.nodes.len()).filter(|other| *other != node).collect();
+            bank.world.deliver_among(&others);
+        }
+        Event::ChangeVoters(voters) => bank.world.change_voters(voters),
+        Event::InstallEpoch(node) => bank.world.install_latest_epoch(node),
+        Event::AdvanceVoterChange(choice) => bank.world.advance_voter_change(choice),
+        Event::Repair { from, to } => bank.world.repair(from, to),
+        Event::BeginGc { age_millis } => bank.world.begin_gc(age_millis * 1_000_000),
+        Event::AdvanceGc => bank.world.advance_gc(),
+    }
+    bank.process_answers();
+}
+
+/// Runs these events on a new cluster. Panics if a check fails.
+fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
+    let mut bank = Bank::new(nodes, fault);
+    events.iter().for_each(|event| apply(&mut bank, event));
+    bank.heal_and_check();
+}
+
+pub(super) fn cases(cases: u32) -> ProptestConfig {
+    ProptestConfig { cases, max_shrink_iters: 20_000, ..ProptestConfig::default() }
+}
+
+proptest! {
+    #![proptest_config(cases(32))]
+
+    #[test]
+    fn a_few_random_worlds_hold(
+        basic in prop::collection::vec(event(VOTERS), 1..500),
+        extended in prop::collection::vec(extended_event(), 1..700),
+    ) {
+        run(VOTERS, &basic, None);
+        run(EXTENDED_NODES, &extended, None);
+    }
+}
+
+proptest! {
+    #![proptest_config(cases(512))]
+
+    #[test]
+    #[ignore = "long"]
+    fn transactions_are_atomic_and_count_once(events in prop::collection::vec(event(VOTERS), 1..500)) {
+        run(VOTERS, &events, None);
+    }
+}
+
+proptest! {
+    #![proptest_config(cases(256))]
+
+    #[test]
+    #[ignore = "long"]
+    fn transactions_hold_through_changes_of_voters_and_gc(events in prop::collection::vec(extended_event(), 1..700)) {
+        run(EXTENDED_NODES, &events, None);
+    }
+}
+
+/// A seed with which every fault is caught early. Other seeds take up to a few thousand *worlds*, that is, random runs.
+const SEED: u8 = 5;
+
+/// Runs random worlds with `fault` injected until a check fails. Panics if none does.
+fn assert_fault_is_caught(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) {
+    let config =
+        ProptestConfig { cases: 8_000, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &[SEED; 32]));
+    let worlds = std::cell::Cell::new(0);
+    let found = runner.run(&prop::collection::vec(event, 1..500), |events| {
+        worlds.set(worlds.get() + 1);
+        run(nodes, &events, Some(fault));
+        Ok(())
+    });
+    let Err(TestError::Fail(why, _)) = found else { panic!("no check catches {fault:?}: {found:?}") };
+    println!("{fault:?}, in world {}: {why}", worlds.get());
+}
+
+/// Shows that the checks can find violations. Each `Fault` is a deliberate bug in the protocol.
+#[test]
+#[ignore = "long"]
+fn faults_in_the_rule_of_bundles_are_caught() {
+    for fault in
+        [Fault::NotedByProposerOnly, Fault::IntentIgnored, Fault::OnlyFirstRecordStored, Fault::AbsentKeysLeftOut]
+    {
+        assert_fault_is_caught(VOTERS, event(VOTERS), fault);
+    }
+}
+
+/// Faults against the rules of epochs, garbage collection and local writes.
+#[test]
+#[ignore = "long"]
+fn faults_in_epochs_gc_and_local_writes_are_caught() {
+    for fault in [Fault::NoComparison, Fault::GcWithoutComparison, Fault::LocalWriteWithoutCondition] {
+        assert_fault_is_caught(EXTENDED_NODES, extended_event(), fault);
+    }
+}
