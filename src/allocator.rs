@@ -1,7 +1,7 @@
 //! The global allocator: jemalloc. A write makes some fifty allocations on the nodes that vote for it, and costs about a tenth
 //! less processor time than with glibc's allocator. glibc also keeps nearly all the memory that a burst of writes took.
 //!
-//! SQLite uses jemalloc too, see [`lend_to_sqlite`]. Only Lua stays with the system's allocator. One allocator for all would need
+//! SQLite uses jemalloc too, see [`install_in_sqlite`]. Only Lua stays with the system's allocator. One allocator for all would need
 //! jemalloc under the name `malloc`, and then a process under libfaketime never starts: each library waits for the other.
 //!
 //! Under a memory limit, `keep_within` makes jemalloc return freed memory to the system sooner.
@@ -83,7 +83,7 @@ fn set_decay(decay: Duration) -> usize {
 /// Makes SQLite allocate from jemalloc. Call this before any other use of SQLite. It also turns off SQLite's memory statistics,
 /// which would make all threads wait for each other. A transaction over a large file allocates and frees thousands of pages,
 /// which takes a quarter of its time with glibc's allocator.
-pub(crate) fn lend_to_sqlite() {
+pub(crate) fn install_in_sqlite() {
     let methods = sqlite3_mem_methods {
         xMalloc: Some(sqlite_malloc),
         xFree: Some(tikv_jemalloc_sys::free),

@@ -55,7 +55,7 @@ impl Shard {
 
     /// The replicator, or without one a stand-in that evaluates updates on this shard alone.
     fn decider(&self) -> Arc<dyn Replicator> {
-        self.replicator().unwrap_or_else(|| Arc::new(Unreplicated(self.share())))
+        self.replicator().unwrap_or_else(|| Arc::new(Unreplicated(self.clone_with_file())))
     }
 }
 

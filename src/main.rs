@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     // Makes SQLite allocate from jemalloc too. This must come before any use of SQLite.
-    allocator::lend_to_sqlite();
+    allocator::install_in_sqlite();
     let command_line = cli::parse();
     let outcome = match command_line.serve() {
         Some(serve) => {
@@ -81,7 +81,7 @@ async fn serve_until_stopped(setup: Setup, reader: SetupReader, exit_with_parent
 #[derive(Debug, PartialEq, Eq)]
 enum StopCause {
     /// A signal came, or the parent process has gone.
-    Told,
+    Requested,
     /// Its disk must not vote any more. It restarts with a new disk id, which the other voters can put in place of the old one.
     StartsOver,
 }
@@ -100,7 +100,7 @@ async fn serve(
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
     let mut node = tokio::select! {
         node = start => node.map_err(|why| Failure::start(&why))?,
-        _ = stop.next() => return Ok(StopCause::Told),
+        _ = stop.next() => return Ok(StopCause::Requested),
     };
     let tcp = match listen.map(|address| node.listen(address)).transpose() {
         Ok(bound) => bound.map(tracing::field::display),
@@ -115,7 +115,7 @@ async fn serve(
 
     let mut ready = false;
     tokio::pin!(parent);
-    let mut ended = StopCause::Told;
+    let mut ended = StopCause::Requested;
     let failed = loop {
         tokio::select! {
             () = node.member().wait_ready(), if !ready => {
@@ -138,7 +138,7 @@ async fn serve(
     info!(node = %name, "draining; a second signal ends the process at once");
     // Why the last writes may be missing from the backups. `finish_backups` replaces this, unless a second signal comes first.
     let mut unshipped = backup.as_ref().map(|_| "a second signal came first".to_owned());
-    let is_stop_requested = ended == StopCause::Told && failed.is_none();
+    let is_stop_requested = ended == StopCause::Requested && failed.is_none();
     let drain = async {
         if is_stop_requested {
             // In a `StatefulSet` that is being scaled down, keep serving until the voters have changed.
@@ -154,12 +154,12 @@ async fn serve(
         },
         _ = stop.next() => {
             warn!(node = %name, "signal while draining, ending now");
-            ended = StopCause::Told;
+            ended = StopCause::Requested;
         }
     }
     match (failed, unshipped) {
         (Some(reason), _) => Err(Failure::Other(format!("node {name} failed: {reason}"))),
-        (None, Some(why)) if ended == StopCause::Told => Err(Failure::NotInTime(format!(
+        (None, Some(why)) if ended == StopCause::Requested => Err(Failure::NotInTime(format!(
             "the backups may lack the last writes of node {name}: {why}. Keep the disks until the cluster has made another backup"
         ))),
         (None, _) => Ok(ended),

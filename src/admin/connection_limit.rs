@@ -65,7 +65,7 @@ impl ConnectionLimit {
 
 impl ConnectionPermit {
     /// Records that the connection has sent a request.
-    pub(super) fn asks(&self) {
+    pub(super) fn record_request(&self) {
         let mut taken = self.limit.taken.lock();
         taken.events += 1;
         let now = taken.events;
@@ -94,11 +94,11 @@ mod tests {
     fn connections_without_a_request_are_evicted_first_then_the_longest_idle() {
         let limit = ConnectionLimit::new(3);
         let (a, b, c) = (limit.take(), limit.take(), limit.take());
-        a.asks();
+        a.record_request();
         let has_to_leave = |permit: &ConnectionPermit| permit.evict.is_cancelled();
         let d = limit.take();
         assert_eq!([&a, &b, &c].map(has_to_leave), [false, true, false], "b is the oldest that said nothing");
-        [&c, &d, &a].into_iter().for_each(ConnectionPermit::asks);
+        [&c, &d, &a].into_iter().for_each(ConnectionPermit::record_request);
         let e = limit.take();
         assert_eq!([&a, &c, &d].map(has_to_leave), [false, true, false], "c asked before the others");
         drop(d);

@@ -124,11 +124,11 @@ impl Admin {
         observe: Arc<dyn Observe>,
         metrics: PrometheusHandle,
     ) -> Result<Self, Error> {
-        Self::start_beside(None, listen, connections_max, observe, metrics).await
+        Self::start_with_socket(None, listen, connections_max, observe, metrics).await
     }
 
     /// Like `start`, with the path of the client socket that `/livez?socket` probes.
-    pub(crate) async fn start_beside(
+    pub(crate) async fn start_with_socket(
         socket: Option<PathBuf>,
         listen: SocketAddr,
         connections_max: usize,
@@ -216,7 +216,7 @@ async fn serve(
 ) -> Result<(), hyper::Error> {
     let service = service_fn(move |request: Request<Incoming>| {
         // A connection that has sent a request is evicted only after those that never have.
-        permit.asks();
+        permit.record_request();
         let (admin_state, (head, _)) = (Arc::clone(&admin_state), request.into_parts());
         async move { Ok::<_, Infallible>(admin_state.answer(&head.method, &head.uri).await) }
     });
@@ -270,7 +270,7 @@ impl AdminState {
     async fn livez(&self, query: &str) -> Response<Full<Bytes>> {
         if query.split('&').any(|pair| pair.split('=').next() == Some("socket"))
             && let Some(socket) = &self.socket
-            && let Err(why) = socket.answers().await
+            && let Err(why) = socket.check().await
         {
             return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("not alive: {why}\n"));
         }

@@ -22,7 +22,7 @@ impl SocketProbe {
     }
 
     /// An error response counts as an answer, and so does a connection closed for too many clients: a restart would cure neither.
-    pub(super) async fn answers(&self) -> Result<(), String> {
+    pub(super) async fn check(&self) -> Result<(), String> {
         let ask = async {
             let path = self.0.lock().await;
             let mut stream =

@@ -294,7 +294,7 @@ impl ApiError {
             StoreError::Io { ref source, .. } if source.kind() == ErrorKind::StorageFull => {
                 Self::DiskFull(error.to_string())
             }
-            _ if on_failure == Written::No && error.is_of_unavailable_file() => Self::Busy(format!(
+            _ if on_failure == Written::No && error.is_file_unavailable() => Self::Busy(format!(
                 "this node cannot use its file of the shard now ({}); nothing was written: try again, or at another node",
                 error.without_path()
             )),
@@ -305,7 +305,7 @@ impl ApiError {
     /// [`ApiError::from_store`] for an update or a transaction. With a journal, the shard's file is used only before the proposal, so an
     /// unavailable file means that nothing was written.
     pub(super) fn from_proposal(error: StoreError, on_failure: Written, is_journalled: bool) -> Self {
-        let is_unproposed = is_journalled && error.is_of_unavailable_file();
+        let is_unproposed = is_journalled && error.is_file_unavailable();
         Self::from_store(error, if is_unproposed { Written::No } else { on_failure })
     }
 

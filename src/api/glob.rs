@@ -139,7 +139,7 @@ mod tests {
     fn long_classes_cost_no_more_than_short_ones_and_backtracking_is_charged() {
         assert_eq!(Glob::new(format!("***[{}]", "z".repeat(4_000)).as_bytes()), Glob::new(b"*[z]"));
         let costly = Glob::new(format!("*{}b", "a".repeat(500)).as_bytes());
-        assert_eq!(costly.matches(&[b'a'; 1_000], &Budget::of_steps(100_000)), Err(Stop::Spent));
+        assert_eq!(costly.matches(&[b'a'; 1_000], &Budget::of_steps(100_000)), Err(Stop::BudgetExhausted));
         for (low, high) in [(0, 255), (0, 127), (127, 128), (128, 200), (255, 255)] {
             let pattern = [b'[', low, b'-', high, b']'];
             assert!((0..=255).all(|byte| matches(&pattern, &[byte]) == (low..=high).contains(&byte)));

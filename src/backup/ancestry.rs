@@ -56,7 +56,7 @@ impl HistoryHeads {
                 let never_had_keys = name == last && manifest.never_had_keys;
                 readable.push((last, BackupManifest { shards: Vec::new(), never_had_keys, ..manifest }));
             }
-            if let Some(error) = error.filter(|error| !error.is_unsound()) {
+            if let Some(error) = error.filter(|error| !error.is_damaged_or_archived()) {
                 undecodable.push((last, error));
             }
         }

@@ -38,7 +38,7 @@ pub struct RestorePlan {
     /// Backups of one org or shard, which are newer than the base and take precedence over the base. The narrowest is first.
     pub partial: Vec<RestorePoint>,
     /// A note for each candidate backup that was not used.
-    pub passed_over: Vec<String>,
+    pub warnings: Vec<String>,
     pub(super) target: RestoreTarget,
 }
 
@@ -56,7 +56,7 @@ impl RestorePlan {
     }
 
     /// Whether `shard` is wanted, and `from` is the point that it is read from.
-    pub(super) fn takes(&self, shard: &ShardId, from: &RestorePoint) -> bool {
+    pub(super) fn reads_shard_from(&self, shard: &ShardId, from: &RestorePoint) -> bool {
         let shard = shard.to_string();
         let source = self.points().find(|point| covers(point.manifest.only.as_deref(), Some(&shard)));
         covers(self.target.only.as_deref(), Some(&shard)) && source.is_some_and(|source| source.name == from.name)
@@ -120,7 +120,7 @@ impl Repository {
         };
         let is_point_in_time = target.at.is_some();
         let decision = precedence::decide(&summaries, target.only.as_deref(), is_point_in_time).map_err(|rivals| {
-            let (location, rivals) = (&self.place, describe(&rivals).join(", "));
+            let (location, rivals) = (&self.location, describe(&rivals).join(", "));
             BackupError::Failed(format!(
                 "{location} has the backups of several clusters: {rivals}; restore one with --history"
             ))
@@ -142,7 +142,7 @@ impl Repository {
             warnings.extend(skip_unreadable(candidate, base.as_ref())?);
         }
         match base {
-            Some(base) => Ok(RestorePlan { base, partial: points, passed_over: warnings, target }),
+            Some(base) => Ok(RestorePlan { base, partial: points, warnings, target }),
             None => Err(self.no_backup_error(&target, &names).await),
         }
     }
@@ -229,12 +229,12 @@ impl Repository {
             return error;
         }
         let history_note = target.history.map_or_else(String::new, |history| format!(", history {history},"));
-        BackupError::NoBackup(format!("{}{history_note} {why}", self.place))
+        BackupError::NoBackup(format!("{}{history_note} {why}", self.location))
     }
 
     /// For a location that lists no backup: fails if there are signs that it has had some.
     async fn check_never_used(&self) -> Result<(), BackupError> {
-        let location = &self.place;
+        let location = &self.location;
         if self.objects.list("rows/".to_owned()).page().await?.is_some_and(|page| !page.is_empty()) {
             return Err(BackupError::Failed(format!(
                 "{location} has no finished backup, but rows of one: its manifests in backups/ are lost, or it was broken off"
@@ -249,7 +249,7 @@ impl Repository {
         let mut list = self.objects.list(String::new());
         for _ in 0..SEARCHED_PAGES_MAX {
             let page = list.page().await?.unwrap_or_default();
-            if let Some(why) = page.iter().find_map(|object| wrong_location_hint(&self.place, &object.name)) {
+            if let Some(why) = page.iter().find_map(|object| wrong_location_hint(&self.location, &object.name)) {
                 return Err(BackupError::Failed(why));
             }
         }

@@ -48,7 +48,7 @@ impl BackupError {
     }
 
     /// Whether a single object is at fault, so that uploading its rows again would help.
-    pub(super) fn is_unsound(&self) -> bool {
+    pub(super) fn is_damaged_or_archived(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::Archived(_))
     }
 
@@ -56,7 +56,7 @@ impl BackupError {
     /// object, such as a wrong key.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
-        self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_) | Self::Withheld(_))
+        self.is_damaged_or_archived() || matches!(self, Self::Key(_) | Self::Format(_) | Self::Withheld(_))
     }
 
     /// Appends `advice` if the error is that an object cannot be read.

@@ -179,22 +179,22 @@ impl SegmentId {
 /// The name of a segment within its history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
-    pub(super) place: SegmentId,
+    pub(super) id: SegmentId,
     /// The date of its last slice.
-    pub(super) millis: i64,
+    pub(super) date_ms: i64,
 }
 
 impl SegmentName {
     /// The full name of the object.
     pub(super) fn object_name(self, history: BackupId) -> String {
-        format!("{}{:010}-{:013}", self.place.folder(history), self.place.number, self.millis)
+        format!("{}{:010}-{:013}", self.id.folder(history), self.id.number, self.date_ms)
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
         let (number, millis) = parts.next()?.split_once('-')?;
         let id = SegmentId { term: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
-        Some(Self { place: id, millis: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
+        Some(Self { id, date_ms: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
     }
 }
 
@@ -247,7 +247,7 @@ pub struct BackupManifest {
     pub(super) never_had_keys: bool,
     /// The first segment that a restore replays on top of this backup. `None` for a manual backup, which has no log of changes.
     #[serde(rename = "changes")]
-    pub(super) changes: Option<SegmentId>,
+    pub(super) first_segment: Option<SegmentId>,
     #[serde(deserialize_with = "at_most::<_, _, SAVED_SHARDS_MAX>")]
     pub(super) shards: Vec<SavedShard>,
 }
@@ -256,12 +256,12 @@ impl BackupManifest {
     /// Whether the cluster made the backup on its schedule, as opposed to a manual backup.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
-        self.changes.is_some()
+        self.first_segment.is_some()
     }
 
     /// Whether this is the final backup of a node that stopped without a majority (`scheduler/stop.rs`).
     pub(super) fn is_final(&self) -> bool {
-        self.changes == Some(SegmentId::NEVER_WRITTEN)
+        self.first_segment == Some(SegmentId::NEVER_WRITTEN)
     }
 
     /// The date at which the backup began. The first version stored it in the run's id.
@@ -345,7 +345,7 @@ impl SavedRow {
     pub(super) fn new(key: Key, value: Option<Value>, clock_offset: ClockOffset) -> Self {
         let Some(value) = value else { return Self(key, None, ValueType::String, None) };
         let value_type = value.value_type();
-        let expiry_date = value.expires().map(|expires| clock_offset.shown(expires));
+        let expiry_date = value.expires().map(|expires| clock_offset.to_date(expires));
         Self(key, Some(value.into_bytes()), value_type, expiry_date)
     }
 
@@ -385,10 +385,10 @@ impl SavedRow {
 pub(super) struct ChangeSlice {
     /// All of the slice's changes happened after this date.
     #[serde(rename = "unchanged_until")]
-    pub(super) unchanged_until: i64,
+    pub(super) after_ms: i64,
     /// All of the slice's changes had happened by this date.
     #[serde(rename = "millis")]
-    pub(super) millis: i64,
+    pub(super) until_ms: i64,
     /// The latest change of each key, with its position in the change feed. A transaction is never split across slices.
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
@@ -414,7 +414,7 @@ mod tests {
         assert_eq!(BackupName::parse("backups/../x"), None);
         let chunk = ChunkName { run, number: 3 };
         assert_eq!(ChunkName::parse(&chunk.object_name(history)), Some(chunk));
-        let segment = SegmentName { place: SegmentId { term: run, number: 1234 }, millis: 9 };
+        let segment = SegmentName { id: SegmentId { term: run, number: 1234 }, date_ms: 9 };
         assert_eq!(segment.object_name(history), format!("changes/{history}/{run}/0000001/0000001234-0000000000009"));
         assert_eq!(SegmentName::parse(&segment.object_name(history)), Some(segment));
     }

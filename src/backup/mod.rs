@@ -47,7 +47,7 @@ pub use packer::ChunkPacker;
 pub use point::RestorePoint;
 pub use repository::Repository;
 pub use run::{BackupRun, RunFigures};
-pub(crate) use scheduler::{BackupHealth, BackupScheduler, SchedulerParts, give_up_fill};
+pub(crate) use scheduler::{BackupHealth, BackupScheduler, SchedulerContext, give_up_initial_restore};
 pub use staging::Staged;
 pub use tree::SavedTree;
 pub use typos::location_typo;

@@ -31,8 +31,8 @@ const CHUNK_BYTES_SOFT_MAX: usize = 2 * 1024 * 1024;
 const WAITING_IN_MEMORY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What all packers of a run share.
-pub(super) struct Packing {
-    pub(super) keys: Arc<Keyring>,
+pub(super) struct PackerContext {
+    pub(super) keyring: Arc<Keyring>,
     pub(super) history: BackupId,
     pub(super) run: BackupId,
     /// The directory for buffer files.
@@ -63,7 +63,7 @@ impl Spooled {
 
 /// Takes the rows of one shard in key order.
 pub struct ChunkPacker {
-    packing: Arc<Packing>,
+    packing: Arc<PackerContext>,
     /// The shard's chunks in the previous backup, by hash.
     known: HashMap<Bytes, SavedChunk>,
     /// The rows of the chunk that is being filled.
@@ -79,7 +79,7 @@ pub struct ChunkPacker {
 }
 
 impl ChunkPacker {
-    pub(super) fn new(packing: Arc<Packing>, known: HashMap<Bytes, SavedChunk>) -> Self {
+    pub(super) fn new(packing: Arc<PackerContext>, known: HashMap<Bytes, SavedChunk>) -> Self {
         let (rows, chunks, new) = Default::default();
         Self { packing, known, rows, row_bytes: 0, chunks, new, memory_bytes: 0, file: None }
     }
@@ -94,20 +94,20 @@ impl ChunkPacker {
         self.row_bytes += row.bytes();
         self.rows.0.push(row);
         if is_last || self.row_bytes >= CHUNK_BYTES_SOFT_MAX || self.rows.0.len() == CHUNK_ROWS_MAX {
-            self.cut()?;
+            self.finish_chunk()?;
         }
         Ok(())
     }
 
     /// Ends the chunk that is being filled.
-    pub(super) fn cut(&mut self) -> Result<(), BackupError> {
+    pub(super) fn finish_chunk(&mut self) -> Result<(), BackupError> {
         let rows = std::mem::take(&mut self.rows);
         self.row_bytes = 0;
         if rows.0.is_empty() {
             return Ok(());
         }
         let content = rmp_serde::to_vec(&rows).map_err(BackupError::failed)?;
-        let Packing { keys, history, run, next_number, .. } = &*self.packing;
+        let PackerContext { keyring: keys, history, run, next_number, .. } = &*self.packing;
         let hash = keys.hash(&content);
         if let Some(known) = self.known.remove(&hash) {
             self.chunks.push(known);
@@ -140,7 +140,7 @@ impl ChunkPacker {
         scratch::check_free_space(directory, bytes)?;
         let (file, at) = match self.file.take() {
             Some(begun) => begun,
-            None => (scratch::nameless(directory, |file, _| Ok(Arc::new(file)))?, 0),
+            None => (scratch::unlinked_file(directory, |file, _| Ok(Arc::new(file)))?, 0),
         };
         file.write_all_at(&object, at)
             .map_err(|error| BackupError::file("write a scratch file in", directory, &error))?;

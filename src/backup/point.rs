@@ -17,14 +17,14 @@ pub struct RestorePoint {
     /// The segments to replay. The last one may extend beyond `at`.
     pub(super) segments: Vec<SegmentName>,
     /// The segment after those, if it is missing although later ones exist.
-    pub(super) hole: Option<SegmentId>,
+    pub(super) missing_segment: Option<SegmentId>,
 }
 
 impl RestorePoint {
     /// The date up to which the point includes all writes, in Unix milliseconds.
     #[must_use]
     pub fn reach(&self) -> i64 {
-        let last_change = self.segments.last().map_or(0, |segment| segment.millis);
+        let last_change = self.segments.last().map_or(0, |segment| segment.date_ms);
         last_change.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
     }
 
@@ -53,21 +53,21 @@ impl Repository {
         manifest: BackupManifest,
         at: Option<i64>,
     ) -> Result<RestorePoint, BackupError> {
-        let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
+        let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), missing_segment: None };
         // A manual backup has no log of changes.
-        let Some(mut expected) = point.manifest.changes else { return Ok(point) };
+        let Some(mut expected) = point.manifest.first_segment else { return Ok(point) };
         loop {
             let folder = expected.folder(name.history);
             for segment in self.segments_in(folder.clone()).await? {
-                if segment.place < expected {
+                if segment.id < expected {
                     continue;
                 }
-                if segment.place > expected {
-                    point.hole = Some(expected);
+                if segment.id > expected {
+                    point.missing_segment = Some(expected);
                     return Ok(point);
                 }
                 point.segments.push(segment);
-                if at.is_some_and(|at| segment.millis >= at) {
+                if at.is_some_and(|at| segment.date_ms >= at) {
                     return Ok(point);
                 }
                 expected = expected.next();
@@ -81,9 +81,9 @@ impl Repository {
                 return Ok(point);
             }
             // So the expected segment is either lost, or was written after this folder was listed.
-            let was_written_meanwhile = self.segments_in(folder).await?.iter().any(|segment| segment.place == expected);
+            let was_written_meanwhile = self.segments_in(folder).await?.iter().any(|segment| segment.id == expected);
             if !was_written_meanwhile {
-                point.hole = Some(expected);
+                point.missing_segment = Some(expected);
                 return Ok(point);
             }
         }
@@ -98,12 +98,13 @@ impl Repository {
         }
         let BackupName { history, run, .. } = point.name;
         // An object's name tells when its writer began: the log of changes (*term*) of a segment, or the backup (*run*) of a chunk of rows.
-        let log_start = |name: &str| Some(SegmentName::parse(name)?.place.term.running_time_ms());
+        let log_start = |name: &str| Some(SegmentName::parse(name)?.id.term.running_time_ms());
         let backup_start = |name: &str| Some(ChunkName::parse(name)?.run.running_time_ms());
         let has_later_objects = self.has_later(format!("changes/{history}/"), run.running_time_ms(), log_start).await
             || self.has_later(ChunkName::folder(history), point.running_time(), backup_start).await;
         // A scheduled backup uploads a segment before its manifest, so there must be at least one.
-        let lacks_segments = point.manifest.is_scheduled() && point.segments.is_empty() && point.hole.is_none();
+        let lacks_segments =
+            point.manifest.is_scheduled() && point.segments.is_empty() && point.missing_segment.is_none();
         let sign = if has_later_objects {
             "has objects of a later backup, which is unfinished or has lost its manifest"
         } else if lacks_segments {

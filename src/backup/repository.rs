@@ -25,9 +25,9 @@ pub(super) const REQUESTS_MAX: usize = 4;
 /// The backup repository at one location.
 pub struct Repository {
     pub(super) objects: ObjectStore,
-    pub(super) keys: Arc<Keyring>,
+    pub(super) keyring: Arc<Keyring>,
     /// The location, for messages.
-    pub(super) place: String,
+    pub(super) location: String,
 }
 
 impl Repository {
@@ -38,7 +38,7 @@ impl Repository {
         instance_credentials: bool,
     ) -> Result<Arc<Self>, BackupError> {
         let (objects, keys) = (ObjectStore::new(location, instance_credentials)?, Arc::new(Keyring::read(key_file)?));
-        Ok(Arc::new(Self { objects, keys, place: location.to_string() }))
+        Ok(Arc::new(Self { objects, keyring: keys, location: location.to_string() }))
     }
 
     /// The same repository, with retries while the store is unavailable.
@@ -46,13 +46,13 @@ impl Repository {
     pub fn with_retries(&self, retries: StoreRetries) -> Arc<Self> {
         let mut objects = self.objects.clone();
         objects.retries = Arc::new(retries);
-        Arc::new(Self { objects, keys: Arc::clone(&self.keys), place: self.place.clone() })
+        Arc::new(Self { objects, keyring: Arc::clone(&self.keyring), location: self.location.clone() })
     }
 
     /// Why a request is waiting to be tried again, if one is.
     #[must_use]
-    pub fn waits_for(&self) -> Option<String> {
-        self.objects.retries.waits_for()
+    pub fn retry_reason(&self) -> Option<String> {
+        self.objects.retries.retry_reason()
     }
 
     /// Whether a directory has been used as a repository. Blocking.
@@ -89,7 +89,7 @@ impl Repository {
         for name in names.iter().rev().take(DAMAGED_MANIFESTS_MAX) {
             match self.manifest(*name).await {
                 Ok(manifest) => return Ok((Some((*name, manifest)), first_error)),
-                Err(error) if error.is_unsound() => first_error = first_error.or(Some(error)),
+                Err(error) if error.is_damaged_or_archived() => first_error = first_error.or(Some(error)),
                 Err(error) if error.is_unreadable() => return Ok((None, first_error.or(Some(error)))),
                 Err(error) => return Err(error),
             }
@@ -109,7 +109,7 @@ impl Repository {
 
     pub(super) async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, BackupError> {
         let object = self.objects.get(&name).await?.ok_or_else(|| self.damaged(&name, "it is missing"))?;
-        let (keys, location) = (Arc::clone(&self.keys), self.place.clone());
+        let (keys, location) = (Arc::clone(&self.keyring), self.location.clone());
         run_blocking(move || {
             let content = keys.open(&location, &name, object)?;
             let why = |why| format!("this version cannot read what it holds: {why}");
@@ -126,7 +126,7 @@ impl Repository {
         content: impl Serialize + Send + 'static,
         format: u8,
     ) -> Result<(), BackupError> {
-        let (keys, object_name) = (Arc::clone(&self.keys), name.clone());
+        let (keys, object_name) = (Arc::clone(&self.keyring), name.clone());
         let seal =
             move || keys.seal(&object_name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
         self.objects.put(&name, run_blocking(seal).await?).await
@@ -137,6 +137,6 @@ impl Repository {
     }
 
     pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {
-        BackupError::Damaged { object: format!("{}/{name}", self.place), why: why.to_owned() }
+        BackupError::Damaged { object: format!("{}/{name}", self.location), why: why.to_owned() }
     }
 }

@@ -180,7 +180,7 @@ impl Repository {
                     read => read?,
                 };
                 reused_chunks.extend(manifest.chunks().map(|chunk| chunk.name));
-                first_segment = first_segment.into_iter().chain(manifest.changes).min();
+                first_segment = first_segment.into_iter().chain(manifest.first_segment).min();
             }
             counted_runs.insert(name.run);
         }
@@ -191,8 +191,8 @@ impl Repository {
         };
         count += self.delete_in_folder(ChunkName::folder(history), judge_chunk).await?;
         let judge_segment = |name: &str| match (SegmentName::parse(name), first_segment) {
-            (Some(segment), Some(first)) if segment.place >= first => ObjectVerdict::TooNew,
-            (Some(segment), Some(_)) => ObjectVerdict::of_old_object(segment.millis >= first_date),
+            (Some(segment), Some(first)) if segment.id >= first => ObjectVerdict::TooNew,
+            (Some(segment), Some(_)) => ObjectVerdict::of_old_object(segment.date_ms >= first_date),
             _ => ObjectVerdict::Keep,
         };
         Ok(count + self.delete_in_folder(format!("changes/{history}/"), judge_segment).await?)

@@ -14,7 +14,7 @@ use super::error::{BackupError, run_blocking};
 use super::format::{
     BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentId, histories,
 };
-use super::packer::{ChunkPacker, Packing, Spooled};
+use super::packer::{ChunkPacker, PackerContext, Spooled};
 use super::repository::{REQUESTS_MAX, Repository};
 use super::verify::none_if_damaged;
 use crate::types::ShardId;
@@ -35,7 +35,7 @@ pub struct RunFigures {
 /// A backup in progress. Dropping it leaves chunks that no manifest refers to.
 pub struct BackupRun {
     repository: Arc<Repository>,
-    packing: Arc<Packing>,
+    packing: Arc<PackerContext>,
     /// The history's last backup when this one began. It is the parent, if it could be read.
     pub(super) latest: Option<BackupName>,
     parent: Option<BackupName>,
@@ -105,10 +105,10 @@ impl BackupRun {
         // The id must sort after the latest backup, whatever the clocks say.
         let earliest = latest.map_or(0, |name| name.run.running_time_ms() + 1);
         let run = BackupId::new(template.running_time.unwrap_or(now).max(earliest), rand::random());
-        let keyring = Arc::clone(&repository.keys);
+        let keyring = Arc::clone(&repository.keyring);
         Ok(Self {
             repository,
-            packing: Arc::new(Packing { keys: keyring, history, run, scratch, next_number: AtomicU64::new(0) }),
+            packing: Arc::new(PackerContext { keyring, history, run, scratch, next_number: AtomicU64::new(0) }),
             latest,
             parent: parent.as_ref().map(|parent| parent.name),
             parent_shards: parent.map(|parent| parent.shards).unwrap_or_default(),
@@ -142,7 +142,7 @@ impl BackupRun {
         position: u64,
     ) -> Result<(), BackupError> {
         // `chunks` are all of the shard's chunks, and `new` those that have to be uploaded.
-        let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.cut().map(|()| packer)).await?;
+        let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.finish_chunk().map(|()| packer)).await?;
         let uploads = stream::iter(new).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
         self.add_shard(SavedShard { shard, sum, position, chunks })
@@ -203,8 +203,8 @@ impl BackupRun {
         first_segment: Option<SegmentId>,
         now: i64,
     ) -> Result<BackupName, BackupError> {
-        let Packing { history, run, .. } = *self.packing;
-        let mut manifest = BackupManifest { changes: first_segment, ..self.manifest.lock().clone() };
+        let PackerContext { history, run, .. } = *self.packing;
+        let mut manifest = BackupManifest { first_segment, ..self.manifest.lock().clone() };
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         // If the clock was set back meanwhile, the backup must not end before it began.

@@ -9,7 +9,7 @@ use crate::disk::OsDisk;
 use crate::store::COPY_ROOM_KEPT_BYTES;
 
 /// Creates a file in `directory`, and calls `open` on it before it is unlinked.
-pub(super) fn nameless<T>(
+pub(super) fn unlinked_file<T>(
     directory: &Path,
     open: impl FnOnce(File, &Path) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {

@@ -65,7 +65,7 @@ fn scratch_error(error: impl std::fmt::Display) -> BackupError {
 
 impl StagingFile {
     fn new(directory: PathBuf) -> Result<Self, BackupError> {
-        let connection = scratch::nameless(&directory, |_, path| {
+        let connection = scratch::unlinked_file(&directory, |_, path| {
             let connection = Connection::open(path).map_err(scratch_error)?;
             connection.execute_batch(SCHEMA).map(|()| connection).map_err(scratch_error)
         })?;
@@ -128,7 +128,7 @@ impl Staged {
         let mut chunks = Vec::new();
         for point in plan.points() {
             // A hole is a missing segment with later ones after it. If that fails the restore, it does so before any download.
-            if let Some(hole) = point.hole {
+            if let Some(hole) = point.missing_segment {
                 staged.stop_replay_early(
                     plan,
                     point,
@@ -136,7 +136,7 @@ impl Staged {
                     repository.missing_segment(point.name.history, hole),
                 )?;
             }
-            for saved in point.manifest.shards.iter().filter(|saved| plan.takes(&saved.shard, point)) {
+            for saved in point.manifest.shards.iter().filter(|saved| plan.reads_shard_from(&saved.shard, point)) {
                 chunks
                     .extend(saved.chunks.iter().map(|chunk| (point.name.history, saved.shard.clone(), chunk.clone())));
             }
@@ -192,7 +192,7 @@ impl Staged {
             self.lacks.push(format!("each shard is as the backup read it, without later changes: {error}"));
             return Ok(());
         }
-        let flags = point.flags_for(last.map_or(0, |last| last.millis));
+        let flags = point.flags_for(last.map_or(0, |last| last.date_ms));
         self.skip(plan, error, &format!("{flags} restores what came before it"))
     }
 
@@ -203,7 +203,7 @@ impl Staged {
         plan: &RestorePlan,
         mut count: impl FnMut(),
     ) -> Result<(), BackupError> {
-        let (point, wanted) = (&plan.base, |shard: &ShardId| plan.takes(shard, &plan.base));
+        let (point, wanted) = (&plan.base, |shard: &ShardId| plan.reads_shard_from(shard, &plan.base));
         self.moment = point.manifest.began(point.name);
         // Changes are numbered in the order of the log. Each shard's saved rows already include the changes up to its position.
         let positions: BTreeMap<_, _> =
@@ -226,11 +226,11 @@ impl Staged {
             let mut changes = Vec::new();
             for slice in slices {
                 // This slice ends after the requested date, so it is left out. The rows stay current up to its first change.
-                if slice.millis > at {
-                    self.moment = self.moment.max(slice.unchanged_until.min(at));
+                if slice.until_ms > at {
+                    self.moment = self.moment.max(slice.after_ms.min(at));
                     break;
                 }
-                (self.moment, behind) = (self.moment.max(slice.millis), slice.behind);
+                (self.moment, behind) = (self.moment.max(slice.until_ms), slice.behind);
                 for (shard, rows) in slice.shards.into_iter().filter(|(shard, _)| wanted(shard)) {
                     let saved = positions.get(&shard).copied().unwrap_or_default();
                     let rows = rows.into_iter().filter(|(position, _)| *position > saved).map(|(_, row)| row);

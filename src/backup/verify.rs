@@ -27,7 +27,7 @@ fn warn_of(error: &BackupError) {
 /// Turns the error of a damaged or archived object into a warning and `None`.
 pub(super) fn none_if_damaged<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
     match read {
-        Err(error) if error.is_unsound() => {
+        Err(error) if error.is_damaged_or_archived() => {
             warn_of(&error);
             Ok(None)
         }
@@ -107,8 +107,8 @@ impl Repository {
         // The backup's manifest, and the consecutive segments after it up to the latest.
         let point = self.point(name, None).await?;
         // A segment is missing if there is a hole among them, or if they stop before `end`.
-        let found_end = point.segments.last().map(|last| last.place.next()).or(point.manifest.changes);
-        if let Some(missing) = point.hole.or(found_end.filter(|found| *found < end)) {
+        let found_end = point.segments.last().map(|last| last.id.next()).or(point.manifest.first_segment);
+        if let Some(missing) = point.missing_segment.or(found_end.filter(|found| *found < end)) {
             return Err(self.missing_segment(name.history, missing));
         }
         let chunks: Vec<_> = point.manifest.chunks().cloned().collect();

@@ -17,7 +17,7 @@ use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::failure::{Failure, cannot, complain};
+use super::failure::{Failure, cannot, print_error};
 use super::global::Global;
 use super::manifest::{self, Entry, Hash, LeftOut, MANIFEST, Manifest};
 use super::repository::{self, RepositoryOptions};
@@ -92,11 +92,11 @@ struct Done {
 
 impl Backup {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        if let Some(location) = repository::named(&self.dir)? {
+        if let Some(location) = repository::parse_destination(&self.dir)? {
             return Box::pin(self.repository.back_up(&location, usize::from(self.jobs), global)).await;
         }
         // Options that apply only to a repository are an error with a plain directory.
-        self.repository.refuse()?;
+        self.repository.reject_for_plain_directory()?;
         self.copy_files(global).await
     }
 
@@ -147,13 +147,15 @@ impl Backup {
         let took = clock.monotonic().saturating_sub(began.monotonic);
         let printed = output::print(&summary(&manifest, directory, took, global.client.json));
         if is_local && client.cluster().await.is_ok_and(|now| !holds_all(&now)) {
-            output::tell("note: this node need not have every shard; take a backup of each node that is left\n");
+            output::print_stderr(
+                "note: this node need not have every shard; take a backup of each node that is left\n",
+            );
         }
         let lacks = manifest.lacks();
         if lacks.is_empty() {
             return Ok(printed?);
         }
-        complain(&format!("the backup is finished and can be restored, but:\n{}", lacks.join("\n")));
+        print_error(&format!("the backup is finished and can be restored, but:\n{}", lacks.join("\n")));
         Err(Failure::Command(INCOMPLETE))
     }
 }

@@ -12,7 +12,7 @@ use outrigger::cluster::status::{ClusterStatus, Role};
 use outrigger::types::NodeId;
 
 use super::failure::Failure;
-use super::output::tell;
+use super::output::print_stderr;
 
 /// How often the node is polled for progress.
 const POLL: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
         };
         let (is_already_voter, tried_for) = (known.is_some(), clock.monotonic().saturating_sub(began));
         if let Some(now) = known.filter(|_| tried_for >= CONFIRM_WITHIN) {
-            tell("no majority answers; as far as this node knows, it is so already\n");
+            print_stderr("no majority answers; as far as this node knows, it is so already\n");
             return Ok(now);
         }
         if tried_for >= wait.within && !is_already_voter {
@@ -63,7 +63,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
         }
         let text = why.message().to_owned();
         if shown.as_ref() != Some(&text) {
-            tell(&format!("{text}; trying again\n"));
+            print_stderr(&format!("{text}; trying again\n"));
             shown = Some(text);
         }
         tokio::time::sleep(RETRY).await;
@@ -118,7 +118,7 @@ pub(super) async fn recover(client: &Client, monitor: &Client) -> Result<Cluster
     let mut shown = monitor.cluster().await?.change;
     let mut show = |now: &ClusterStatus| {
         if let Some(change) = now.change.as_ref().filter(|change| change.change == "recover" && now.change != shown) {
-            tell(&format!("{}: {}\n", change.change, change.step));
+            print_stderr(&format!("{}: {}\n", change.change, change.step));
             shown.clone_from(&now.change);
         }
     };
@@ -160,7 +160,7 @@ async fn wait_done(
             if change.failed {
                 return Err(Failure::Other(format!("cannot {}: {}", change.change, change.step)));
             }
-            tell(&format!("{}: {}\n", change.change, change.step));
+            print_stderr(&format!("{}: {}\n", change.change, change.step));
             shown = Some(change);
         }
         if !now.joint && is_done(&now) {
@@ -169,7 +169,7 @@ async fn wait_done(
         polls += 1;
         if polls > QUIET_POLLS && told != obstacles(&now) {
             told = obstacles(&now);
-            tell(&format!("waiting: {told}\n"));
+            print_stderr(&format!("waiting: {told}\n"));
         }
         tokio::time::sleep(POLL).await;
         match client.cluster().await {

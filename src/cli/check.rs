@@ -11,7 +11,7 @@ use outrigger::cluster::status::{ClusterReport, NodeStatus};
 use super::failure::Failure;
 use super::global::Global;
 use super::health::ask_port;
-use super::output::{self, tell};
+use super::output::{self, print_stderr};
 
 /// The namespace of the test key, unless `--ns` names another.
 const NAMESPACE: &str = "outrigger-check";
@@ -45,7 +45,7 @@ impl Check {
                 Err(why) if why.message() == shown => {}
                 Err(why) => {
                     why.message().clone_into(&mut shown);
-                    tell(&format!("waiting: {shown}\n"));
+                    print_stderr(&format!("waiting: {shown}\n"));
                 }
             }
             tokio::time::sleep(RETRY).await;

@@ -239,7 +239,7 @@ impl List {
         out.flush()?;
         if left_out > 0 {
             let count = output::count(left_out, "large collection");
-            output::tell(&format!("Listed without a value: {count}. `get` reads one, and `backup` all.\n"));
+            output::print_stderr(&format!("Listed without a value: {count}. `get` reads one, and `backup` all.\n"));
         }
         Ok(())
     }

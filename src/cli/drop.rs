@@ -31,7 +31,7 @@ impl Drop {
             return Err(Failure::Usage("name the shard to drop with --ns, and --org where it has one".to_owned()));
         };
         if !self.yes {
-            output::tell(&format!("All keys of the shard {shard} will be deleted, on every node.\n"));
+            output::print_stderr(&format!("All keys of the shard {shard} will be deleted, on every node.\n"));
         }
         output::confirm(self.yes, "dropped")?;
         let deleted = client.clear().await?;

@@ -101,7 +101,7 @@ impl Failure {
             Self::Unavailable(message) => (69, message),
             Self::Other(message) => (1, message),
         };
-        complain(&message);
+        print_error(&message);
         ExitCode::from(code)
     }
 }
@@ -165,7 +165,7 @@ pub(super) fn cannot(doing: &str, path: &Path, why: impl std::fmt::Display) -> F
 }
 
 /// Prints an error on standard error. Does nothing if that is closed.
-pub(super) fn complain(message: &str) {
+pub(super) fn print_error(message: &str) {
     // Escape the message, as a node's error may echo part of a request.
     let lines: Vec<_> = message.split('\n').map(super::escape::one_line).collect();
     let _ = super::stderr::Lines.write_all(format!("outrigger: {}\n", lines.join("\n")).as_bytes());

@@ -84,9 +84,9 @@ pub(super) fn render_heading(
     let needed = majority(status.voters.len());
     let (quorum, tone) = match live {
         // During a change of voters, two majorities are needed. The lines below say whether they are there.
-        _ if status.joint => ("changing voters", Tone::Odd),
+        _ if status.joint => ("changing voters", Tone::Warning),
         _ if live < needed => ("no quorum", Tone::Bad),
-        _ if live < status.voters.len() => ("quorum, degraded", Tone::Odd),
+        _ if live < status.voters.len() => ("quorum, degraded", Tone::Warning),
         _ => ("quorum", Tone::Good),
     };
     let mut out = String::new();
@@ -112,7 +112,7 @@ pub(super) fn render_heading(
         let _ = writeln!(out, "{}", paint(mismatch, Tone::Bad, colours));
     }
     for note in &status.notes {
-        let _ = writeln!(out, "{}", paint(&format!("note: {note}"), Tone::Odd, colours));
+        let _ = writeln!(out, "{}", paint(&format!("note: {note}"), Tone::Warning, colours));
     }
     for refusal in &status.refusals {
         let _ = writeln!(out, "{}", paint(&format!("no connection to {refusal}"), Tone::Bad, colours));
@@ -163,7 +163,7 @@ fn render_scrub(scrub: &ScrubStatus) -> String {
     let progress =
         if scrub.running { format!("; {} of {} shards read now", scrub.done, scrub.shards) } else { String::new() };
     // Describe the problems that remain. The 0 leaves out the shards that could not be compared.
-    let wrong = super::scrub::wrong(scrub, 0).map_or_else(String::new, |wrong| format!("; {wrong}"));
+    let wrong = super::scrub::remaining_problems(scrub, 0).map_or_else(String::new, |wrong| format!("; {wrong}"));
     format!("scrubbed: {last}{progress}, {} rows set right{wrong}\n", scrub.mended)
 }
 
@@ -192,7 +192,7 @@ fn render_replicas(status: &ClusterStatus) -> String {
 fn node_row(node: &NodeStatus, version: Option<&String>, voters: &[NodeId]) -> (Vec<String>, Tone) {
     let tone = match (node.live, node.role) {
         (false, _) => Tone::Bad,
-        (true, Role::Barred) => Tone::Odd,
+        (true, Role::Barred) => Tone::Warning,
         (true, Role::Voter | Role::Observer) => Tone::Plain,
     };
     let name = if node.me { format!("{} (this)", node.node) } else { node.node.to_string() };

@@ -296,7 +296,7 @@ fn has_table(file: &Connection, table: &str) -> rusqlite::Result<bool> {
 }
 
 /// The SQL that selects all rows: key, value, expiry and type.
-pub(super) fn rows(file: &Connection) -> rusqlite::Result<String> {
+pub(super) fn select_rows_sql(file: &Connection) -> rusqlite::Result<String> {
     let beside = |table, column| {
         let select = format!("(SELECT {column} FROM {table} AS t WHERE t.key = kv.key AND t.upd = kv.upd)");
         has_table(file, table).map(|has| if has { select } else { "NULL".to_owned() })

@@ -111,7 +111,7 @@ impl MoveKeys {
         let found = rows.len() as u64;
         rows.retain(|row| row.skip_reason.is_none());
         let (verb, to) = (if self.copy { "copied" } else { "moved" }, &mover.to);
-        output::tell(&format!("{} of {} can be {verb} into {to}.\n", rows.len(), output::count(found, "row")));
+        output::print_stderr(&format!("{} of {} can be {verb} into {to}.\n", rows.len(), output::count(found, "row")));
         if self.dry_run {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
 use super::failure::Failure;
-pub(super) use super::failure::complain;
+pub(super) use super::failure::print_error;
 
 /// Colours, by what they mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub(super) enum Tone {
     Plain,
     Good,
     /// A warning, in yellow.
-    Odd,
+    Warning,
     Bad,
     /// Bold.
     Strong,
@@ -25,7 +25,7 @@ pub(super) fn paint(text: &str, tone: Tone, colours: bool) -> String {
         _ if !colours => return text.to_owned(),
         Tone::Plain => return text.to_owned(),
         Tone::Good => "32",
-        Tone::Odd => "33",
+        Tone::Warning => "33",
         Tone::Bad => "31",
         Tone::Strong => "1",
     };
@@ -99,7 +99,7 @@ pub(super) fn shell_word(word: &str) -> String {
 }
 
 /// Prints a message for the user on standard error, separate from the command's output.
-pub(super) fn tell(text: &str) {
+pub(super) fn print_stderr(text: &str) {
     // If standard error is closed, there is no way to report that.
     let _ = io::stderr().write_all(text.as_bytes());
 }
@@ -112,7 +112,7 @@ pub(super) fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::Usage(format!("nothing was {what}: give --yes where nobody can be asked")));
     }
-    tell("Go on? [y/N] ");
+    print_stderr("Go on? [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(|error| Failure::Other(format!("cannot read the answer: {error}")))?;
     match answer.trim() {

@@ -61,7 +61,7 @@ impl From<BackupError> for Failure {
 }
 
 /// The repository that `argument` names as a URL, or `None` if it is a path. Fails if it looks like a mistyped URL.
-pub(super) fn named(argument: &Path) -> Result<Option<Location>, Failure> {
+pub(super) fn parse_destination(argument: &Path) -> Result<Option<Location>, Failure> {
     check_for_typo(argument)?;
     parse_url(argument)
 }
@@ -82,7 +82,7 @@ fn parse_url(argument: &Path) -> Result<Option<Location>, Failure> {
 /// The repository to read from: a URL, or a directory that holds a repository. `None` for any other path.
 ///
 /// A valid URL or an existing path is not checked for typos, so that backups that were written to a misspelt location can be read.
-pub(super) fn found(argument: &Path) -> Result<Option<Location>, Failure> {
+pub(super) fn detect_source(argument: &Path) -> Result<Option<Location>, Failure> {
     if let Some(location) = parse_url(argument)? {
         return Ok(Some(location));
     }
@@ -94,7 +94,7 @@ pub(super) fn found(argument: &Path) -> Result<Option<Location>, Failure> {
 }
 
 /// Parses `--at` into Unix milliseconds.
-pub(super) fn moment(text: &str) -> Result<i64, String> {
+pub(super) fn parse_time(text: &str) -> Result<i64, String> {
     let invalid =
         || "want a date and time with its zone, as in 2027-01-31T12:00:00Z or 2027-01-31T13:00:00+01:00".to_owned();
     let (local, minutes_east) = match text.strip_suffix(['Z', 'z']) {
@@ -117,7 +117,7 @@ pub(super) fn moment(text: &str) -> Result<i64, String> {
 }
 
 /// Parses `--history`.
-pub(super) fn history(text: &str) -> Result<BackupId, String> {
+pub(super) fn parse_history(text: &str) -> Result<BackupId, String> {
     BackupId::parse(text).ok_or_else(|| "want a history as --list shows it".to_owned())
 }
 
@@ -129,7 +129,7 @@ fn now_ms() -> i64 {
 impl RepositoryOptions {
     /// Fails if `--key-file` or `--scratch` was given for a plain directory, which has one SQLite file per shard and is not a repository.
     /// It is never encrypted, so a key must not be silently ignored.
-    pub(super) fn refuse(&self) -> Result<(), Failure> {
+    pub(super) fn reject_for_plain_directory(&self) -> Result<(), Failure> {
         if self.key_file.is_none() && self.scratch.is_none() {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl RepositoryOptions {
         let template = Maker::of(client.cluster().await?, selection.name());
         let shard_count = shards.len() as u64;
         let beginning = BackupRun::begin(Arc::clone(&repository), template, scratch.clone(), date_began);
-        let run = show(&repository, || "backup: checking the backup before".to_owned(), beginning).await?;
+        let run = with_progress(&repository, || "backup: checking the backup before".to_owned(), beginning).await?;
         let saved = futures_util::stream::iter(shards).map(async |shard| {
             let saved = save(&client, &run, &shard, &scratch).await;
             saved.map_err(|why| why.map(|why| format!("shard {shard}: {why}")))
@@ -185,8 +185,8 @@ impl RepositoryOptions {
                 output::bytes(uploaded_bytes)
             )
         };
-        show(&repository, line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
-        let BackupName { history, ended, .. } = show(&repository, line, run.finish(now_ms())).await?;
+        with_progress(&repository, line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
+        let BackupName { history, ended, .. } = with_progress(&repository, line, run.finish(now_ms())).await?;
         let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
         let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
@@ -206,24 +206,24 @@ impl RepositoryOptions {
     pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<Staged, Failure> {
         let (percent, scratch) = (AtomicU64::new(0), self.scratch());
         let line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
-        Ok(show(repository, line, Staged::read(repository, plan, &scratch, &percent)).await?)
+        Ok(with_progress(repository, line, Staged::read(repository, plan, &scratch, &percent)).await?)
     }
 }
 
 /// Shows the progress of `work`, and why it waits for the store if it does.
-pub(super) fn show<T>(
+pub(super) fn with_progress<T>(
     repository: &Repository,
     line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
-    let line = move || repository.waits_for().map_or_else(&line, |why| format!("{}; trying again: {why}", line()));
+    let line = move || repository.retry_reason().map_or_else(&line, |why| format!("{}; trying again: {why}", line()));
     progress::show(line, Box::pin(work))
 }
 
 /// Checks every row of `staged`, and prints what a restore would bring.
 pub(super) async fn verify(staged: Staged, about: &str, json: bool) -> Result<(), Failure> {
     for missing_data in &staged.lacks {
-        super::failure::complain(&format!("in this backup, {missing_data}"));
+        super::failure::print_error(&format!("in this backup, {missing_data}"));
     }
     let (shards, moment, checked) = (staged.shards.len() as u64, show_date(staged.moment), Arc::new(AtomicU64::new(0)));
     let (rows, counted) = (staged.shards.iter().map(|(_, keys)| keys).sum(), Arc::clone(&checked));
@@ -271,7 +271,7 @@ async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path)
 fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
     let failed = |why: rusqlite::Error| Failure::Other(format!("its copy cannot be read: {why}"));
     let file = manifest::open(path).map_err(failed)?;
-    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
+    let mut statement = manifest::select_rows_sql(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
     let mut rows = statement.query([]).map_err(failed)?;
     while let Some(row) = rows.next().map_err(failed)? {
         let column = |number: usize| row.get_ref(number).map_err(failed);
@@ -289,7 +289,7 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
 /// Prints the backups of the repository, and up to when the changes after each history's last one are recorded.
 pub(super) async fn list(repository: &Repository, history: Option<BackupId>, json: bool) -> Result<(), Failure> {
     let line = || "restore: listing the backups".to_owned();
-    let mut names = show(repository, line, repository.backups()).await?;
+    let mut names = with_progress(repository, line, repository.backups()).await?;
     if names.is_empty() {
         repository.check_location().await?;
     }
@@ -303,7 +303,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
     let (mut lines, mut rows) = (lines.buffered(READS_MAX), Vec::new());
     // By history: how many cannot be read, and why the last cannot.
     let mut unreadable = BTreeMap::new();
-    while let Some((name, point)) = show(repository, line, lines.next()).await {
+    while let Some((name, point)) = with_progress(repository, line, lines.next()).await {
         let (history, ended) = (name.history.to_string(), show_date(name.ended));
         let point = match point {
             Err(error) if error.is_unreadable() => {
@@ -328,7 +328,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
         }
     }
     for (history, (count, why)) in &unreadable {
-        super::failure::complain(&format!(
+        super::failure::print_error(&format!(
             "{} of history {history} cannot be read: {why}",
             output::count(*count, "backup")
         ));
@@ -351,10 +351,10 @@ mod tests {
     #[test]
     fn a_time_needs_its_zone() {
         for noon in ["2027-01-31T12:00:00Z", "2027-01-31 13:30:00+01:30", "2027-01-31T07:00:00.000-05:00"] {
-            assert_eq!(moment(noon).map(show_date).as_deref(), Ok("2027-01-31T12:00:00.000Z"), "{noon}");
+            assert_eq!(parse_time(noon).map(show_date).as_deref(), Ok("2027-01-31T12:00:00.000Z"), "{noon}");
         }
         for invalid in ["2027-01-31T12:00:00", "2027-01-31", "yesterday", "", "ééééé"] {
-            assert!(moment(invalid).is_err(), "{invalid}");
+            assert!(parse_time(invalid).is_err(), "{invalid}");
         }
     }
 }

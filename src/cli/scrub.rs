@@ -45,7 +45,7 @@ impl Scrub {
         let mut is_begun = now.running;
         while !self.no_wait && (now.running || !is_begun) {
             if now.running && shown != Some(now.done) {
-                output::tell(&format!("{} of {} shards read\n", now.done, now.shards));
+                output::print_stderr(&format!("{} of {} shards read\n", now.done, now.shards));
                 shown = Some(now.done);
             }
             tokio::time::sleep(POLL).await;
@@ -66,10 +66,10 @@ impl Scrub {
         };
         output::print(&text)?;
         if !self.no_wait {
-            client.cluster().await?.notes.iter().for_each(|note| output::tell(&format!("note: {note}\n")));
+            client.cluster().await?.notes.iter().for_each(|note| output::print_stderr(&format!("note: {note}\n")));
         }
         let failed = now.failed.saturating_sub(before.failed);
-        match wrong(&now, failed) {
+        match remaining_problems(&now, failed) {
             Some(why) if !self.no_wait => Err(Failure::other(why)),
             _ => Ok(()),
         }
@@ -77,7 +77,7 @@ impl Scrub {
 }
 
 /// Describes the problems that remain, if any. `failed` is the number of shards that could not be compared.
-pub(super) fn wrong(now: &ScrubStatus, failed: u64) -> Option<String> {
+pub(super) fn remaining_problems(now: &ScrubStatus, failed: u64) -> Option<String> {
     let mut wrong = Vec::new();
     if now.damaged > 0 {
         wrong.push(format!("files of {} shards are damaged", now.damaged));

@@ -36,7 +36,7 @@ impl Signals {
 
     /// Catches [`CAUGHT`] before `start` starts the child command, so that no signal ends this process and leaves the child running.
     /// Signals that this process ignores, as under `nohup`, are caught only afterwards, so that the child ignores them too.
-    pub(super) fn around<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
+    pub(super) fn catch_around_spawn<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
         let mask = ignored_mask().unwrap_or(0);
         let (ignored, fatal): (Vec<_>, _) =
             CAUGHT.into_iter().partition(|signal| mask & (1 << (signal.as_raw() - 1)) != 0);
@@ -62,7 +62,7 @@ fn catch(signal: Signal) -> std::io::Result<(Signal, unix::Signal)> {
 
 /// As process 1, waits for SIGTERM or SIGINT, which would otherwise be ignored: see pid_namespaces(7). Any other process gets `None`
 /// at once.
-pub(super) async fn end_of_init() -> Option<Signal> {
+pub(super) async fn termination_signal_as_pid1() -> Option<Signal> {
     let caught = getpid().is_init().then(|| [Signal::TERM, Signal::INT].into_iter().flat_map(catch).collect())?;
     Some(Signals(caught).next().await)
 }
@@ -81,7 +81,7 @@ pub(super) fn exit_as_init(signals: &[Signal]) -> Result<(), Failure> {
 
 /// Keeps the signals in `CAUGHT` from ending or stopping this process. Their streams can be dropped, because a tokio handler stays
 /// installed for the life of the process.
-pub(super) fn withstand() {
+pub(super) fn ignore_all() {
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
         let _inside = runtime.enter();
         CAUGHT.into_iter().flat_map(catch).for_each(drop);

@@ -91,7 +91,7 @@ impl Watch {
                 let hint = watch.id().map_or_else(String::new, |id| format!("; go on with --since {id}"));
                 return Err(Failure::from(error).with(&hint));
             }
-            output::complain(&format!("{error}; connecting again"));
+            output::print_error(&format!("{error}; connecting again"));
             resume(&mut watch).await?;
         }
     }

@@ -60,7 +60,7 @@ impl Cells {
     /// Checks the format and the total length, in constant time.
     pub(super) fn open(bytes: Bytes) -> Result<Self, Malformed> {
         let [FORMAT, a, b, c, d, ref rest @ ..] = *bytes else { return Err(Malformed("its format is unknown")) };
-        let count = read([a, b, c, d]);
+        let count = from_be_u32([a, b, c, d]);
         require(count <= rest.len() / CELL_OVERHEAD_BYTES, "it is cut short")?;
         let cells = Self { bytes, count };
         require(cells.start(count) == cells.data().len(), "its length is wrong")?;
@@ -99,7 +99,7 @@ impl Cells {
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let (data, mut start) = (self.data(), 0);
         let cell = move |end| data.get(std::mem::replace(&mut start, end)..end).unwrap_or_default();
-        self.ends().iter().copied().map(read).map(cell)
+        self.ends().iter().copied().map(from_be_u32).map(cell)
     }
 
     fn ends(&self) -> &[[u8; CELL_OVERHEAD_BYTES]] {
@@ -112,7 +112,7 @@ impl Cells {
 
     /// The offset at which a cell begins. For the first cell the index wraps around, finds no end, and so gives 0.
     fn start(&self, index: usize) -> usize {
-        self.ends().get(index.wrapping_sub(1)).copied().map_or(0, read)
+        self.ends().get(index.wrapping_sub(1)).copied().map_or(0, from_be_u32)
     }
 
     /// The bytes of several consecutive cells.
@@ -216,7 +216,7 @@ fn append_shifted(ends: &[[u8; CELL_OVERHEAD_BYTES]], shift: u32, bytes: &mut Ve
     }
 }
 
-pub(super) fn read(number: [u8; 4]) -> usize {
+pub(super) fn from_be_u32(number: [u8; 4]) -> usize {
     u32::from_be_bytes(number) as usize
 }
 

@@ -101,7 +101,7 @@ impl Form {
     /// chunk.
     pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
-            let (Stream(chunk), next_index) = Stream(self.clone()).portion(start, bytes);
+            let (Stream(chunk), next_index) = Stream(self.clone()).chunk(start, bytes);
             return (chunk, next_index);
         }
         let (cells, _) = self.gather(kind, start..self.len(kind), bytes);

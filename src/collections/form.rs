@@ -64,7 +64,7 @@ impl Form {
     pub fn weight(&self) -> usize {
         match self {
             Self::Flat(cells) => cells.bytes().len(),
-            Self::Paged(paged) => paged.weight(),
+            Self::Paged(paged) => paged.approximate_bytes(),
         }
     }
 

@@ -47,7 +47,7 @@ impl Hash {
         let pairs = pairs.into_iter();
         Self(match &self.0 {
             Form::Flat(cells) => Form::Flat(with_pairs(cells, pairs)),
-            Form::Paged(paged) => paged.with_named(pairs.map(|(field, value)| (field, Some(value)))).into_form(),
+            Form::Paged(paged) => paged.with_entries(pairs.map(|(field, value)| (field, Some(value)))).into_form(),
         })
     }
 
@@ -58,7 +58,7 @@ impl Hash {
                 // The 2 is the number of cells of each field.
                 Form::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
             }
-            Form::Paged(paged) => paged.with_named(fields.map(|field| (field, None))).into_form(),
+            Form::Paged(paged) => paged.with_entries(fields.map(|field| (field, None))).into_form(),
         })
     }
 }

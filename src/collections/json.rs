@@ -7,7 +7,7 @@ use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::cells::Cells;
-use super::json_bytes::{JsonBytes, JsonText};
+use super::json_bytes::{JsonByteBuf, JsonBytes};
 use super::stream::Stream;
 use super::{Collection as _, Form, Hash, List, Set, SortedSet};
 use crate::types::ValueType;
@@ -40,18 +40,18 @@ pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
 
 /// The lossless inverse of [`to_json`]. The result is validated, and may be longer than the JSON.
 pub fn from_json(kind: ValueType, json: &[u8]) -> serde_json::Result<Bytes> {
-    let elements = || serde_json::from_slice::<Vec<JsonText>>(json);
+    let elements = || serde_json::from_slice::<Vec<JsonByteBuf>>(json);
     let bytes = match kind {
-        ValueType::String => serde_json::from_slice::<JsonText>(json)?.0.into(),
-        ValueType::List => List::default().spliced(0..0, elements()?.iter().map(JsonText::bytes)).bytes().clone(),
-        ValueType::Set => Set::default().with(elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        ValueType::String => serde_json::from_slice::<JsonByteBuf>(json)?.0.into(),
+        ValueType::List => List::default().spliced(0..0, elements()?.iter().map(JsonByteBuf::bytes)).bytes().clone(),
+        ValueType::Set => Set::default().with(elements()?.iter().map(JsonByteBuf::bytes)).bytes().clone(),
         ValueType::Stream => Stream::from_json(json)?.bytes().clone(),
         ValueType::Hash => {
             let JsonPairs(pairs) = serde_json::from_slice(json)?;
             Hash::default().with(pairs.iter().map(|(field, value)| (field.bytes(), value.bytes()))).bytes().clone()
         }
         ValueType::SortedSet => {
-            let entries: Vec<JsonMember<JsonText>> = serde_json::from_slice(json)?;
+            let entries: Vec<JsonMember<JsonByteBuf>> = serde_json::from_slice(json)?;
             SortedSet::default().with(entries.iter().map(|entry| (entry.score.0, entry.member.bytes()))).bytes().clone()
         }
     };
@@ -60,7 +60,7 @@ pub fn from_json(kind: ValueType, json: &[u8]) -> serde_json::Result<Bytes> {
 
 /// Fields and values, in their order.
 #[derive(Default)]
-struct JsonPairs(Vec<(JsonText, JsonText)>);
+struct JsonPairs(Vec<(JsonByteBuf, JsonByteBuf)>);
 
 impl<'de> Deserialize<'de> for JsonPairs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -21,27 +21,27 @@ impl Serialize for JsonBytes<'_> {
 
 /// Owned bytes, for reading and writing.
 #[derive(Default)]
-pub(super) struct JsonText(pub(super) Vec<u8>);
+pub(super) struct JsonByteBuf(pub(super) Vec<u8>);
 
-impl JsonText {
+impl JsonByteBuf {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Serialize for JsonText {
+impl Serialize for JsonByteBuf {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         JsonBytes(&self.0).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for JsonText {
+impl<'de> Deserialize<'de> for JsonByteBuf {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for JsonText {
+impl<'de> Visitor<'de> for JsonByteBuf {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -50,7 +50,7 @@ impl Form {
     /// The size of the longest field, value, element, member or entry of a flat collection.
     pub fn longest(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream {
-            return Stream(self.clone()).longest();
+            return Stream(self.clone()).largest_entry_bytes();
         }
         let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
         elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)

@@ -41,7 +41,7 @@ impl Set {
                 new.dedup();
                 Form::Flat(cells.spliced(new.iter().map(|(index, member)| Splice::insert(*index, member))))
             }
-            Form::Paged(paged) => paged.with_named(members.map(|member| (member, Some(&[][..])))).into_form(),
+            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, Some(&[][..])))).into_form(),
         })
     }
 
@@ -51,7 +51,7 @@ impl Set {
             Form::Flat(cells) => {
                 Form::Flat(cells.without(members.filter_map(|member| find(cells, member).ok()).collect(), 1))
             }
-            Form::Paged(paged) => paged.with_named(members.map(|member| (member, None))).into_form(),
+            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, None))).into_form(),
         })
     }
 

@@ -105,7 +105,11 @@ fn each<R: DeserializeOwned, T>(
     let tables: &[Table] = match &setting.raw {
         Raw::Tables(tables) if tables.len() <= max => tables,
         Raw::List(texts) if texts.is_empty() => &[],
-        _ => return Err(layers.wrong(key, &format!("a list of at most {max} tables, as in config/outrigger.toml"))),
+        _ => {
+            return Err(
+                layers.invalid_value(key, &format!("a list of at most {max} tables, as in config/outrigger.toml"))
+            );
+        }
     };
     let read = |(index, table): (usize, &Table)| {
         let strict = table.clone().try_into().map_err(|why: toml::de::Error| why.message().to_owned());

@@ -213,22 +213,22 @@ pub(super) fn shortened(full: String) -> String {
 
 /// A value and its origin, for errors.
 #[derive(Debug, Clone)]
-pub(super) struct Placed {
+pub(super) struct SourcedValue {
     pub(super) raw: Raw,
     pub(super) origin: String,
 }
 
 /// The topmost value of each key that anything set.
 #[derive(Debug, Default)]
-pub(super) struct Layers(BTreeMap<&'static str, Placed>);
+pub(super) struct Layers(BTreeMap<&'static str, SourcedValue>);
 
 impl Layers {
-    pub(super) fn get(&self, path: &str) -> Option<&Placed> {
+    pub(super) fn get(&self, path: &str) -> Option<&SourcedValue> {
         self.0.get(path)
     }
 
     /// The error for an invalid value of the key `path`. `want` describes the valid ones.
-    pub(super) fn wrong(&self, path: &str, want: &str) -> ConfigError {
+    pub(super) fn invalid_value(&self, path: &str, want: &str) -> ConfigError {
         let placed = self.get(path);
         ConfigError::Invalid {
             key: path.to_owned(),
@@ -248,10 +248,10 @@ impl Layers {
     ) -> Result<T, ConfigError> {
         let parsed = match self.get(path) {
             None => parse(default),
-            Some(Placed { raw: Raw::Text(text), .. }) => parse(text),
+            Some(SourcedValue { raw: Raw::Text(text), .. }) => parse(text),
             Some(_) => None,
         };
-        parsed.ok_or_else(|| self.wrong(path, want))
+        parsed.ok_or_else(|| self.invalid_value(path, want))
     }
 
     /// Parses an optional value. `None` if it is empty, which is the default.
@@ -271,7 +271,7 @@ impl Layers {
             Some(Raw::Text(text) | Raw::Other(text)) => text.parse().ok(),
             Some(Raw::List(_) | Raw::Tables(_)) => None,
         };
-        parsed.ok_or_else(|| self.wrong(path, want))
+        parsed.ok_or_else(|| self.invalid_value(path, want))
     }
 
     /// A boolean that is false by default.
@@ -299,7 +299,7 @@ impl Layers {
         for (name, value) in table {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
             if let Some(key) = spec(&path) {
-                self.0.insert(key.path, Placed { raw: Raw::from_toml(value), origin: origin.to_owned() });
+                self.0.insert(key.path, SourcedValue { raw: Raw::from_toml(value), origin: origin.to_owned() });
                 continue;
             }
             let is_section = KEYS.iter().any(|key| key.path.starts_with(&format!("{path}.")));
@@ -334,7 +334,7 @@ impl Layers {
                 KeyKind::List => Raw::List(split_list(value)),
                 KeyKind::Tables => inline(value),
             };
-            self.0.insert(key.path, Placed { raw, origin });
+            self.0.insert(key.path, SourcedValue { raw, origin });
         }
         Ok(())
     }
@@ -342,7 +342,7 @@ impl Layers {
     pub(super) fn add_overrides(&mut self, overrides: Overrides) {
         for (path, raw) in overrides.0 {
             let flag = spec(path).and_then(|key| key.flag).unwrap_or(path);
-            self.0.insert(path, Placed { raw, origin: format!("flag {flag}") });
+            self.0.insert(path, SourcedValue { raw, origin: format!("flag {flag}") });
         }
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
     let want = "a number from 0 to 1, as in 0.01";
     let ratio = layers.scalar("traces.ratio", 0.01_f64, want)?;
     if !(0.0..=1.0).contains(&ratio) {
-        return Err(layers.wrong("traces.ratio", want));
+        return Err(layers.invalid_value("traces.ratio", want));
     }
     let per_million = (ratio * f64::from(MILLION)).round() as u32;
     Ok(layers.switch("traces.enabled")?.then_some(TraceSettings {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-use super::layers::{Layers, Placed, Raw, shortened};
+use super::layers::{Layers, Raw, SourcedValue, shortened};
 use super::render::size;
 use super::{
     AdminConfig, ClusterConfig, Config, ConfigError, Durability, Identity, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT,
@@ -85,7 +85,8 @@ pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigE
     const KEY: &str = "socket.quorum_reads";
     let patterns =
         layers.list(KEY, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
-    patterns.ok_or_else(|| layers.wrong(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
+    patterns
+        .ok_or_else(|| layers.invalid_value(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
 }
 
 /// The TCP address for clients, if there is one. Any other than loopback needs access rules with tokens.
@@ -95,7 +96,7 @@ pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>
     if address.is_some_and(|address| !may_listen(rules, address)) {
         let want =
             "a loopback address such as 127.0.0.1; any other takes rules of [access] with tokens, and none for anyone";
-        return Err(layers.wrong("socket.listen", want));
+        return Err(layers.invalid_value("socket.listen", want));
     }
     Ok(address)
 }
@@ -105,7 +106,7 @@ pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigErr
     let is_on = layers.switch("socket.browser")?;
     if is_on && port(layers, rules)?.is_none() {
         let want = "socket.listen beside it, as in \"127.0.0.1:6379\": the page is served on that port";
-        return Err(layers.wrong("socket.browser", want));
+        return Err(layers.invalid_value("socket.browser", want));
     }
     Ok(is_on)
 }
@@ -115,10 +116,10 @@ pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<Po
     let (cert, key) = ("socket.tls.cert", "socket.tls.key");
     match (layers.get(cert).is_some(), layers.get(key).is_some()) {
         (false, false) => Ok(None),
-        (true, false) => Err(layers.wrong(cert, "socket.tls.key beside it")),
-        (false, true) => Err(layers.wrong(key, "socket.tls.cert beside it")),
+        (true, false) => Err(layers.invalid_value(cert, "socket.tls.key beside it")),
+        (false, true) => Err(layers.invalid_value(key, "socket.tls.cert beside it")),
         _ if port(layers, rules)?.is_none() => {
-            Err(layers.wrong(cert, "socket.listen beside it: TLS is for the TCP port"))
+            Err(layers.invalid_value(cert, "socket.listen beside it: TLS is for the TCP port"))
         }
         _ => Ok(Some(PortIdentity { cert: layers.path(cert, "")?, key: layers.path(key, "")? })),
     }
@@ -145,7 +146,7 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     let key_file = layers.get("backup.key_file").map(|_| layers.path("backup.key_file", "")).transpose()?;
     let restore_if_new = layers.switch("backup.restore_if_new")?;
     if restore_if_new && to.is_none() {
-        return Err(layers.wrong("backup.restore_if_new", "backup.to beside it, to restore from"));
+        return Err(layers.invalid_value("backup.restore_if_new", "backup.to beside it, to restore from"));
     }
     let verify_every = layers.duration("backup.verify_every", "1d", SECOND..=YEAR)?;
     let instance_credentials = layers.switch("backup.instance_credentials")?;
@@ -154,14 +155,14 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     if keep < every {
         let every = humantime::format_duration(every);
         let want = format!("at least backup.every, which is {every}; m means minutes, and six months are \"180d\"");
-        return Err(layers.wrong("backup.keep", &want));
+        return Err(layers.invalid_value("backup.keep", &want));
     }
     Ok(Some(BackupConfig { to, every, keep, key_file, restore_if_new, verify_every, instance_credentials }))
 }
 
 /// Refuses a location that would hardly outlive this machine, or that looks like a typo.
 fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
-    let wrong = |want| Err(layers.wrong("backup.to", want));
+    let wrong = |want| Err(layers.invalid_value("backup.to", want));
     // Check the text as it was given. The parser cannot fail here, so it needs no default and no `want`.
     if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(location_typo(text)))? {
         return wrong(want);
@@ -188,13 +189,13 @@ fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigErr
 fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, ConfigError> {
     let path = layers.path("socket.path", "./outrigger.sock")?;
     if path.starts_with("tcp:") {
-        return Err(layers.wrong("socket.path", "a file's path; the TCP port is socket.listen"));
+        return Err(layers.invalid_value("socket.path", "a file's path; the TCP port is socket.listen"));
     }
     let bytes = path.as_os_str().len();
     if bytes > SOCKET_PATH_BYTES_MAX {
         let want =
             format!("a path of at most {SOCKET_PATH_BYTES_MAX} bytes, the system's limit for sockets, not {bytes}");
-        return Err(layers.wrong("socket.path", &want));
+        return Err(layers.invalid_value("socket.path", &want));
     }
     let mode = layers.parsed("socket.mode", "0660", "an octal file mode in quotes, \"0000\" to \"0777\"", |text| {
         let digits = text.strip_prefix("0o").unwrap_or(text);
@@ -235,7 +236,7 @@ fn seeds(layers: &Layers) -> Result<Vec<String>, ConfigError> {
     let seeds = layers.list("peer.seeds", SEEDS_MAX)?;
     if let Some(bad) = seeds.iter().find(|seed| !is_host_port(seed)) {
         let bad = shortened(format!("{bad:?}"));
-        return Err(layers.wrong("peer.seeds", &format!("host:port in each entry, which {bad} is not")));
+        return Err(layers.invalid_value("peer.seeds", &format!("host:port in each entry, which {bad} is not")));
     }
     Ok(seeds)
 }
@@ -246,7 +247,7 @@ fn advertise_pod(layers: &Layers, listen: SocketAddr, pod_ip: Option<&str>) -> R
         let want = format!(
             "host:port that peers can dial (or POD_IP in the environment), as peer.listen = \"{listen}\" is every address"
         );
-        return Err(layers.wrong("peer.advertise", &want));
+        return Err(layers.invalid_value("peer.advertise", &want));
     };
     let ip = pod_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
     let ip = ip.ok_or_else(|| ConfigError::Invalid {
@@ -290,10 +291,11 @@ fn voters(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, 
     for name in layers.list("cluster.voters", VOTERS_MAX)? {
         let voter = NodeId::parse(&name).map_err(|_| {
             let bad = shortened(format!("{name:?}"));
-            layers.wrong("cluster.voters", &format!("node names (letters, digits, . _ @ -), which {bad} is not"))
+            layers
+                .invalid_value("cluster.voters", &format!("node names (letters, digits, . _ @ -), which {bad} is not"))
         })?;
         if voters.contains(&voter) {
-            return Err(layers.wrong("cluster.voters", &format!("each name once, and {voter} stands twice")));
+            return Err(layers.invalid_value("cluster.voters", &format!("each name once, and {voter} stands twice")));
         }
         voters.push(voter);
     }
@@ -315,7 +317,7 @@ fn voters(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, 
 fn replication_factor(layers: &Layers) -> Result<Option<usize>, ConfigError> {
     let factor = layers.count("cluster.replication_factor", 0, VOTERS_MAX).map_err(|_| {
         let want = format!("a number of voters from 1 to {VOTERS_MAX}, as in 3, or 0 for all of them");
-        layers.wrong("cluster.replication_factor", &want)
+        layers.invalid_value("cluster.replication_factor", &want)
     })?;
     Ok(Some(factor).filter(|factor| *factor > 0))
 }
@@ -326,7 +328,7 @@ fn identity(layers: &Layers) -> Result<Option<Identity>, ConfigError> {
     let (here, missing): (Vec<&str>, Vec<&str>) = TLS.iter().partition(|path| layers.get(path).is_some());
     let key_file = layers.get("cluster.key_file").map(|_| layers.path("cluster.key_file", "")).transpose()?;
     match (key_file, here.len()) {
-        (Some(_), 1..) => Err(layers.wrong("cluster.key_file", "either it or cluster.tls, not both")),
+        (Some(_), 1..) => Err(layers.invalid_value("cluster.key_file", "either it or cluster.tls, not both")),
         (Some(file), _) => Ok(Some(Identity::KeyFile(file))),
         (None, 0) => Ok(None),
         (None, 3) => Ok(Some(Identity::Pem {
@@ -379,7 +381,7 @@ impl Layers {
     fn count(&self, path: &str, default: usize, max: usize) -> Result<usize, ConfigError> {
         let want = format!("a number from 0 to {max}, as in {default}");
         let count = self.scalar(path, default, &want)?;
-        if count <= max { Ok(count) } else { Err(self.wrong(path, &want)) }
+        if count <= max { Ok(count) } else { Err(self.invalid_value(path, &want)) }
     }
 
     fn size(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {
@@ -393,8 +395,8 @@ impl Layers {
     fn list(&self, path: &str, max: usize) -> Result<Vec<String>, ConfigError> {
         match self.get(path) {
             None => Ok(Vec::new()),
-            Some(Placed { raw: Raw::List(items), .. }) if items.len() <= max => Ok(items.clone()),
-            Some(_) => Err(self.wrong(path, &format!("a list of at most {max} texts"))),
+            Some(SourcedValue { raw: Raw::List(items), .. }) if items.len() <= max => Ok(items.clone()),
+            Some(_) => Err(self.invalid_value(path, &format!("a list of at most {max} texts"))),
         }
     }
 }

@@ -48,7 +48,7 @@ pub(super) struct FileBudget {
     /// Connections over the limit that are being sent an error at once.
     pub(super) refusals: usize,
     /// Connections to the admin port.
-    pub(super) probes: usize,
+    pub(super) admin_connections: usize,
 }
 
 impl FileBudget {
@@ -58,7 +58,7 @@ impl FileBudget {
             open_shards: OPEN_SHARDS_MAX,
             connections: api::CONNECTIONS_MAX,
             refusals: api::REFUSALS_MAX,
-            probes: admin::CONNECTIONS_MAX,
+            admin_connections: admin::CONNECTIONS_MAX,
         };
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         if limit >= OPEN_FILES_WANTED {
@@ -66,7 +66,7 @@ impl FileBudget {
         }
         let too_few = || Error::TooFewFiles { limit, min: OPEN_FILES_MIN, wanted: OPEN_FILES_WANTED };
         // The admin port and the refusals each get a small fixed fraction of the limit.
-        let probes = (limit / 32).clamp(PROBES_MIN, all.probes);
+        let probes = (limit / 32).clamp(PROBES_MIN, all.admin_connections);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
         let rest = limit.checked_sub(reserved_files(0) + probes + refusals).ok_or_else(too_few)?;
         // Half of the rest is for shards and half for clients. Clients also get what shards do not need.
@@ -75,13 +75,13 @@ impl FileBudget {
         if connections < CONNECTIONS_MIN {
             return Err(too_few());
         }
-        Ok(Self { open_shards, connections, refusals, probes })
+        Ok(Self { open_shards, connections, refusals, admin_connections: probes })
     }
 
     /// Logs the resulting limits.
     pub(super) fn log_limits(&self, limit: Option<u64>) {
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
-        let Self { open_shards, connections, probes, .. } = *self;
+        let Self { open_shards, connections, admin_connections: probes, .. } = *self;
         if connections < api::CONNECTIONS_MAX || open_shards < OPEN_SHARDS_MAX {
             tracing::warn!(
                 limit,
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     fn needed(budget: FileBudget) -> usize {
-        reserved_files(budget.open_shards) + budget.connections + budget.refusals + budget.probes
+        reserved_files(budget.open_shards) + budget.connections + budget.refusals + budget.admin_connections
     }
 
     #[test]

@@ -20,7 +20,7 @@ use super::scaling::PodScaling;
 use super::settings::{driver_config, gossip_config, service_config, store_config};
 use super::view::NodeView;
 use crate::api::Service;
-use crate::backup::{BackupConfig, BackupScheduler, SchedulerParts};
+use crate::backup::{BackupConfig, BackupScheduler, SchedulerContext};
 use crate::blocking;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::Gossip;
@@ -190,13 +190,13 @@ impl Member {
 
     /// Starts this node's backup scheduler.
     pub(super) async fn start_backups(&self, config: BackupConfig) -> BackupScheduler {
-        BackupScheduler::start(SchedulerParts {
+        BackupScheduler::start(SchedulerContext {
             config,
             store: self.view.store.clone(),
             replicator: self.view.replicator.clone(),
             service: self.service(),
             observe: self.view(),
-            news: self.view.backups.clone(),
+            health: self.view.backups.clone(),
         })
         .await
     }
@@ -240,7 +240,7 @@ impl Member {
         // node unready.
         self.view.wait_replayed().await;
         // The sender lives as long as the view.
-        let _ = self.view.backups.obstacle.subscribe().wait_for(Option::is_none).await;
+        let _ = self.view.backups.not_ready_reason.subscribe().wait_for(Option::is_none).await;
     }
 
     /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it. The node must then be started

@@ -48,7 +48,7 @@ pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
 use crate::api::{self, Authorizer, Server};
-use crate::backup::{BackupScheduler, give_up_fill};
+use crate::backup::{BackupScheduler, give_up_initial_restore};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
@@ -209,7 +209,7 @@ impl Node {
 
         // 2. Configure the service, before any client can reach it.
         log_access_rules(&authorizer, &config);
-        member.service().set_page(browser);
+        member.service().set_serves_key_browser(browser);
         member.service().quotas.set_limits(shard_limits);
         let started = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
         let exporter = started.map(|(tracer, exporter)| {
@@ -224,8 +224,8 @@ impl Node {
         server.set_tls(tls);
         // The server's `obstacle` says why clients cannot connect, as when the socket file was removed.
         member.watch_socket_error(server.obstacle());
-        let (socket_path, admin_connections_max) = (Some(config.socket.path.clone()), file_budget.probes);
-        let admin = Admin::start_beside(
+        let (socket_path, admin_connections_max) = (Some(config.socket.path.clone()), file_budget.admin_connections);
+        let admin = Admin::start_with_socket(
             socket_path,
             config.admin.listen,
             admin_connections_max,
@@ -262,7 +262,7 @@ impl Node {
         }
         // With `restore_if_new`, a new cluster restores itself from its backups. An operator cancels that by restarting without it.
         if !may_restore_from_backups {
-            tasks.spawn(give_up_fill(view.store.clone(), view.replicator.clone()));
+            tasks.spawn(give_up_initial_restore(view.store.clone(), view.replicator.clone()));
         }
         // Maintenance of cache shards, and measurements for quotas and metrics.
         tasks.spawn(api::quota::watch_caches(member.service()));

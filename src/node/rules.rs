@@ -22,7 +22,12 @@ const REREAD_EVERY: Duration = Duration::from_secs(2);
 
 /// Keeps `authorizer` up to date with the rules and limits that `read` returns. If reading fails, the previous ones stay in force: it would
 /// be worse to open the socket to everybody, or to nobody, because of a typo.
-pub(super) async fn reload_periodically(authorizer: Arc<Authorizer>, service: Arc<Service>, read: RulesReader, idle: IdleTimer) {
+pub(super) async fn reload_periodically(
+    authorizer: Arc<Authorizer>,
+    service: Arc<Service>,
+    read: RulesReader,
+    idle: IdleTimer,
+) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     // The error of the previous attempt, so that the same one is logged only once.
     let mut last_error = None;

@@ -1,6 +1,6 @@
 //! Samples the node's load, resource usage and stored data in the background, at no cost to requests.
 //!
-//! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `show_pools` publishes how full the memory pools are,
+//! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `update_pool_gauges` publishes how full the memory pools are,
 //! and `count_stored` counts keys and bytes. They sample the node through its `NodeView` or its `Service`.
 
 use std::net::SocketAddr;
@@ -108,7 +108,7 @@ impl Sampler {
 /// Periodically publishes, as metrics, how full the memory pools and other bounds on clients are.
 pub(super) async fn publish_pool_metrics(service: Arc<Service>, idle: IdleTimer) {
     loop {
-        service.show_pools();
+        service.update_pool_gauges();
         idle.sleep(SAMPLE_EVERY).await;
     }
 }
@@ -120,7 +120,7 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
         tokio::time::sleep(pause).await;
         let (store, began) = (view.store.clone(), clock.monotonic());
         // `take` counts the keys and bytes of each org. The counter moves to the blocking thread, and comes back as `kept`.
-        let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.take(&store), key_counter)).await else { return };
+        let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await else { return };
         key_counter = kept;
         match orgs {
             Ok(orgs) => view.samples.lock().set_stored(orgs),

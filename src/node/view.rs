@@ -331,7 +331,7 @@ impl Observe for NodeView {
         // A script that replaces disks one by one moves on as soon as this node is healthy, so a pending replacement counts as unhealthy.
         let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
         let health = health.map_err(|why| self.add_connection_hint(&status, why));
-        health.and(self.replay.check(self.store.is_overloaded())).and(self.backups.check_filled())
+        health.and(self.replay.check(self.store.is_overloaded())).and(self.backups.check_initial_restore_is_over())
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -346,7 +346,7 @@ impl Observe for NodeView {
             .ready()
             .map_err(|why| self.add_connection_hint(&status, why))
             .and(self.replay.check(self.store.is_overloaded()))
-            .and(self.backups.check_filled())
+            .and(self.backups.check_initial_restore_is_over())
             .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.handshake)))
     }
 

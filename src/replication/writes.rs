@@ -36,8 +36,9 @@ pub(crate) async fn update(
     let _reservation = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
     // The file is needed if no other node or no journal keeps the write: a file that cannot be opened has to fail it now. It is also needed
-    // if the key's row is not in memory (`recall`), because the round then reads it from the file.
-    let needs_file = || by == AckBy::ThisNode || !replicator.is_durable() || shard.recall(&proposal.key).is_none();
+    // if the key's row is not in memory (`committed_in_memory`), because the round then reads it from the file.
+    let needs_file =
+        || by == AckBy::ThisNode || !replicator.is_durable() || shard.committed_in_memory(&proposal.key).is_none();
     let _held_open = match shard.if_open() {
         None if needs_file() => {
             let _span = crate::traces::span("open shard");
@@ -51,7 +52,7 @@ pub(crate) async fn update(
     }
     let timeout = proposal.timeout;
     let outcome = result(match by {
-        AckBy::QuorumOrReturn => replicator.propose_or_return(proposal).await,
+        AckBy::QuorumOrReturn => replicator.propose_unless_contended(proposal).await,
         AckBy::Quorum | AckBy::ThisNode => replicator.propose(proposal).await,
     })?;
     if !replicator.is_durable() && outcome.verdict == Verdict::Written {
@@ -75,7 +76,7 @@ pub(crate) async fn transact(
     let is_read = transaction.is_read();
     let transacted = result(match on_loss {
         OnLoss::Retry => replicator.transact(shard.id(), transaction, timeout).await,
-        OnLoss::Return => replicator.transact_or_return(shard.id(), transaction, timeout).await,
+        OnLoss::Return => replicator.transact_unless_contended(shard.id(), transaction, timeout).await,
     })?;
     if !replicator.is_durable() && !is_read {
         shard.applied(timeout).await?;

@@ -102,7 +102,7 @@ impl Error {
 
     /// Whether a shard's file is lost, damaged or locked. The node then restores the file from the other replicas, or waits until it is
     /// usable.
-    pub(crate) fn is_of_unavailable_file(&self) -> bool {
+    pub(crate) fn is_file_unavailable(&self) -> bool {
         use ErrorCode::{DatabaseBusy, DatabaseCorrupt, DatabaseLocked, NotADatabase, ReadOnly, SystemIoFailure};
         match self {
             Self::Io { doing, source, .. } => *doing == SYNCING || source.kind() == ErrorKind::InvalidData,

@@ -78,7 +78,7 @@ pub(crate) struct SpanParent {
 
 impl SpanParent {
     /// A parent whose children appear under each of these.
-    pub(crate) fn of_all<'a>(parents: impl Iterator<Item = &'a Self>) -> Option<Self> {
+    pub(crate) fn merged<'a>(parents: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let mut parents = parents.peekable();
         let tracer = Arc::clone(&parents.peek()?.tracer);
         Some(Self { tracer, ids: parents.flat_map(|parent| parent.ids.iter().cloned()).take(PARENTS_MAX).collect() })

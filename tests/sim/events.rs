@@ -125,7 +125,8 @@ pub(crate) fn close(nodes: &BTreeMap<String, Handle>, events: &Events) {
         let (stream, mut found) = (job_queue::stored::<Stream>(handle, STREAM), BTreeSet::new());
         let last_delivered = stream.group(GROUP.as_bytes()).expect("the group").last_delivered_id;
         for entry in stream.entries().map(|place| stream.entry(place)) {
-            let (id, event) = (entry.id, String::from_utf8_lossy(entry.words().next().expect("a field")).into_owned());
+            let (id, event) =
+                (entry.id, String::from_utf8_lossy(entry.fields_and_values().next().expect("a field")).into_owned());
             assert!(
                 events.added.get(&event).is_some_and(|told| told.is_none_or(|told| told == id)),
                 "on {name}, {event} is {id}"

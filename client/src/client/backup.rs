@@ -70,7 +70,7 @@ pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Optio
     };
     let length = response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let bytes = length.ok_or_else(|| Error::Unreadable("a copy that does not say how long it is".to_owned()))?;
-    let flaw = response.headers().get(Flaw::HEADER).map(|name| Flaw::named(name.as_bytes()));
+    let flaw = response.headers().get(Flaw::HEADER).map(|name| Flaw::from_name(name.as_bytes()));
     Ok(Some(Copy { socket: socket.to_owned(), body: response.into_body(), bytes, received: 0, flaw, _sender: sender }))
 }
 

@@ -32,7 +32,7 @@ impl Flaw {
 
     /// Parses the value of the header. An unknown name counts as `Damaged`.
     #[doc(hidden)]
-    pub fn named(name: &[u8]) -> Self {
+    pub fn from_name(name: &[u8]) -> Self {
         [Self::Behind, Self::Torn].into_iter().find(|flaw| flaw.as_str().as_bytes() == name).unwrap_or(Self::Damaged)
     }
 }

@@ -74,7 +74,7 @@ impl Authorizer {
     }
 
     /// The consistency with which a key of the shard is read, given what the client `requested` for.
-    pub(in crate::api) fn reads(&self, shard: &ShardId, requested: Consistency) -> Consistency {
+    pub(in crate::api) fn read_consistency(&self, shard: &ShardId, requested: Consistency) -> Consistency {
         if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { requested }
     }
 
@@ -103,7 +103,7 @@ impl Authorizer {
 
     /// Registers a TCP port, or fails if the rules do not make it safe to listen there. Any address but loopback needs a rule by token,
     /// and no rule that admits everybody.
-    pub(in crate::api) fn guard(&self, port: SocketAddr) -> Result<(), PortError> {
+    pub(in crate::api) fn register_port(&self, port: SocketAddr) -> Result<(), PortError> {
         if !rules::may_listen(&self.policy.read().rules, port) {
             return Err(PortError::Unguarded(port));
         }
@@ -125,7 +125,7 @@ impl Authorizer {
     }
 
     /// True if there are no rules or limits, so that nothing is ever refused.
-    pub(in crate::api) fn is_open(&self) -> bool {
+    pub(in crate::api) fn is_unrestricted(&self) -> bool {
         let policy = self.policy.read();
         policy.rules.is_empty() && policy.limits.is_empty()
     }
@@ -136,12 +136,12 @@ impl Authorizer {
     }
 
     /// Whether any token file contains this token.
-    pub(in crate::api) fn knows(&self, token: &TokenDigest) -> bool {
+    pub(in crate::api) fn knows_token(&self, token: &TokenDigest) -> bool {
         self.policy.read().tokens.know(token)
     }
 
     /// Whether `identity` has the right `want`. Logs nothing, so it is suited to filtering lists.
-    pub(in crate::api) fn shows(&self, identity: &ClientIdentity, want: Want<'_>) -> bool {
+    pub(in crate::api) fn permits(&self, identity: &ClientIdentity, want: Want<'_>) -> bool {
         let policy = self.policy.read();
         rules::check(&policy.rules, &policy.tokens, identity, want).is_ok()
     }
@@ -201,7 +201,7 @@ impl Authorizer {
     pub(super) fn note_spent(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         if let Some(max) = max {
-            self.buckets.lock().owe(org, u32::try_from(operations).unwrap_or(u32::MAX), max, now());
+            self.buckets.lock().take_on_credit(org, u32::try_from(operations).unwrap_or(u32::MAX), max, now());
         }
     }
 
@@ -215,12 +215,12 @@ impl Authorizer {
     }
 
     /// The bytes that `org` has stored, or `None` if the caller should measure them.
-    pub(in crate::api) fn stored(&self, org: &Org, now: Duration) -> Option<u64> {
+    pub(in crate::api) fn stored_bytes(&self, org: &Org, now: Duration) -> Option<u64> {
         self.usage.lock().of(org, now)
     }
 
     /// Records the result of a measurement that started at `now`.
-    pub(in crate::api) fn found(&self, org: &Org, bytes: u64, now: Duration) {
+    pub(in crate::api) fn record_measurement(&self, org: &Org, bytes: u64, now: Duration) {
         self.usage.lock().found(org, bytes, now);
     }
 
@@ -230,7 +230,7 @@ impl Authorizer {
     }
 
     /// Admits a write of `added_bytes`, or refuses it if the org, which has `stored` bytes, would exceed its quota of `max`.
-    pub(super) fn let_in(
+    pub(super) fn admit_write(
         &self,
         org: &Org,
         added_bytes: u64,
@@ -261,7 +261,7 @@ impl Authorizer {
     }
 
     /// Rereads the token files every [`TOKENS_REREAD_EVERY`], until `stop`. If a file becomes unreadable, its tokens become invalid.
-    pub(in crate::api) async fn follow_files(self: Arc<Self>, stop: CancellationToken) {
+    pub(in crate::api) async fn watch_token_files(self: Arc<Self>, stop: CancellationToken) {
         let mut failed: Vec<PathBuf> = Vec::new();
         while stop.run_until_cancelled(tokio::time::sleep(TOKENS_REREAD_EVERY)).await.is_some() {
             let files = files_of(&self.policy.read().rules);
@@ -312,9 +312,9 @@ mod tests {
     fn rules_cannot_be_taken_away_from_a_port_that_other_machines_reach() {
         let rules = vec![Rule { token_file: Some("tokens".into()), ..Rule::default() }];
         let authorizer = Authorizer::of(rules.clone(), Vec::new(), Tokens::default());
-        authorizer.guard("[::1]:1".parse().unwrap()).unwrap();
+        authorizer.register_port("[::1]:1".parse().unwrap()).unwrap();
         assert!(authorizer.check_ports(&[]).is_ok());
-        authorizer.guard("0.0.0.0:1".parse().unwrap()).unwrap();
+        authorizer.register_port("0.0.0.0:1".parse().unwrap()).unwrap();
         assert!(authorizer.check_ports(&[]).is_err() && authorizer.check_ports(&rules).is_ok());
     }
 

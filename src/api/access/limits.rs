@@ -94,7 +94,7 @@ impl Buckets {
     }
 
     /// Takes `count` tokens for operations that have already run, going into debt if necessary.
-    pub(super) fn owe(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) {
+    pub(super) fn take_on_credit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) {
         self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
     }
 
@@ -144,12 +144,12 @@ struct StoredBytes {
 impl Usage {
     /// The bytes that `org` has stored. `None` if this caller should measure them again, while other callers use the old figure.
     pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
-        self.0.of(org, now)
+        self.0.recent_bytes(org, now)
     }
 
     /// Records a measurement that started at `now`.
     pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
-        self.0.found(org, bytes, now);
+        self.0.record_measurement(org, bytes, now);
     }
 
     /// Records an admitted write of `bytes`.
@@ -159,7 +159,7 @@ impl Usage {
 }
 
 impl<K: Clone + Eq + Hash> UsageBy<K> {
-    pub(in crate::api) fn of(&mut self, owner: &K, now: Duration) -> Option<u64> {
+    pub(in crate::api) fn recent_bytes(&mut self, owner: &K, now: Duration) -> Option<u64> {
         let stored = self.0.get_mut(owner)?;
         if now.saturating_sub(stored.at) > STORED_AGE_MAX {
             // Restart the age, so that only this caller measures again.
@@ -169,7 +169,7 @@ impl<K: Clone + Eq + Hash> UsageBy<K> {
         Some(stored.bytes.saturating_add(stored.admitted_bytes))
     }
 
-    pub(in crate::api) fn found(&mut self, owner: &K, bytes: u64, now: Duration) {
+    pub(in crate::api) fn record_measurement(&mut self, owner: &K, bytes: u64, now: Duration) {
         if self.0.len() >= ORGS_MAX && !self.0.contains_key(owner) {
             self.0.clear();
         }

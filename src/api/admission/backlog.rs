@@ -54,7 +54,7 @@ impl WaitingReplies {
 
     /// Creates an instance whose pool has no parent.
     #[cfg(test)]
-    pub(in crate::api) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
+    pub(in crate::api) fn standalone(connection_max: usize, total_max: usize) -> Arc<Self> {
         let spec =
             super::pool::PoolSpec { allowance: ALLOWANCE_BYTES, ..super::pool::PoolSpec::new("replies", total_max) };
         Self::new(connection_max, Pool::new(spec, None))
@@ -66,9 +66,9 @@ impl WaitingReplies {
             replies: Arc::clone(self),
             queued: AtomicUsize::new(0),
             held: AtomicUsize::new(0),
-            taken: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
             is_sending: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            is_given_up: AtomicBool::new(false),
         })
     }
 
@@ -78,7 +78,7 @@ impl WaitingReplies {
     }
 
     fn remove(&self, bytes: usize) {
-        self.pool.give_back(bytes);
+        self.pool.release(bytes);
         self.gauge.decrement(bytes as f64);
     }
 }
@@ -91,11 +91,11 @@ pub(in crate::api) struct Backlog {
     /// Bytes that the dialect has not handed to the stream yet.
     held: AtomicUsize,
     /// The total bytes of the queue that have been sent to the client.
-    taken: AtomicU64,
+    sent_bytes: AtomicU64,
     /// The client has sent input that the node has not read yet.
     is_sending: AtomicBool,
     /// The client was found to be stuck, and its connection is to be closed.
-    is_over: AtomicBool,
+    is_given_up: AtomicBool,
 }
 
 impl Backlog {
@@ -110,15 +110,15 @@ impl Backlog {
     }
 
     /// Records that `bytes` of the queue have been sent to the client.
-    pub(in crate::api) fn take(&self, bytes: usize) {
+    pub(in crate::api) fn release(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, Ordering::Relaxed);
-        self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.replies.remove(bytes);
     }
 
     /// The total bytes of the queue that have been sent to the client.
-    pub(in crate::api) fn taken(&self) -> u64 {
-        self.taken.load(Ordering::Relaxed)
+    pub(in crate::api) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets how many bytes of replies the dialect currently holds.
@@ -141,7 +141,7 @@ impl Backlog {
     }
 
     /// The limit that is reached, if any. While one is, the connection must start no further request.
-    pub(in crate::api) fn met(&self) -> Option<Bound> {
+    pub(in crate::api) fn reached_limit(&self) -> Option<Bound> {
         let own = self.queued() + self.held.load(Ordering::Relaxed);
         if own >= self.replies.connection_max {
             return Some(Bound::Connection);
@@ -151,30 +151,30 @@ impl Backlog {
     }
 
     /// True once the client has been given up on. Its final replies are then queued regardless of the limits.
-    pub(in crate::api) fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub(in crate::api) fn is_given_up(&self) -> bool {
+        self.is_given_up.load(Ordering::Relaxed)
     }
 
     /// Waits until no limit is reached. An error means that the client is stuck, and must be the connection's last reply.
-    pub(in crate::api) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
+    pub(in crate::api) async fn wait_below_limit(self: Arc<Self>) -> Result<(), ApiError> {
         // A client is stuck while it sends without reading anything.
-        let (mut taken, mut stuck_for) = (self.taken(), Duration::ZERO);
-        while let Some(bound) = self.met() {
+        let (mut taken, mut stuck_for) = (self.sent_bytes(), Duration::ZERO);
+        while let Some(bound) = self.reached_limit() {
             if stuck_for >= STUCK_AFTER {
                 return Err(self.end(bound));
             }
             tokio::time::sleep(CHECK_EVERY).await;
-            let is_stuck = self.is_sending() && self.taken() == taken;
+            let is_stuck = self.is_sending() && self.sent_bytes() == taken;
             stuck_for = if is_stuck { stuck_for + CHECK_EVERY } else { Duration::ZERO };
-            taken = self.taken();
+            taken = self.sent_bytes();
         }
         Ok(())
     }
 
     /// Records that the client was given up on because of `bound`, and returns the error for it.
     fn end(&self, bound: Bound) -> ApiError {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.count(bound);
+        self.is_given_up.store(true, Ordering::Relaxed);
+        self.count_closed_connection(bound);
         let pool = &self.replies.pool;
         let (whose, max, key) = match bound {
             Bound::Connection => ("this client", self.replies.connection_max, "[socket] replies_size_max"),
@@ -196,7 +196,7 @@ impl Backlog {
     }
 
     /// Counts, in the metrics, a connection that is closed because of `bound`.
-    pub(in crate::api) fn count(&self, bound: Bound) {
+    pub(in crate::api) fn count_closed_connection(&self, bound: Bound) {
         let [connection, all] = &self.replies.closed_counters;
         match bound {
             Bound::Connection => connection.increment(1),
@@ -222,46 +222,46 @@ mod tests {
     #[test]
     fn connection_and_total_limits_apply_and_all_bytes_are_released() {
         // The arguments are the limit per connection and the limit for all.
-        let replies = WaitingReplies::alone(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
+        let replies = WaitingReplies::standalone(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
         let (a, b) = (replies.backlog(), replies.backlog());
         a.queue(3 * ALLOWANCE_BYTES);
-        assert_eq!(a.met(), None);
+        assert_eq!(a.reached_limit(), None);
         a.hold(ALLOWANCE_BYTES);
-        assert_eq!((a.met(), b.met()), (Some(Bound::Connection), None));
+        assert_eq!((a.reached_limit(), b.reached_limit()), (Some(Bound::Connection), None));
         b.queue(2 * ALLOWANCE_BYTES);
-        assert_eq!(b.met(), Some(Bound::All));
+        assert_eq!(b.reached_limit(), Some(Bound::All));
         // Each connection keeps its allowance, however much is buffered for others.
-        b.take(ALLOWANCE_BYTES + 1);
+        b.release(ALLOWANCE_BYTES + 1);
         a.hold(2 * ALLOWANCE_BYTES);
-        assert_eq!((b.met(), waiting(&replies)), (None, 6 * ALLOWANCE_BYTES - 1));
+        assert_eq!((b.reached_limit(), waiting(&replies)), (None, 6 * ALLOWANCE_BYTES - 1));
         a.hold(0);
-        assert_eq!((a.met(), a.taken(), b.taken()), (None, 0, ALLOWANCE_BYTES as u64 + 1));
+        assert_eq!((a.reached_limit(), a.sent_bytes(), b.sent_bytes()), (None, 0, ALLOWANCE_BYTES as u64 + 1));
         drop((a, b));
         assert_eq!(waiting(&replies), 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_is_stuck_only_if_it_sends_and_reads_nothing() {
-        let replies = WaitingReplies::alone(100, 1000);
+        let replies = WaitingReplies::standalone(100, 1000);
         let slow = replies.backlog();
         slow.queue(200);
         slow.set_sending(true);
-        let waiting_task = tokio::spawn(Arc::clone(&slow).room());
+        let waiting_task = tokio::spawn(Arc::clone(&slow).wait_below_limit());
         // A client that is over the limit and sending is not stuck while it reads, however slowly.
         for _ in 0..50 {
             tokio::time::sleep(STUCK_AFTER - 2 * CHECK_EVERY).await;
-            slow.take(1);
+            slow.release(1);
         }
         // Nor is one that neither reads nor sends.
         slow.set_sending(false);
         tokio::time::sleep(10 * STUCK_AFTER).await;
         assert!(!waiting_task.is_finished());
-        slow.take(100);
+        slow.release(100);
         waiting_task.await.unwrap().unwrap();
         // One that sends and reads nothing is stuck.
         slow.queue(100);
         slow.set_sending(true);
-        let refusal = Arc::clone(&slow).room().await.unwrap_err();
-        assert!(refusal.to_string().contains("replies_size_max") && slow.is_over(), "{refusal}");
+        let refusal = Arc::clone(&slow).wait_below_limit().await.unwrap_err();
+        assert!(refusal.to_string().contains("replies_size_max") && slow.is_given_up(), "{refusal}");
     }
 }

@@ -52,7 +52,7 @@ impl Slice {
     }
 
     /// Counts `steps`, and yields if that completes the slice.
-    pub(in crate::api) async fn pause(&mut self, steps: usize) {
+    pub(in crate::api) async fn spend_and_yield(&mut self, steps: usize) {
         self.spend(steps);
         if self.0 >= SLICE_STEPS {
             self.0 = 0;
@@ -72,7 +72,7 @@ impl Wanted {
     }
 
     /// Whether the result is still wanted.
-    pub(in crate::api) fn still(&self) -> bool {
+    pub(in crate::api) fn is_still_wanted(&self) -> bool {
         self.0.strong_count() > 0
     }
 }
@@ -83,16 +83,16 @@ pub(in crate::api) struct Deadline {
     clock: Arc<dyn Clock>,
     started: Duration,
     /// The request's total timeout.
-    pub(in crate::api) within: Duration,
+    pub(in crate::api) timeout: Duration,
 }
 
 impl Deadline {
     pub(in crate::api) fn after(clock: &Arc<dyn Clock>, within: Duration) -> Self {
-        Self { clock: Arc::clone(clock), started: clock.monotonic(), within }
+        Self { clock: Arc::clone(clock), started: clock.monotonic(), timeout: within }
     }
 
     pub(in crate::api) fn left(&self) -> Duration {
-        self.within.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
+        self.timeout.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
     }
 
     /// Extends the deadline by time that does not count against the request.
@@ -101,8 +101,8 @@ impl Deadline {
     }
 
     /// How long to wait for the replicas. It has a minimum: with too little time, even a healthy cluster would leave the outcome unknown.
-    pub(in crate::api) fn for_replicas(&self) -> Duration {
-        self.left().max(self.within / 2)
+    pub(in crate::api) fn replication_timeout(&self) -> Duration {
+        self.left().max(self.timeout / 2)
     }
 }
 
@@ -110,17 +110,17 @@ impl Deadline {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) enum Stop {
     /// Its budget is spent.
-    Spent,
+    BudgetExhausted,
     /// The deadline has passed, and most of the time was spent waiting.
-    Waited,
+    WaitTimedOut,
     /// The command lists keys, and must run again once this node's copy has caught up.
-    NeedsList,
+    NeedsCatchUp,
     /// The command uses many undeclared keys, and must run again with the timeout of a large transaction.
-    NeedsTime,
+    NeedsLongTimeout,
     /// The command did not find these pages, and must run again after an attempt to fetch them.
     NeedsPages(Box<MissingPages>),
     /// The command makes a collection too large for one value, and must run again once the cluster has decided whether it may be paged.
-    NeedsLevel,
+    NeedsProtocolLevel,
     /// Other commands hold the memory that this one needs. It must wait for that memory and run again.
     NeedsMemory,
     Failed(ApiError),
@@ -144,15 +144,17 @@ impl Stop {
     pub(in crate::api) fn error(self, what: &str, within: Duration) -> ApiError {
         let within = humantime::format_duration(within);
         match self {
-            Self::Spent => ApiError::TooLarge(format!(
+            Self::BudgetExhausted => ApiError::TooLarge(format!(
                 "{what} took too much time (it may take {within}; do less at once): it was stopped, and nothing was written"
             )),
-            Self::Waited | Self::NeedsList | Self::NeedsTime | Self::NeedsPages(_) | Self::NeedsLevel => {
-                ApiError::Busy(format!(
-                    "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
+            Self::WaitTimedOut
+            | Self::NeedsCatchUp
+            | Self::NeedsLongTimeout
+            | Self::NeedsPages(_)
+            | Self::NeedsProtocolLevel => ApiError::Busy(format!(
+                "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
                  try again"
-                ))
-            }
+            )),
             Self::NeedsMemory => ApiError::Busy(format!(
                 "{what} needs memory that other large commands hold ([node] memory_max); nothing was written, try again"
             )),
@@ -184,15 +186,15 @@ impl Budget {
     pub(in crate::api) fn pay(&self, steps: usize) -> Result<(), Stop> {
         match self.steps.get().checked_sub(steps) {
             Some(left) => self.steps.set(left),
-            None if self.has_time() => self.steps.set(UNCHECKED_STEPS_MAX),
-            None => return Err(Stop::Spent),
+            None if self.allows_long_work() => self.steps.set(UNCHECKED_STEPS_MAX),
+            None => return Err(Stop::BudgetExhausted),
         }
         Ok(())
     }
 
     /// Whether work of unknown cost may proceed. Never true for a budget of steps.
-    pub(in crate::api) fn has_time(&self) -> bool {
-        self.time.as_ref().is_some_and(|(deadline, wanted)| wanted.still() && !deadline.left().is_zero())
+    pub(in crate::api) fn allows_long_work(&self) -> bool {
+        self.time.as_ref().is_some_and(|(deadline, wanted)| wanted.is_still_wanted() && !deadline.left().is_zero())
     }
 
     /// The steps left. Only meaningful for a budget of steps.
@@ -209,16 +211,16 @@ mod tests {
     #[test]
     fn a_budget_ends_with_its_steps_its_time_or_its_client() {
         let budget = Budget::of_steps(10);
-        assert_eq!([budget.pay(10), budget.pay(1)], [Ok(()), Err(Stop::Spent)]);
+        assert_eq!([budget.pay(10), budget.pay(1)], [Ok(()), Err(Stop::BudgetExhausted)]);
         let (manual, waiting) = (ManualClock::new(0), Arc::new(()));
         let clock: Arc<dyn Clock> = manual.clone();
         let deadlines = [2, 60].map(|seconds| Deadline::after(&clock, Duration::from_secs(seconds)));
         let [short, long] = deadlines.clone().map(|deadline| Budget::until(deadline, &Wanted::as_long_as(&waiting)));
         manual.advance(Duration::from_secs(2));
-        assert_eq!([short.pay(SLICE_STEPS), long.pay(SLICE_STEPS)], [Err(Stop::Spent), Ok(())]);
+        assert_eq!([short.pay(SLICE_STEPS), long.pay(SLICE_STEPS)], [Err(Stop::BudgetExhausted), Ok(())]);
         // The expired deadline still gives the replicas half of its 2 s. The other gives what is left of its 60 s.
-        assert_eq!(deadlines.map(|deadline| deadline.for_replicas().as_secs()), [1, 58]);
+        assert_eq!(deadlines.map(|deadline| deadline.replication_timeout().as_secs()), [1, 58]);
         drop(waiting);
-        assert_eq!(long.pay(SLICE_STEPS), Err(Stop::Spent));
+        assert_eq!(long.pay(SLICE_STEPS), Err(Stop::BudgetExhausted));
     }
 }

@@ -112,7 +112,7 @@ impl Occupancy {
 
 impl FairPermit {
     /// Releases the permit, and changes how many permits one org may hold from now on: `org_max` maps the old limit to the new one.
-    pub(in crate::api) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
+    pub(in crate::api) fn release_and_adjust_limit(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
         state.org_max = org_max(state.org_max);
     }
@@ -125,7 +125,7 @@ impl Drop for FairPermit {
         // A ticket that is no longer queued was granted, so its permits go back.
         if queue.waiting.remove(&self.ticket).is_none() {
             queue.held -= self.count;
-            state.pool.give_back(self.count);
+            state.pool.release(self.count);
         }
         if queue.held == 0 && queue.waiting.is_empty() {
             state.queues.remove(&self.org);

@@ -40,7 +40,7 @@ const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// The estimate for a row whose size is unknown.
 pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
 /// In a multi-key command, stored bytes count this many times: they are sent in the promises, in the bundle, and often in the new values.
-pub(in crate::api) const BUNDLED_TIMES: usize = 3;
+pub(in crate::api) const MULTI_KEY_ROW_FACTOR: usize = 3;
 /// How many threads look up row sizes in slow files. One org gets half of them, which leaves each shard a connection for the driver.
 const SIZE_LOOKUPS_MAX: usize = 6;
 /// How long a heavy write waits while writes to the shard files fall behind, and how often it checks them.
@@ -98,12 +98,12 @@ impl LoadPermit {
     }
 
     /// Releases the permits, for a command that is about to wait again.
-    pub(in crate::api) fn leave(&mut self) {
+    pub(in crate::api) fn release(&mut self) {
         self.permit = None;
     }
 
     /// Stops timing the command, because it computes before it proposes. It is timed again when it is about to propose.
-    pub(in crate::api) fn untimed(mut self) -> Self {
+    pub(in crate::api) fn without_timing(mut self) -> Self {
         self.slow_after = None;
         self
     }
@@ -114,7 +114,7 @@ impl Drop for LoadPermit {
         let Some((permit, slow_after)) = self.permit.take().zip(self.slow_after.take()) else { return };
         let is_slow = slow_after.left().is_zero();
         // Additive increase, multiplicative decrease of the org's limit.
-        permit.leave(|limit| {
+        permit.release_and_adjust_limit(|limit| {
             let adjusted = if is_slow { limit / 2 } else { limit + self.bytes / 8 };
             adjusted.clamp(ORG_BYTES_MIN, self.org_bytes_max)
         });
@@ -143,11 +143,11 @@ impl Load {
 
     /// Waits until the command may start. A timeout given by the client includes this wait. The default timeout starts after it.
     pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<LoadPermit, ApiError> {
-        self.enter_weighed(demand, None).await
+        self.enter_with_known_size(demand, None).await
     }
 
     /// [`Load::enter`] for a caller that may already know how many bytes the keys hold (`current_bytes`).
-    pub(in crate::api) async fn enter_weighed(
+    pub(in crate::api) async fn enter_with_known_size(
         &self,
         demand: Demand<'_>,
         current_bytes: Option<usize>,
@@ -155,7 +155,7 @@ impl Load {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
         let estimate = match current_bytes {
             Some(current_bytes) => Some(self.estimate_from(demand, current_bytes)),
-            None => self.weigh_at_once(demand),
+            None => self.try_estimate_size(demand),
         };
         match estimate {
             Some(bytes) if !is_heavy(bytes) => {
@@ -168,7 +168,11 @@ impl Load {
 
     /// Called before a command proposes, once its real size is known. If it is heavy and more than twice its admitted size, it waits for
     /// admission again. A heavy command is timed from here on.
-    pub(in crate::api) async fn grow(&self, load_permit: &mut LoadPermit, demand: Demand<'_>) -> Result<(), ApiError> {
+    pub(in crate::api) async fn readmit_if_larger(
+        &self,
+        load_permit: &mut LoadPermit,
+        demand: Demand<'_>,
+    ) -> Result<(), ApiError> {
         if is_heavy(demand.bytes) && demand.bytes / 2 > load_permit.bytes {
             load_permit.permit = None;
             *load_permit = self.enter(demand).await?;
@@ -192,7 +196,7 @@ impl Load {
     }
 
     /// The command's size estimate, if that takes only a few lookups and no waiting for a file.
-    pub(in crate::api) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
+    pub(in crate::api) fn try_estimate_size(&self, demand: Demand<'_>) -> Option<usize> {
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
         }
@@ -204,7 +208,7 @@ impl Load {
     fn estimate_from(&self, demand: Demand<'_>, local_bytes: usize) -> usize {
         let key_count = demand.keys.len();
         let stored_bytes = if key_count > 1 && is_heavy(local_bytes) {
-            local_bytes.saturating_mul(BUNDLED_TIMES)
+            local_bytes.saturating_mul(MULTI_KEY_ROW_FACTOR)
         } else if local_bytes == 0 && !self.replicator.has_copy(demand.shard) {
             // Without a copy of the shard, the size of the rows can only be guessed.
             (GUESSED_BYTES * key_count).min(ORG_BYTES_MIN)
@@ -221,7 +225,7 @@ impl Load {
             async || self.store.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
         // Open the file before taking a permit, as a locked file takes seconds. Do not hold it while waiting, as few files may be open.
         open().await?;
-        if let Some(bytes) = self.weigh_at_once(demand) {
+        if let Some(bytes) = self.try_estimate_size(demand) {
             return Ok(bytes);
         }
         // A transaction with very many keys, far more than `SMALL_KEYS_MAX`, gets a larger row cache for a while.
@@ -232,7 +236,9 @@ impl Load {
         let (shard, keys) = (open().await?, demand.keys.to_vec());
         let local_bytes = crate::blocking::spawn(move || {
             let _permit = permit;
-            keys.iter().map(|key| shard.value_bytes_at_once(key).unwrap_or_else(|| shard.value_bytes(key))).sum()
+            keys.iter()
+                .map(|key| shard.value_bytes_without_waiting(key).unwrap_or_else(|| shard.value_bytes(key)))
+                .sum()
         });
         Ok(self.estimate_from(demand, local_bytes.await.unwrap_or(0)))
     }
@@ -285,7 +291,7 @@ impl Load {
         let acquired = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
         let permit = tokio::time::timeout(admit_by.left(), acquired)
             .await
-            .map_err(|_| permit_timeout(admit_by.within, self.org_bytes_max()))?;
+            .map_err(|_| permit_timeout(admit_by.timeout, self.org_bytes_max()))?;
         // Slow down while the store falls behind: once it is overloaded, it refuses the writes of all orgs.
         let throttle_deadline = Deadline::after(&self.clock, THROTTLE_WAIT_MAX.min(admit_by.left()));
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !throttle_deadline.left().is_zero() {

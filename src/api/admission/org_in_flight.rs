@@ -35,8 +35,8 @@ impl Default for PipelineLimit {
 
 impl PipelineLimit {
     /// The counters of one org. Whatever they count also counts for the node.
-    fn part_of(&self, org: &Org) -> Self {
-        Self { commands: self.commands.part_of(org.clone()), pipelines: self.pipelines.part_of(org.clone()) }
+    fn for_org(&self, org: &Org) -> Self {
+        Self { commands: self.commands.child_for(org.clone()), pipelines: self.pipelines.child_for(org.clone()) }
     }
 
     /// Whether a connection with `counted` commands beyond its free ones may start another.
@@ -70,7 +70,7 @@ impl PipelineShare {
         let len = self.len + 1;
         if len >= FREE_COMMANDS && self.org.as_ref().is_none_or(|(known, _)| known != org) {
             self.resize(0);
-            self.org = Some((org.clone(), self.pipeline_limit.part_of(org)));
+            self.org = Some((org.clone(), self.pipeline_limit.for_org(org)));
         }
         self.resize(len);
     }
@@ -86,7 +86,7 @@ impl PipelineShare {
         let Some((_, of_org)) = self.org.as_ref().filter(|_| now != before) else { return };
         let change = |pool: &Pool, before: usize, now: usize| match now.cmp(&before) {
             Ordering::Greater => pool.add(now - before),
-            Ordering::Less => pool.give_back(before - now),
+            Ordering::Less => pool.release(before - now),
             Ordering::Equal => {}
         };
         change(&of_org.commands, before.unwrap_or(0), now.unwrap_or(0));
@@ -134,7 +134,7 @@ mod tests {
         assert!(shares[0].is_full(), "it has more than its part");
         // A command for org f moves all of the connection's commands to f. Org a keeps only those of its second pipeline.
         shares[0].add(&Org::parse("f").unwrap());
-        assert_eq!(pipeline_limit.part_of(&Org::parse("a").unwrap()).commands.taken(), 256);
+        assert_eq!(pipeline_limit.for_org(&Org::parse("a").unwrap()).commands.taken(), 256);
         drop(shares);
         assert_eq!([pipeline_limit.commands.taken(), pipeline_limit.pipelines.taken()], [0, 0]);
     }

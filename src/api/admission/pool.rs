@@ -87,17 +87,17 @@ impl Pool {
     }
 
     /// An empty share, to be resized.
-    pub(in crate::api) fn share(self: &Arc<Self>) -> Share {
-        Share { pool: Arc::clone(self), taken: 0, org: None }
+    pub(in crate::api) fn reservation(self: &Arc<Self>) -> Reservation {
+        Reservation { pool: Arc::clone(self), taken: 0, org: None }
     }
 
     /// An empty share that counts against the child pool of `org`.
-    pub(in crate::api) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
-        Share { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
+    pub(in crate::api) fn reservation_for(self: &Arc<Self>, org: &Org) -> Reservation {
+        Reservation { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
 
     /// The child pool of `org`, which is created if none is in use.
-    pub(in crate::api) fn part_of(self: &Arc<Self>, org: Org) -> Arc<Self> {
+    pub(in crate::api) fn child_for(self: &Arc<Self>, org: Org) -> Arc<Self> {
         let mut parts = self.parts.lock();
         parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
             let part = Arc::new(Self {
@@ -129,10 +129,10 @@ impl Pool {
         self.taken.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub(in crate::api) fn give_back(&self, amount: usize) {
+    pub(in crate::api) fn release(&self, amount: usize) {
         self.taken.fetch_sub(amount, Ordering::Relaxed);
         if let Some(parent) = &self.parent {
-            parent.give_back(amount);
+            parent.release(amount);
         }
     }
 
@@ -148,14 +148,14 @@ impl Pool {
 
 /// The reservation of one connection or request. Dropping it releases the reservation.
 #[derive(Debug)]
-pub(in crate::api) struct Share {
+pub(in crate::api) struct Reservation {
     pool: Arc<Pool>,
     taken: usize,
     /// The org that the share is for, until its first reservation. From then on `pool` is that org's child pool.
     org: Option<Org>,
 }
 
-impl Share {
+impl Reservation {
     pub(in crate::api) fn taken(&self) -> usize {
         self.taken
     }
@@ -164,10 +164,10 @@ impl Share {
     pub(in crate::api) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let wanted = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
         if wanted < self.taken {
-            self.pool.give_back(self.taken - wanted);
+            self.pool.release(self.taken - wanted);
         } else if wanted > self.taken {
             if let Some(org) = self.org.take() {
-                self.pool = self.pool.part_of(org);
+                self.pool = self.pool.child_for(org);
             }
             self.pool.take(wanted - self.taken)?;
         }
@@ -176,7 +176,7 @@ impl Share {
     }
 
     /// Resizes the share, waiting until the deadline for capacity.
-    pub(in crate::api) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
+    pub(in crate::api) async fn resize_before(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
                 Err(_) if !deadline.left().is_zero() => tokio::time::sleep(CHECK_EVERY).await,
@@ -186,21 +186,24 @@ impl Share {
     }
 
     /// Wraps `bytes` so that they keep this share until the last of them is sent.
-    pub(in crate::api) fn kept_by(self, bytes: Bytes) -> Bytes {
-        if self.taken == 0 { bytes } else { keeping(bytes, self) }
+    pub(in crate::api) fn attach_to(self, bytes: Bytes) -> Bytes {
+        if self.taken == 0 { bytes } else { attach_reservation(bytes, self) }
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         if self.taken > 0 {
-            self.pool.give_back(self.taken);
+            self.pool.release(self.taken);
         }
     }
 }
 
 /// Wraps `bytes` so that `share` lives until the last of them is sent.
-pub(in crate::api) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, share: impl Send + 'static) -> Bytes {
+pub(in crate::api) fn attach_reservation(
+    bytes: impl AsRef<[u8]> + Send + 'static,
+    share: impl Send + 'static,
+) -> Bytes {
     struct Keeping<B, S>(B, S);
 
     impl<B: AsRef<[u8]>, S> AsRef<[u8]> for Keeping<B, S> {
@@ -224,17 +227,19 @@ mod tests {
             Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
         };
         let (first, second, [a, b]) = (below("first"), below("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
-        let mut held = first.share_for(&a);
+        let mut held = first.reservation_for(&a);
         held.resize(2 * STEP_BYTES).unwrap();
         // Org a holds 2 steps of `first`. The three requests below exceed, in turn, the limits of the org, the pool and the parent. Each
         // error names the pool that is full.
-        let refusal = |mut share: Share, steps| share.resize(steps * STEP_BYTES).unwrap_err().to_string();
+        let refusal = |mut share: Reservation, steps| share.resize(steps * STEP_BYTES).unwrap_err().to_string();
         assert!(
-            refusal(first.share_for(&a), 1).contains("first take up all of the 32768 bytes that they may for one org")
+            refusal(first.reservation_for(&a), 1)
+                .contains("first take up all of the 32768 bytes that they may for one org")
         );
-        assert!(refusal(first.share_for(&b), 2).contains("first take up all of the 49152 bytes"));
+        assert!(refusal(first.reservation_for(&b), 2).contains("first take up all of the 49152 bytes"));
         assert!(
-            refusal(second.share(), 3).contains("all take up all of the 65536 bytes that they may ([node] memory_max)")
+            refusal(second.reservation(), 3)
+                .contains("all take up all of the 65536 bytes that they may ([node] memory_max)")
         );
         assert_eq!([&all, &first, &second].map(|pool| pool.taken() / STEP_BYTES), [2, 2, 0]);
         drop(held);
@@ -244,7 +249,7 @@ mod tests {
     #[test]
     fn shares_never_exceed_the_pool_and_are_released_on_drop() {
         let room = Pool::new(PoolSpec { allowance: ALLOWANCE_BYTES, ..PoolSpec::new("tests", 4 * STEP_BYTES) }, None);
-        let (mut a, mut b) = (room.share(), room.share());
+        let (mut a, mut b) = (room.reservation(), room.reservation());
         assert!(a.resize(ALLOWANCE_BYTES).is_ok() && b.resize(1).is_ok());
         assert_eq!(room.taken.load(Ordering::Relaxed), 0, "allowances are free");
         assert!(a.resize(ALLOWANCE_BYTES + 3 * STEP_BYTES).is_ok());

@@ -99,7 +99,7 @@ impl Pools {
     }
 
     /// Updates the gauges. They are sampled, so they cost requests nothing.
-    pub(in crate::api) fn show(&self) {
+    pub(in crate::api) fn update_gauges(&self) {
         for (name, pool) in self.named.0.lock().iter().filter(|(_, pool)| pool.max() < usize::MAX) {
             gauge!(telemetry::POOL_USED, "pool" => *name).set(pool.taken() as f64);
             gauge!(telemetry::POOL_SIZE, "pool" => *name).set(pool.max() as f64);

@@ -21,7 +21,7 @@ impl Service {
         job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ApiError> {
         // The token counts the request as in flight.
-        let _token = self.begin();
+        let _token = self.track_request();
         let permit = self.permits.store_jobs.take(org).await;
         run(permit, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
     }
@@ -38,20 +38,20 @@ impl Service {
         deadline: &Deadline,
         job: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, Stop> {
-        let _token = self.begin();
+        let _token = self.track_request();
         // A job that may run for longer than the default timeout takes a separate kind of permit, so that it holds up no short ones.
-        let permits = if deadline.within > self.timeout(None) {
+        let permits = if deadline.timeout > self.timeout(None) {
             &self.permits.long_computations
         } else {
             &self.permits.computations
         };
         let permit = tokio::time::timeout(deadline.left(), permits.take(Some(org)));
-        let permit = permit.await.map_err(|_| Stop::Waited)?;
+        let permit = permit.await.map_err(|_| Stop::WaitTimedOut)?;
         let (left, until) = (deadline.left(), deadline.clone());
         let running = run(permit, move |wanted| job(&Budget::until(until, wanted)));
-        match tokio::time::timeout(left, running).await.unwrap_or(Ok(Err(Stop::Spent)))? {
+        match tokio::time::timeout(left, running).await.unwrap_or(Ok(Err(Stop::BudgetExhausted)))? {
             // The job spent most of its time waiting, so it is reported as busy, not as too large.
-            Err(Stop::Spent) if left < deadline.within / 2 => Err(Stop::Waited),
+            Err(Stop::BudgetExhausted) if left < deadline.timeout / 2 => Err(Stop::WaitTimedOut),
             ended => ended,
         }
     }
@@ -83,7 +83,7 @@ mod tests {
     async fn a_job_whose_future_was_dropped_ends_and_releases_its_permit() {
         let permits = FairSemaphore::of(1);
         let endless = |wanted: &Wanted| {
-            while wanted.still() {
+            while wanted.is_still_wanted() {
                 std::thread::yield_now();
             }
         };

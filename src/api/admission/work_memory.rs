@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use super::budget::{Deadline, Stop};
 use super::fair::FairSemaphore;
-use super::pool::{CHECK_EVERY, Pool, Share};
+use super::pool::{CHECK_EVERY, Pool, Reservation};
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
 use crate::types::Org;
 
 /// How many copies replication makes of a transaction's rows: for the peers, the journal and the file.
-pub(in crate::api) const AGREEMENT_COPIES: usize = 4;
+pub(in crate::api) const REPLICATION_COPIES: usize = 4;
 /// A command that needs no more than the pool's size divided by this does not queue.
 const SMALL_DIVISOR: usize = 40;
 /// How long the first command in the queue waits while no other command holds work memory. In that case the memory is used by other
@@ -36,10 +36,10 @@ pub(in crate::api) enum MemoryUse {
     Script,
     Reply,
     /// The copies that replication makes of a transaction.
-    Agreement,
+    Replication,
 }
 
-const USES: usize = MemoryUse::Agreement as usize + 1;
+const USES: usize = MemoryUse::Replication as usize + 1;
 
 /// The pool of work memory of one node.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl WorkPool {
     pub(in crate::api) fn memory(self: &Arc<Self>) -> WorkMemory {
         WorkMemory(self.bounds.limit.map(|_| {
             let held = HeldWork {
-                share: self.pool.share(),
+                share: self.pool.reservation(),
                 uses: [0; USES],
                 reserved: 0,
                 refused_bytes: None,
@@ -82,7 +82,7 @@ pub(in crate::api) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)
 
 #[derive(Debug)]
 struct HeldWork {
-    share: Share,
+    share: Reservation,
     /// The peak bytes of each `MemoryUse`.
     uses: [usize; USES],
     reserved: usize,
@@ -102,7 +102,7 @@ impl HeldWork {
 impl WorkMemory {
     /// Raises the reservation to cover `bytes` for this use. Fails with `Stop::NeedsMemory` if the command has to wait for memory, and
     /// with an error if its rows, elements or pages exceed what any command may hold.
-    pub(in crate::api) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+    pub(in crate::api) fn reserve(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         let max = work.bounds.held;
         if bytes > max && matches!(what, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
@@ -218,22 +218,22 @@ mod tests {
     async fn a_waiting_command_releases_its_memory_and_only_small_ones_overtake_it() {
         let (pools, org, deadline) = start();
         let [first, second, later, small] = [(); 4].map(|()| pools.work.memory());
-        first.hold(MemoryUse::Rows, 100 * MIB).unwrap();
-        second.hold(MemoryUse::Rows, 100 * MIB).unwrap();
-        assert_eq!(second.hold(MemoryUse::Agreement, 400 * MIB), Err(Stop::NeedsMemory));
+        first.reserve(MemoryUse::Rows, 100 * MIB).unwrap();
+        second.reserve(MemoryUse::Rows, 100 * MIB).unwrap();
+        assert_eq!(second.reserve(MemoryUse::Replication, 400 * MIB), Err(Stop::NeedsMemory));
         // After one refusal, even a single byte is refused until the command has waited.
-        assert_eq!(second.hold(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "until it has waited");
+        assert_eq!(second.reserve(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "until it has waited");
         // While `second` waits, it holds nothing: only the memory of `first` is still taken.
         let mut waiting = second.wait(&org, &deadline).boxed();
         assert!((&mut waiting).now_or_never().is_none() && pools.work.pool.taken() <= 100 * MIB);
         // A large command may not overtake it, but a small one may.
-        assert_eq!(later.hold(MemoryUse::Rows, 20 * MIB), Err(Stop::NeedsMemory));
-        small.hold(MemoryUse::Rows, MIB).unwrap();
+        assert_eq!(later.reserve(MemoryUse::Rows, 20 * MIB), Err(Stop::NeedsMemory));
+        small.reserve(MemoryUse::Rows, MIB).unwrap();
         drop(first);
         waiting.await.unwrap();
         // A request of any size is capped at the most that one command may reserve, so it succeeds. It leaves too little for `later`, whose
         // wait fails.
-        assert_eq!(second.hold(MemoryUse::Agreement, usize::MAX), Ok(()), "the largest runs alone");
+        assert_eq!(second.reserve(MemoryUse::Replication, usize::MAX), Ok(()), "the largest runs alone");
         let refusal = later.wait(&org, &deadline).await.unwrap_err();
         assert!(matches!(refusal, ApiError::Busy(why) if why.contains("memory_max")));
     }

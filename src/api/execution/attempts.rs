@@ -27,7 +27,7 @@ use futures_util::FutureExt;
 
 use super::command::{Address, Consistency};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
-use super::pages::PageSupply;
+use super::pages::RequestResources;
 use super::service::Service;
 use super::transact;
 use super::transaction_buffer::{RowVersion, TransactionBuffer, unchanged_since};
@@ -36,7 +36,7 @@ use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::replication::register::{OnLoss, crowded_out};
+use crate::replication::register::{OnLoss, contention_error};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::types::{Ballot, Key, ShardId};
@@ -52,13 +52,13 @@ type ChangedKeys = Vec<(Key, RowVersion)>;
 
 /// The result of an attempt to commit.
 #[derive(Debug)]
-pub(in crate::api) enum Settled {
+pub(in crate::api) enum CommitResult {
     /// The transaction took effect. The values that it wrote have this `version`. `overtaken` has the keys that others had changed.
     Done { version: Ballot, overtaken: ChangedKeys },
     /// Nothing took effect, because a row that the commands depend on has changed. The caller should run them again.
     Refused { overtaken: ChangedKeys },
     /// Nothing took effect, because the round lost to those of other nodes before it could check the conditions.
-    Outbid,
+    LostRound,
 }
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
@@ -77,7 +77,7 @@ pub(in crate::api) struct Attempts<'a> {
     /// The keys of the first command, from which the size of the work is estimated.
     keys: &'a [Key],
     copy: LocalCopy,
-    pages: Arc<PageSupply>,
+    pages: Arc<RequestResources>,
     /// The rows that a quorum has returned. All other rows come from this node's copy.
     rows: RowsByKey,
     /// The keys whose `rows` a quorum returned as one consistent snapshot, sorted. Reading only these needs no further round.
@@ -103,7 +103,7 @@ pub(in crate::api) struct TimeoutExtension {
     pub(in crate::api) deadline: Deadline,
     /// A write holds a strong reference while it waits beyond the usual timeout. The executor counts these references to learn whether
     /// this node has lost its majority.
-    pub(in crate::api) users: Weak<()>,
+    pub(in crate::api) overdue_writes: Weak<()>,
     /// A write has waited beyond the usual timeout.
     pub(in crate::api) is_used: bool,
 }
@@ -123,8 +123,8 @@ impl Service {
         Ok(Attempts {
             service: self,
             keys,
-            copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_time_for_many: false },
-            pages: Arc::new(PageSupply::new(Arc::clone(self), shard.clone())),
+            copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_long_timeout: false },
+            pages: Arc::new(RequestResources::new(Arc::clone(self), shard.clone())),
             rows: RowsByKey::new(),
             snapshot_keys: Vec::new(),
             proposals: 0,
@@ -149,8 +149,8 @@ impl Service {
         let demand =
             Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
         // The commands compute before they propose. That time says nothing about the speed of replication, so it is not measured.
-        let load_permit = self.load.enter_weighed(demand, current_bytes).await?.untimed();
-        Ok((load_permit, self.deadline(self.time_to_transact(keys.len(), 0))))
+        let load_permit = self.load.enter_with_known_size(demand, current_bytes).await?.without_timing();
+        Ok((load_permit, self.deadline(self.default_transaction_timeout(keys.len(), 0))))
     }
 }
 
@@ -166,12 +166,12 @@ impl Attempts<'_> {
     pub(in crate::api) async fn load(&self, keys: &[Key], buffer: &mut TransactionBuffer) -> Result<(), Stop> {
         let mut slice = Slice::default();
         for key in keys {
-            if !buffer.covers(key) {
-                let row = self.service.row_at_hand_elsewhere(&self.copy.shard, key).await;
-                slice.pause(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
-                buffer.cover(key, row);
+            if !buffer.is_loaded(key) {
+                let row = self.service.peek_row_async(&self.copy.shard, key).await;
+                slice.spend_and_yield(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
+                buffer.load(key, row);
                 buffer.check_size()?;
-                self.pages.memory.hold(MemoryUse::Rows, buffer.bytes())?;
+                self.pages.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
             }
         }
         Ok(())
@@ -183,11 +183,11 @@ impl Attempts<'_> {
     }
 
     /// How many transactions were proposed so far. As long as the caller has to retry, none of them has taken effect.
-    pub(in crate::api) fn refusals(&self) -> usize {
+    pub(in crate::api) fn proposals(&self) -> usize {
         self.proposals
     }
 
-    pub(in crate::api) fn pages(&self) -> &Arc<PageSupply> {
+    pub(in crate::api) fn pages(&self) -> &Arc<RequestResources> {
         &self.pages
     }
 
@@ -199,19 +199,19 @@ impl Attempts<'_> {
     /// `what` names the command.
     pub(in crate::api) async fn provide(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
         match stop {
-            Stop::NeedsTime => {
+            Stop::NeedsLongTimeout => {
                 self.take_wide_permit().await?;
-                Arc::make_mut(&mut self.pages).has_time_for_many = true;
-                self.copy.has_time_for_many = true;
+                Arc::make_mut(&mut self.pages).has_long_timeout = true;
+                self.copy.has_long_timeout = true;
                 self.extend_timeout_for(TRANSACTION_KEYS_MAX, 0);
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
-            Stop::NeedsList => self.catch_up().await?,
+            Stop::NeedsCatchUp => self.catch_up().await?,
             // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
-            Stop::NeedsLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
+            Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
-            Stop::Waited => return Err(give_up_error(self.proposals, &self.deadline)),
-            stop => return Err(stop.error(what, self.deadline.within)),
+            Stop::WaitTimedOut => return Err(give_up_error(self.proposals, &self.deadline)),
+            stop => return Err(stop.error(what, self.deadline.timeout)),
         }
         Ok(())
     }
@@ -221,12 +221,13 @@ impl Attempts<'_> {
         let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
         keys.sort_unstable();
         keys.dedup();
-        Arc::make_mut(&mut self.pages).refill(missing, &self.deadline).await?;
+        Arc::make_mut(&mut self.pages).prepare_retry(missing, &self.deadline).await?;
         if keys.is_empty() {
             return Ok(());
         }
         // An empty transaction only reads its keys, so it never counts as applied.
-        let result = self.propose(Transaction::default(), &keys, self.deadline.for_replicas(), OnLoss::Retry).await?;
+        let result =
+            self.propose(Transaction::default(), &keys, self.deadline.replication_timeout(), OnLoss::Retry).await?;
         if let ProposalResult::NotApplied { snapshot } = result {
             self.adopt_snapshot(snapshot);
         }
@@ -246,11 +247,11 @@ impl Attempts<'_> {
             return Ok(());
         }
         // Release these first: a command that holds the permit may be waiting for admission or for memory.
-        self.load_permit.leave();
+        self.load_permit.release();
         self.pages.memory.shrink_to(0);
         let wait_max = service.config().timeout_max;
         let permit = tokio::time::timeout(wait_max, permit).await;
-        self.wide_permit = Some(permit.map_err(|_| Stop::Waited.error("the command", wait_max))?);
+        self.wide_permit = Some(permit.map_err(|_| Stop::WaitTimedOut.error("the command", wait_max))?);
         (self.load_permit, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
         self.forget_rows();
         Ok(())
@@ -259,12 +260,12 @@ impl Attempts<'_> {
     /// Waits for the memory that the last attempt lacked. This wait does not count against the command's timeout.
     async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
         // Release this first: a command that holds memory may be waiting for admission.
-        self.load_permit.leave();
+        self.load_permit.release();
         self.forget_rows();
         let (service, shard) = (self.service, &self.copy.shard);
         self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
         (self.load_permit, _) = service.begin_work(shard, self.keys, 0, None).await?;
-        (self.deadline, self.has_waited) = (service.deadline(self.deadline.within), true);
+        (self.deadline, self.has_waited) = (service.deadline(self.deadline.timeout), true);
         Ok(())
     }
 
@@ -274,17 +275,17 @@ impl Attempts<'_> {
         self.snapshot_keys = Vec::new();
         self.copy.listable = Listable::NotYet;
         // This node's copy may be stale, so its heads may name pages that a quorum no longer has.
-        Arc::make_mut(&mut self.pages).expect_older_heads();
+        Arc::make_mut(&mut self.pages).allow_stale_heads();
     }
 
     /// The next attempt asks the replicas, even if it writes nothing.
-    pub(in crate::api) fn forget_proof(&mut self) {
+    pub(in crate::api) fn require_quorum_check(&mut self) {
         self.snapshot_keys.clear();
     }
 
     /// Extends the timeout, if necessary, to that of a transaction of this size.
     fn extend_timeout_for(&mut self, keys: usize, bytes: usize) {
-        self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
+        self.deadline.timeout = self.deadline.timeout.max(self.service.default_transaction_timeout(keys, bytes));
     }
 
     /// Catches up with a majority on the shard, so that the next attempt can list its keys.
@@ -318,12 +319,12 @@ impl Attempts<'_> {
     }
 
     /// Tries to commit the changes in the transaction buffer.
-    pub(in crate::api) async fn settle(&mut self, buffer: &TransactionBuffer) -> Result<Settled, ApiError> {
+    pub(in crate::api) async fn try_commit(&mut self, buffer: &TransactionBuffer) -> Result<CommitResult, ApiError> {
         let mut transaction = buffer.transaction();
         let is_in_snapshot = |(key, _): &(Key, Condition)| self.snapshot_keys.binary_search(key).is_ok();
         // Nothing is written, and all that was read is a quorum's snapshot, so there is nothing to check.
         if transaction.then.is_empty() && transaction.when.iter().all(is_in_snapshot) {
-            return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
+            return Ok(CommitResult::Done { version: Ballot::ZERO, overtaken: Vec::new() });
         }
         let keys: Vec<_> = buffer.keys().cloned().collect();
         if keys.len() > TRANSACTION_KEYS_MAX {
@@ -341,22 +342,22 @@ impl Attempts<'_> {
         // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
         let on_loss = if self.lost_rounds < LOST_ROUNDS_MAX { OnLoss::Return } else { OnLoss::Retry };
         let result = match self.propose_in_time(transaction, &keys, on_loss).await {
-            Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
+            Err(why) if on_loss == OnLoss::Return && why == contention_error().into() => {
                 self.lost_rounds += 1;
                 self.forget_rows();
-                return Ok(Settled::Outbid);
+                return Ok(CommitResult::LostRound);
             }
             result => result?,
         };
         match result {
             ProposalResult::Applied { version, overwritten } => {
-                Ok(Settled::Done { version, overtaken: keys_changed_by_others(buffer, &overwritten) })
+                Ok(CommitResult::Done { version, overtaken: keys_changed_by_others(buffer, &overwritten) })
             }
             ProposalResult::NotApplied { snapshot } => {
                 let changed_keys = keys_changed_by_others(buffer, &snapshot);
                 self.adopt_snapshot(snapshot);
                 Arc::make_mut(&mut self.pages).is_contended = true;
-                Ok(Settled::Refused { overtaken: changed_keys })
+                Ok(CommitResult::Refused { overtaken: changed_keys })
             }
         }
     }
@@ -369,11 +370,11 @@ impl Attempts<'_> {
         keys: &[Key],
         on_loss: OnLoss,
     ) -> Result<ProposalResult, ApiError> {
-        let usual_timeout = self.deadline.for_replicas();
+        let usual_timeout = self.deadline.replication_timeout();
         let Some(extension) = &self.timeout_extension else {
             return self.propose(transaction, keys, usual_timeout, on_loss).await;
         };
-        let (extended_timeout, overdue_writes) = (extension.deadline.left(), Weak::clone(&extension.users));
+        let (extended_timeout, overdue_writes) = (extension.deadline.left(), Weak::clone(&extension.overdue_writes));
         if extended_timeout <= usual_timeout {
             return self.propose(transaction, keys, usual_timeout, on_loss).await;
         }
@@ -387,7 +388,7 @@ impl Attempts<'_> {
         if let Some(extension) = &mut self.timeout_extension {
             extension.is_used = true;
         }
-        self.deadline = self.service.deadline(self.deadline.within);
+        self.deadline = self.service.deadline(self.deadline.timeout);
         result
     }
 
@@ -418,11 +419,11 @@ impl Attempts<'_> {
         // `version` is `None` if the condition has failed. `row` is the key's row before the update.
         let (version, row) = if update.is_read() {
             // The condition of a read is checked here, against the row that the quorum returned.
-            let row = Box::pin(self.service.read_with(&self.load_permit, at, timeout)).await?;
+            let row = Box::pin(self.service.read_quorum_admitted(&self.load_permit, at, timeout)).await?;
             let is_unchanged = condition == unchanged_since(row.as_ref().map(|row| row.upd));
             (is_unchanged.then_some(Ballot::ZERO), row)
         } else {
-            let outcome = self.service.write_with(&mut self.load_permit, at, update, timeout, on_loss).await?;
+            let outcome = self.service.write_admitted(&mut self.load_permit, at, update, timeout, on_loss).await?;
             let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
             (version, outcome.before)
         };
@@ -457,7 +458,7 @@ impl Attempts<'_> {
         }
         transact::check(&transaction)?;
         let proposing =
-            self.service.transact_with(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_loss);
+            self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_loss);
         let transacted = Box::pin(proposing).await?;
         let version = version_of(&transacted.outcomes);
         // There is one outcome for each operation of the branch that ran, in order.
@@ -475,7 +476,7 @@ impl Attempts<'_> {
 /// The keys whose actual `rows` are not at the version that the buffer has loaded, because another writer got there first.
 fn keys_changed_by_others(buffer: &TransactionBuffer, rows: &RowsByKey) -> ChangedKeys {
     let versions = rows.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
-    let changed = versions.filter(|(key, version)| buffer.version_before(key) != *version);
+    let changed = versions.filter(|(key, version)| buffer.loaded_version(key) != *version);
     changed.map(|(key, version)| (key.clone(), version)).collect()
 }
 
@@ -509,7 +510,7 @@ fn take_single_update(transaction: &mut Transaction, keys: &[Key]) -> Option<(Ke
 /// The error for a change that is given up after `attempts`. One refusal does not imply contention: this node may just have lacked the row.
 fn give_up_error(attempts: usize, deadline: &Deadline) -> ApiError {
     if attempts < 2 {
-        return Stop::Waited.error("the command", deadline.within);
+        return Stop::WaitTimedOut.error("the command", deadline.timeout);
     }
     ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
 }

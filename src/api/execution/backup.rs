@@ -35,7 +35,7 @@ impl Service {
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
         // Add the shards whose file has failed here and is not yet restored. They look empty, and a backup must not skip them silently.
-        shards.extend(self.store().lacking());
+        shards.extend(self.store().shards_missing_rows());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.filled_shards(org).await?);
         shards.sort();
@@ -51,38 +51,39 @@ impl Service {
     /// A copy of a shard with every write that was acknowledged before the call: by any node with [`Consistency::Quorum`], by this one with
     /// [`Consistency::Local`]. `None` if the shard is stored nowhere.
     pub async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
-        let _token = self.begin_unless_draining()?;
+        let _token = self.track_request_unless_draining()?;
         let permit = self.copy_permit().await?;
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.store().wait_for_repair(shard, REPAIR_TIMEOUT).await?;
         // `is_still_wanted` turns false if the caller stops waiting, which ends the copying.
-        let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
+        let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.is_still_wanted())).await?;
         Ok(Some(Copied { copy, flaw: None, _permit: permit }))
     }
 
     /// Whatever this node has of a shard, with a note of its flaws. If no majority is reachable, it waits for other replicas only
     /// as long as an ordinary request would.
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
-        let _token = self.begin_unless_draining()?;
+        let _token = self.track_request_unless_draining()?;
         let permit = self.copy_permit().await?;
         // Try to complete the copy, but go on if that fails. The result is then marked as `Flaw::Behind`.
         let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
         let (store, id) = (Arc::clone(self.store()), shard.clone());
-        if !store.exists(shard) && !store.lacking().contains(shard) {
+        if !store.exists(shard) && !store.shards_missing_rows().contains(shard) {
             return Ok(None);
         }
         let can_repair = self.has_majority(shard) && store.wait_for_repair(shard, REPAIR_TIMEOUT).await.is_ok();
-        let salvaged =
-            self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_repair, &|| wanted.still()));
+        let salvaged = self.blocking(Some(&shard.org), move |wanted| {
+            store.shard(&id).salvage(can_repair, &|| wanted.is_still_wanted())
+        });
         let (copy, flaw) = salvaged.await?;
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _permit: permit }))
     }
 
     /// Whether a majority of the shard's replicas is alive, according to gossip.
     fn has_majority(&self, shard: &ShardId) -> bool {
-        let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
+        let (membership, nodes) = (self.cluster_status().membership(), self.cluster_status().cluster().nodes);
         // A voter's slot is its number in the configuration. A node that has come back with another disk has none.
         let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());
         let live_slots: Vec<_> =

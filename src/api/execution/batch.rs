@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::command::{Address, Batch, BatchOp, Get, Write};
 use super::service::Service;
 use crate::api::admission::budget::{READ_STEPS, Slice};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::store::update::{Outcome, Row, Verdict};
 use crate::types::{Key, Value};
@@ -35,7 +35,9 @@ impl Service {
     /// row as `after`.
     pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
         match self.this.upgrade() {
-            Some(this) => this.batch_within(batch, &mut self.pools.answers.share(), Replaced::Values).await,
+            Some(this) => {
+                this.batch_with_reservation(batch, &mut self.pools.answers.reservation(), Replaced::Values).await
+            }
             None => {
                 vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
             }
@@ -44,10 +46,10 @@ impl Service {
 
     /// Carries out a batch. Operations on one key run in order, and different keys run concurrently. `reservation` is the request's memory
     /// reservation, which grows by the values that are read.
-    pub(in crate::api) async fn batch_within(
+    pub(in crate::api) async fn batch_with_reservation(
         self: &Arc<Self>,
         mut batch: Batch,
-        reservation: &mut Share,
+        reservation: &mut Reservation,
         replaced: Replaced,
     ) -> Vec<Result<Outcome, ApiError>> {
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
@@ -74,7 +76,7 @@ impl Service {
         while let Some((index, result, rest)) = running.next().await {
             running.extend(next_of(rest).or_else(&mut next_key));
             let bytes = result.as_ref().map_or(0, |outcome| value_bytes(outcome.before.as_ref()));
-            slice.pause(READ_STEPS + bytes).await;
+            slice.spend_and_yield(READ_STEPS + bytes).await;
             if let Some(slot) = results.get_mut(index) {
                 *slot = Some(result);
             }
@@ -130,7 +132,7 @@ impl BatchRun<'_> {
 /// Accounts for the values that a batch has read. After one is refused, no more are read.
 struct BatchReads<'a> {
     bytes: usize,
-    reservation: &'a mut Share,
+    reservation: &'a mut Reservation,
     refusal: Option<ApiError>,
 }
 

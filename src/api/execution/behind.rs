@@ -23,10 +23,10 @@ impl Service {
     /// Reads the key from a quorum. `Some(None)` means that it has no value, and `None` that this node's copy should answer instead.
     pub(super) async fn read_while_behind(&self, get: &Get) -> Result<Option<Option<Row>>, ApiError> {
         // A quorum knows nothing of a local write.
-        if self.has_own(get) {
+        if self.has_local_write(get) {
             return Ok(None);
         }
-        self.while_behind(self.timeout(get.timeout), |left| self.read_row(&get.at, Some(left))).await
+        self.while_behind(self.timeout(get.timeout), |left| self.read_stored_row_by_quorum(&get.at, Some(left))).await
     }
 
     /// Races the `local` read, which waits for the shard's first copy, against a quorum read.
@@ -37,11 +37,11 @@ impl Service {
     ) -> Result<Option<Row>, E> {
         let mut local = std::pin::pin!(local);
         // A quorum knows nothing of a local write.
-        if self.has_own(get) {
+        if self.has_local_write(get) {
             return local.await;
         }
         // The read that starts the fetch waits briefly. A small shard is then complete after one read, and stays readable in an outage.
-        if !self.replicator.holds(&get.at.shard)
+        if !self.replicator.has_or_is_fetching_copy(&get.at.shard)
             && let Ok(read) = tokio::time::timeout(FIRST_COPY_WAIT, &mut local).await
         {
             return read;
@@ -49,7 +49,7 @@ impl Service {
         tokio::select! {
             biased;
             read = local => read,
-            Ok(row) = self.read_row(&get.at, get.timeout) => Ok(row),
+            Ok(row) = self.read_stored_row_by_quorum(&get.at, get.timeout) => Ok(row),
         }
     }
 
@@ -57,7 +57,11 @@ impl Service {
     ///
     /// A quorum read that shares its round with writes may see an intermediate value, which a later write of that round overwrites. In that
     /// case the row is read from this node's store, which has the round's result by then.
-    pub(super) async fn read_row(&self, at: &Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+    pub(super) async fn read_stored_row_by_quorum(
+        &self,
+        at: &Address,
+        timeout: Option<Duration>,
+    ) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(self.timeout(timeout));
         loop {
             let row = self.read_quorum(at.clone(), Some(deadline.left())).await?;
@@ -77,8 +81,8 @@ impl Service {
     }
 
     /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
-    fn has_own(&self, get: &Get) -> bool {
-        self.store().resident(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
+    fn has_local_write(&self, get: &Get) -> bool {
+        self.store().loaded_shard(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
     }
 
     /// [`Service::find`] for reading many keys. If the node is behind, it first tries to catch up on the shard.

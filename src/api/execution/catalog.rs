@@ -29,7 +29,11 @@ impl Service {
         let filled = move |wanted: &Wanted| {
             let mut orgs = Vec::new();
             for shard in shards_of_clients(&store)? {
-                if wanted.still() && orgs.last() != Some(&shard.org) && is_visible(&shard) && store.is_filled(&shard) {
+                if wanted.is_still_wanted()
+                    && orgs.last() != Some(&shard.org)
+                    && is_visible(&shard)
+                    && store.is_filled(&shard)
+                {
                     orgs.push(shard.org);
                 }
             }
@@ -48,7 +52,7 @@ impl Service {
         let (store, only) = (Arc::clone(self.store()), org.clone());
         let filled = move |wanted: &Wanted| {
             let mut shards = only.map_or_else(|| shards_of_clients(&store), |org| store.shards_of(&org))?;
-            shards.retain(|shard| wanted.still() && store.is_filled(shard));
+            shards.retain(|shard| wanted.is_still_wanted() && store.is_filled(shard));
             Ok(shards)
         };
         self.blocking(org.as_ref(), filled).await
@@ -76,7 +80,7 @@ impl Service {
         is_visible: &(impl Fn(&ShardId) -> bool + Sync),
     ) -> Result<Vec<ShardStatus>, ApiError> {
         // `in_step` names the connected nodes that held the same rows as this one when they were last compared.
-        let (membership, in_step) = (self.observe().membership(), self.observe().in_step());
+        let (membership, in_step) = (self.cluster_status().membership(), self.cluster_status().in_step());
         let mut statuses = Vec::new();
         for id in self.filled_shards(org).await?.into_iter().filter(is_visible) {
             let (store, shard) = (Arc::clone(self.store()), id.clone());

@@ -119,7 +119,7 @@ impl BatchOp {
 }
 
 /// Parses the org that a request names. An empty name is usually an unset variable, so it must not select the org that all clients share.
-pub(in crate::api) fn named_org(name: &str) -> Result<Org, ApiError> {
+pub(in crate::api) fn parse_org(name: &str) -> Result<Org, ApiError> {
     if name.is_empty() {
         return Err(ApiError::Invalid("the org is empty: name one, or `_` for the shared org".to_owned()));
     }

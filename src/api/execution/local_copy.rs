@@ -26,7 +26,7 @@ pub(in crate::api) struct LocalCopy {
     pub(in crate::api) shard: ShardId,
     pub(super) listable: Listable,
     /// The request has the longer timeout of a large transaction, so it may load many keys.
-    pub(in crate::api) has_time_for_many: bool,
+    pub(in crate::api) has_long_timeout: bool,
 }
 
 /// Whether the copy is recent enough for its keys to be listed.
@@ -46,20 +46,20 @@ impl LocalCopy {
         buffer: &mut TransactionBuffer,
         budget: &Budget,
     ) -> Result<(), Stop> {
-        if buffer.adopted() >= TRANSACTION_KEYS_MAX {
+        if buffer.undeclared_count() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
         }
-        if buffer.adopted() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_time_for_many {
-            return Err(Stop::NeedsTime);
+        if buffer.undeclared_count() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_long_timeout {
+            return Err(Stop::NeedsLongTimeout);
         }
         budget.pay(READ_STEPS)?;
         // A script on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
         let would_block = caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]);
-        if would_block && !budget.has_time() {
-            return Err(Stop::Spent);
+        if would_block && !budget.allows_long_work() {
+            return Err(Stop::BudgetExhausted);
         }
         buffer.check_size()?;
-        buffer.adopt(key, caller.service().row_at_hand(&self.shard, key));
+        buffer.load_undeclared(key, caller.service().peek_row(&self.shard, key));
         Ok(())
     }
 
@@ -87,7 +87,7 @@ impl LocalCopy {
 
     /// One step of `SCAN`: the next keys from `cursor` on, and the cursor after them, which is 0 at the end. Keys that only the transaction
     /// buffer has come in the last step.
-    pub(in crate::api) fn page(
+    pub(in crate::api) fn scan_page(
         &self,
         only_type: Option<ValueType>,
         cursor: u64,
@@ -120,7 +120,7 @@ impl LocalCopy {
     /// The shard to list, or a `Stop` if the copy has to catch up first.
     fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
         match &self.listable {
-            Listable::NotYet => Err(Stop::NeedsList),
+            Listable::NotYet => Err(Stop::NeedsCatchUp),
             Listable::CaughtUp(shard) => Ok(shard.as_ref()),
         }
     }

@@ -20,7 +20,7 @@ use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Holder, Written};
-use crate::api::listening::presence::client_left;
+use crate::api::listening::presence::client_disconnected;
 use crate::clock::nanos;
 use crate::store::feed::{Cut, Watch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
@@ -43,7 +43,7 @@ pub(in crate::api) struct TakenLock {
     /// The date at which the lock expires.
     pub(in crate::api) expires: Expiry,
     /// How long after sending its request the client may assume that it holds the lock, by its own clock.
-    pub(in crate::api) valid: Duration,
+    pub(in crate::api) valid_for: Duration,
 }
 
 /// The period for which a lock is requested.
@@ -77,12 +77,13 @@ impl Caller {
         // Join this node's queue for the lock, so that only one local waiter at a time sends writes.
         let waiter = self.lock_queues().join(at);
         // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
-        let _queue_guard = self.presence().unless_left(tokio::time::timeout(time_left(), waiter.queue.lock())).await?;
+        let _queue_guard =
+            self.presence().unless_disconnected(tokio::time::timeout(time_left(), waiter.queue.lock())).await?;
         // A client that has disconnected must not get the lock: without the token, nobody could renew or release it.
-        let is_disconnected = || self.presence().has_left();
+        let is_disconnected = || self.presence().is_disconnected();
         loop {
             if is_disconnected() {
-                return Err(client_left());
+                return Err(client_disconnected());
             }
             let notifier = Arc::new(Notify::new());
             // Start watching before the attempt, so that a release right after it is not missed.
@@ -97,7 +98,7 @@ impl Caller {
             let mut holder_row = match self.write_lock(at, Condition::Absent, change).await? {
                 LockWrite::Written(token) if is_disconnected() => {
                     self.release_lock(at, token).await?;
-                    return Err(client_left());
+                    return Err(client_disconnected());
                 }
                 LockWrite::Written(token) => return Ok(self.taken_lock(token, lease, began)),
                 LockWrite::Conflict(row) => row,
@@ -107,7 +108,7 @@ impl Caller {
                 return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref())));
             };
             let waiting = tokio::time::timeout(time_left(), self.wait_until_free(&watch, &at.key, &mut holder_row));
-            match self.presence().unless_left(waiting).await? {
+            match self.presence().unless_disconnected(waiting).await? {
                 Ok(result) => result?,
                 Err(_) => return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref()))),
             }
@@ -207,7 +208,7 @@ impl Caller {
         // A node whose clock is ahead may join, and the lock would then expire early by that clock.
         let skew_margin = self.config().max_skew.min(lease.ttl / 2);
         let valid = lease_end.saturating_sub(requested_at + skew_margin + self.unnoticed_time(token, lease));
-        TakenLock { token, expires: self.clock_offset().shown(lease.expires), valid }
+        TakenLock { token, expires: self.clock_offset().to_date(lease.expires), valid_for: valid }
     }
 
     /// The whole seconds of the lease that have passed by the cluster's time, but not by this node's monotonic clock. That happens if this
@@ -225,7 +226,7 @@ impl Caller {
         Box::new(Holder {
             lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
             name: holder_row.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
-            expires: holder_row.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().shown(expires)),
+            expires: holder_row.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().to_date(expires)),
         })
     }
 }

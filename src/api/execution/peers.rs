@@ -52,7 +52,7 @@ impl Peers {
     }
 
     /// Sets the handler for the commands that other nodes forward to this one.
-    pub(in crate::api) fn answer_with(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
+    pub(in crate::api) fn set_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
         *self.handler.write() = Some(Box::new(handler));
     }
 
@@ -100,7 +100,7 @@ impl Peers {
 
     /// The longest round trip to any peer, but only if a peer of an older release, which does not forward commands, is connected. The
     /// executor then pauses at times, so that such peers can write too (`api/resp/executor/runner.rs`).
-    pub(in crate::api) fn round_trip_beside_older(&self) -> Option<Duration> {
+    pub(in crate::api) fn max_round_trip_if_old_peer(&self) -> Option<Duration> {
         if self.handshake.older_than(VERSION_WITH_FORWARDING).is_empty() {
             return None;
         }

@@ -33,7 +33,7 @@ impl Service {
 
     /// Refuses to write a collection if some member could not read its type. A local write of a collection is always refused, because it
     /// would be proposed later without this check.
-    pub(super) async fn allow_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
+    pub(super) async fn check_value_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
         let (level, what) = match change.value().map(Value::value_type) {
             None | Some(ValueType::String) => return Ok(()),
             Some(ValueType::Stream) => (ProtocolLevel::STREAMS, "a stream"),

@@ -31,7 +31,7 @@ impl Service {
         {
             return Ok(row);
         }
-        let _token = self.begin();
+        let _token = self.track_request();
         let read = self.read_local(&get.at, self.timeout(get.timeout));
         // Without a copy, the local read has to wait for the shard to be fetched, so it is raced against a quorum read.
         let has_copy = self.replicator.has_copy(&get.at.shard);
@@ -39,9 +39,9 @@ impl Service {
         match result {
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
-            Err(StoreError::Unsettled) => {
-                Box::pin(self.read_row(&get.at, get.timeout)).await.map_err(ApiError::timeout_as_no_quorum)
-            }
+            Err(StoreError::Unsettled) => Box::pin(self.read_stored_row_by_quorum(&get.at, get.timeout))
+                .await
+                .map_err(ApiError::timeout_as_no_quorum),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
     }
@@ -49,7 +49,7 @@ impl Service {
     /// Reads from this node's copy of the shard. Waits up to `timeout` for that copy if it has to be fetched first.
     async fn read_local(&self, at: &Address, timeout: Duration) -> Result<Option<Row>, StoreError> {
         // If this node has a local write of the key, it returns that, even without a copy of the rest of the shard.
-        let has_local_write = || self.store().resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
+        let has_local_write = || self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
         if !self.replicator.has_copy(&at.shard) && !has_local_write() {
             let fetched = tokio::time::timeout(timeout, self.fetch_copy(&at.shard)).await;
             fetched.map_err(|_| Rejection::no_copy_within(&at.shard, timeout))??;
@@ -61,49 +61,52 @@ impl Service {
     /// A quorum read that first waits for admission. It retries lost rounds until the timeout.
     pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
-        self.read_with(&load_permit, at, load_permit.timeout).await
+        self.read_quorum_admitted(&load_permit, at, load_permit.timeout).await
     }
 
     /// A quorum read that first waits for admission. It fails with a contention error if it keeps losing rounds to other nodes.
-    pub(in crate::api) async fn read_or_return(
+    pub(in crate::api) async fn read_quorum_unless_contended(
         &self,
         at: Address,
         timeout: Option<Duration>,
     ) -> Result<Option<Row>, ApiError> {
         let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
-        Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, load_permit.timeout, Written::No).await?.after)
+        Ok(self
+            .propose_update(at, Update::read(), AckBy::QuorumOrReturn, load_permit.timeout, Written::No)
+            .await?
+            .after)
     }
 
     /// A quorum read on behalf of a command that is already admitted.
-    pub(super) async fn read_with(
+    pub(super) async fn read_quorum_admitted(
         &self,
         _: &LoadPermit,
         at: Address,
         timeout: Duration,
     ) -> Result<Option<Row>, ApiError> {
-        Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
+        Ok(self.propose_update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
     }
 
     /// The row of a key in a shard whose file is not open, if it is in memory. That happens with new shards, and when more
     /// shards are in use than may be open at once.
-    pub(super) fn row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
-        self.store().resident(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
+    pub(super) fn peek_row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        self.store().loaded_shard(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
     }
 
     /// A guess at the key's row, from the open file or from memory. It blocks if it has to read a slow file. A row whose size was just
     /// looked up is in the row cache, and needs no such read.
-    pub(super) fn row_at_hand(&self, shard: &ShardId, key: &Key) -> Option<Row> {
-        match self.open_shard(shard) {
+    pub(super) fn peek_row(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.shard_if_open(shard) {
             Some(open) => open.read(key).ok().flatten(),
-            None => self.row_in_memory(shard, key),
+            None => self.peek_row_in_memory(shard, key),
         }
     }
 
     /// `peek_row` for an async task, which must not block. A slow file is read on another thread.
-    pub(in crate::api) async fn row_at_hand_elsewhere(&self, shard: &ShardId, key: &Key) -> Option<Row> {
-        match self.open_shard(shard) {
+    pub(in crate::api) async fn peek_row_async(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.shard_if_open(shard) {
             Some(open) => open.read_elsewhere(key).await.ok().flatten(),
-            None => self.row_in_memory(shard, key),
+            None => self.peek_row_in_memory(shard, key),
         }
     }
 }

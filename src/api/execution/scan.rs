@@ -51,7 +51,7 @@ impl Service {
     }
 
     /// The next keys from `cursor` on, and the cursor after them. A shard that is not stored here has no keys.
-    pub(in crate::api) async fn walk_keys(
+    pub(in crate::api) async fn scan_keys(
         &self,
         shard: &ShardId,
         only_type: Option<ValueType>,
@@ -63,7 +63,7 @@ impl Service {
     }
 
     /// A random key of a shard, chosen about uniformly.
-    pub(in crate::api) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
+    pub(in crate::api) async fn random_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
         let Some(open_shard) = self.find_current(shard).await? else { return Ok(None) };
         self.blocking(Some(&shard.org), move |_| open_shard.any_key(rand::random())).await
     }
@@ -82,6 +82,6 @@ impl MatchingKeys {
     fn push(&mut self, key: Key, memory: &WorkMemory) -> Result<(), Stop> {
         self.bytes += key.as_str().len();
         self.keys.push(key);
-        memory.hold(MemoryUse::Reply, self.bytes + 2 * self.keys.len() * size_of::<Key>())
+        memory.reserve(MemoryUse::Reply, self.bytes + 2 * self.keys.len() * size_of::<Key>())
     }
 }

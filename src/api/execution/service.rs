@@ -45,7 +45,7 @@ const PARSERS_MAX: usize = 4;
 const ORG_LISTS_MAX: usize = 4;
 /// How much longer than the client's timeout to wait for a proposal. The replicator's own timer should fire first, because the replicator
 /// knows whether anything was written.
-pub(in crate::api) const REPLICATOR_SLACK: Duration = Duration::from_millis(500);
+pub(in crate::api) const REPLICATOR_TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 
 /// The bounds that requests are held to.
 #[derive(Debug, Clone)]
@@ -186,11 +186,11 @@ impl Service {
     }
 
     /// Sets whether the TCP port serves the key browser, and accepts that page's requests.
-    pub(crate) fn set_page(&self, is_served: bool) {
+    pub(crate) fn set_serves_key_browser(&self, is_served: bool) {
         self.serves_key_browser.store(is_served, Ordering::Relaxed);
     }
 
-    pub(in crate::api) fn has_page(&self) -> bool {
+    pub(in crate::api) fn serves_key_browser(&self) -> bool {
         self.serves_key_browser.load(Ordering::Relaxed)
     }
 
@@ -212,11 +212,11 @@ impl Service {
     }
 
     /// While a new cluster restores itself from its backups, callers cannot access any shard.
-    pub(crate) fn set_filling(&self, is_restoring: bool) {
+    pub(crate) fn set_restoring(&self, is_restoring: bool) {
         self.lifecycle.is_restoring.store(is_restoring, Ordering::Relaxed);
     }
 
-    pub(in crate::api) fn is_filling(&self) -> bool {
+    pub(in crate::api) fn is_restoring(&self) -> bool {
         self.lifecycle.is_restoring.load(Ordering::Relaxed)
     }
 
@@ -256,8 +256,8 @@ impl Service {
     }
 
     /// Updates the gauges that show how much of each pool is in use.
-    pub(crate) fn show_pools(&self) {
-        self.pools.show();
+    pub(crate) fn update_pool_gauges(&self) {
+        self.pools.update_gauges();
     }
 
     pub(in crate::api) fn memory(&self) -> &MemoryBounds {
@@ -269,7 +269,7 @@ impl Service {
     }
 
     /// The way to change the cluster.
-    pub(in crate::api) fn govern(&self) -> Result<&dyn Govern, ApiError> {
+    pub(in crate::api) fn cluster_admin(&self) -> Result<&dyn Govern, ApiError> {
         if self.is_draining() {
             return Err(ApiError::Busy("this node is shutting down; ask another".to_owned()));
         }
@@ -286,7 +286,7 @@ impl Service {
         self.store.feed()
     }
 
-    pub(in crate::api) fn observe(&self) -> &dyn Observe {
+    pub(in crate::api) fn cluster_status(&self) -> &dyn Observe {
         &*self.status_source
     }
 
@@ -296,14 +296,14 @@ impl Service {
     }
 
     /// Counts a request as under way for as long as the token lives.
-    pub(in crate::api) fn begin(&self) -> TaskTrackerToken {
+    pub(in crate::api) fn track_request(&self) -> TaskTrackerToken {
         self.lifecycle.in_flight.token()
     }
 
     /// Counts a request as under way, unless the node drains.
-    pub(in crate::api) fn begin_unless_draining(&self) -> Result<TaskTrackerToken, ApiError> {
+    pub(in crate::api) fn track_request_unless_draining(&self) -> Result<TaskTrackerToken, ApiError> {
         // Counted before the flag is checked, so that a drain either sees this request or refuses it.
-        let token = self.begin();
+        let token = self.track_request();
         self.check_not_draining()?;
         Ok(token)
     }
@@ -323,7 +323,7 @@ impl Service {
 }
 
 /// The error for a local write that has a condition or depends on the current value.
-pub(in crate::api) fn not_blind() -> ApiError {
+pub(in crate::api) fn local_write_needs_quorum_error() -> ApiError {
     let why = "a condition, and a change of the value that is there, need a quorum: leave consistency=local out, or write \
                a whole value without a condition";
     ApiError::Invalid(why.to_owned())

@@ -22,7 +22,7 @@ use crate::types::ShardId;
 
 impl Service {
     /// The shard, if it can be read without waiting for it to be opened.
-    pub(in crate::api) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
+    pub(in crate::api) fn shard_if_open(&self, shard: &ShardId) -> Option<Arc<Shard>> {
         if self.replicator.has_copy(shard) { self.store().cached(shard) } else { None }
     }
 
@@ -45,7 +45,7 @@ impl Service {
     }
 
     /// The error for a list that timed out.
-    pub(in crate::api) fn late(&self, scope: &Scope, timeout: Duration) -> ApiError {
+    pub(in crate::api) fn list_timeout_error(&self, scope: &Scope, timeout: Duration) -> ApiError {
         match scope {
             Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, timeout).into(),
             Scope::Shard(shard) if self.store().is_inconsistent(shard) => Rejection::inconsistent(shard).into(),
@@ -78,12 +78,12 @@ impl Service {
         if self.find_here(shard).await?.is_none() {
             return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
         }
-        Ok(self.govern()?.scrub(Some(shard.clone()))?)
+        Ok(self.cluster_admin()?.scrub(Some(shard.clone()))?)
     }
 
     /// Writes a shard's WAL back into its file and truncates it.
     pub async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
-        let _token = self.begin();
+        let _token = self.track_request();
         let Some(found) = self.find_here(shard).await? else {
             return Err(ApiError::NotFound(format!("there is no shard {shard} on this node")));
         };

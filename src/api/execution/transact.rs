@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use super::command::Consistency;
-use super::service::{REPLICATOR_SLACK, Service};
+use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
-use crate::api::admission::load::{BUNDLED_TIMES, Demand, LoadPermit};
-use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse, WorkMemory};
+use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
+use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::OnLoss;
@@ -30,7 +30,7 @@ const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
 
 impl Service {
     /// The default timeout of a transaction of this size.
-    pub(super) fn time_to_transact(&self, keys: usize, bytes: usize) -> Duration {
+    pub(super) fn default_transaction_timeout(&self, keys: usize, bytes: usize) -> Duration {
         let seconds = keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND;
         self.timeout(Some(self.timeout(None) + Duration::from_secs(seconds as u64)))
     }
@@ -50,11 +50,11 @@ impl Service {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
-        self.transact_on_loss(shard, transaction, timeout, OnLoss::Retry).await
+        self.transact_with_conflict_policy(shard, transaction, timeout, OnLoss::Retry).await
     }
 
     /// Like `transact`. `on_loss` says whether to retry or to return an error if the round keeps losing to other nodes.
-    pub(in crate::api) async fn transact_on_loss(
+    pub(in crate::api) async fn transact_with_conflict_policy(
         &self,
         shard: &ShardId,
         transaction: Transaction,
@@ -69,9 +69,9 @@ impl Service {
         let timeout = match timeout {
             // The client's timeout, less the wait for admission.
             Some(_) => load_permit.timeout,
-            None => self.time_to_transact(keys.len(), load_permit.bytes()),
+            None => self.default_transaction_timeout(keys.len(), load_permit.bytes()),
         };
-        self.transact_with(&mut load_permit, shard, transaction, timeout, on_loss).await
+        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_loss).await
     }
 
     /// Waits for the admission of a transaction by its size, and raises `reservation` to the memory that it needs.
@@ -83,18 +83,18 @@ impl Service {
             // Wait for the memory, and then for admission again.
             Err(Stop::NeedsMemory) => {
                 // Release the permit first: a command that holds memory may be waiting for admission.
-                load_permit.leave();
+                load_permit.release();
                 Box::pin(reservation.wait(&demand.shard.org, &deadline)).await?;
                 // A client's own timeout is shortened by the wait so far.
-                let timeout = demand.timeout.map(|_| deadline.for_replicas());
+                let timeout = demand.timeout.map(|_| deadline.replication_timeout());
                 self.load.enter(Demand { timeout, ..demand }).await
             }
-            Err(stop) => Err(stop.error("the transaction", deadline.within)),
+            Err(stop) => Err(stop.error("the transaction", deadline.timeout)),
         }
     }
 
     /// A transaction on behalf of a command that is already admitted for the size of these keys.
-    pub(super) async fn transact_with(
+    pub(super) async fn transact_admitted(
         &self,
         load_permit: &mut LoadPermit,
         shard: &ShardId,
@@ -114,18 +114,18 @@ impl Service {
                 .await?;
         }
         // The real size is known now, and may be far larger than the permit was given for.
-        self.load.grow(load_permit, demand(shard, &[], &transaction, None)).await?;
+        self.load.readmit_if_larger(load_permit, demand(shard, &[], &transaction, None)).await?;
         // A collection may be written only if every member can read its type.
         for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
-            self.allow_type(change, Consistency::Quorum).await?;
+            self.check_value_type(change, Consistency::Quorum).await?;
         }
         // A node that is shutting down refuses new writes, and waits for those in flight. Reads go on, as those of one key do.
         let is_read = transaction.is_read();
-        let _in_flight = if is_read { None } else { Some(self.begin_unless_draining()?) };
+        let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
         let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
-        match tokio::time::timeout(timeout + REPLICATOR_SLACK, proposing).await {
+        match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
             }
@@ -150,16 +150,17 @@ impl Caller {
         if added_bytes.is_some() && self.may(permission) {
             self.service().wait_for_credit(shard).await;
         }
-        self.let_through(permission, shard, key_count, added_bytes).await
+        self.admit_operations(permission, shard, key_count, added_bytes).await
     }
 }
 
 /// Reserves the memory for a transaction of `estimated_bytes`: for the copies that replication makes, and for the rows.
 fn reserve_memory(reservation: &WorkMemory, estimated_bytes: usize) -> Result<(), Stop> {
     // Both are requested even if the first fails, so that one wait for memory covers both.
-    let for_replication = reservation.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(estimated_bytes));
+    let for_replication =
+        reservation.reserve(MemoryUse::Replication, REPLICATION_COPIES.saturating_mul(estimated_bytes));
     // The estimate counts stored rows several times. Dividing gives the size of the rows themselves.
-    reservation.hold(MemoryUse::Rows, estimated_bytes / BUNDLED_TIMES)?;
+    reservation.reserve(MemoryUse::Rows, estimated_bytes / MULTI_KEY_ROW_FACTOR)?;
     for_replication
 }
 

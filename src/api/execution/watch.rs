@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::list::HeldRows;
+use super::list::SnapshotRows;
 use super::service::Service;
 use crate::api::error::{ApiError, Written};
 use crate::store::feed::{Cut, Event, EventId, Watch};
@@ -76,7 +76,7 @@ enum WatchStage {
     /// position in the change feed.
     Snapshot {
         first: Option<Vec<Item>>,
-        rest: Option<HeldRows>,
+        rest: Option<SnapshotRows>,
         began: Arc<Mutex<EventId>>,
     },
     Live,
@@ -89,7 +89,7 @@ impl Service {
     ///
     /// Fails with [`ApiError::Busy`] if there are too many watchers, or the node is stopping.
     pub async fn watch(&self, shard: &ShardId, prefix: &str, since: Option<EventId>) -> Result<Watching, ApiError> {
-        let _token = self.begin_unless_draining()?;
+        let _token = self.track_request_unless_draining()?;
         let notifier = Arc::new(Notify::new());
         let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, notifier);
         let watch = Arc::new(watch.map_err(|error| ApiError::from_store(error, Written::No))?);
@@ -100,7 +100,8 @@ impl Service {
         let began = Arc::new(Mutex::new(watch.begin_now()));
         let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
         // `open_snapshot` calls the closure at the snapshot's moment, which restarts the watch from there.
-        let mut rest = self.hold(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
+        let mut rest =
+            self.open_snapshot(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
         // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
         let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
         Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::command::{Address, Consistency, Write};
-use super::service::{REPLICATOR_SLACK, Service, not_blind};
+use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service, local_write_needs_quorum_error};
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::error::{ApiError, Written};
 use crate::replication::Proposal;
@@ -18,11 +18,11 @@ use crate::types::ShardId;
 impl Service {
     /// Executes one update. A failed condition is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        self.write_weighed(write, None).await
+        self.write_with_known_size(write, None).await
     }
 
     /// [`Service::write`] for a caller that may already know how many bytes the key holds.
-    pub(in crate::api) async fn write_weighed(
+    pub(in crate::api) async fn write_with_known_size(
         &self,
         write: Write,
         current_bytes: Option<usize>,
@@ -30,21 +30,22 @@ impl Service {
         let Write { at, update, consistency, timeout } = write;
         // A local write must be blind: independent of the key's current value.
         if consistency == Consistency::Local && update.blind().is_none() {
-            return Err(not_blind());
+            return Err(local_write_needs_quorum_error());
         }
         self.check_not_draining()?;
-        if update.change.brings_collection() {
-            self.allow_type(&update.change, consistency).await?;
+        if update.change.carries_collection() {
+            self.check_value_type(&update.change, consistency).await?;
         }
-        let load_permit = self.load.enter_weighed(demand(&at, &update, consistency, timeout), current_bytes).await?;
+        let load_permit =
+            self.load.enter_with_known_size(demand(&at, &update, consistency, timeout), current_bytes).await?;
         // The write counts as in flight only after the wait, so that a node that shuts down refuses the writes that still wait.
-        let _token = self.begin_unless_draining()?;
+        let _token = self.track_request_unless_draining()?;
         let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
-        self.update(at, update, ack_by, load_permit.timeout, Written::Unknown).await
+        self.propose_update(at, update, ack_by, load_permit.timeout, Written::Unknown).await
     }
 
     /// A quorum write on behalf of a command that is already admitted.
-    pub(super) async fn write_with(
+    pub(super) async fn write_admitted(
         &self,
         load_permit: &mut LoadPermit,
         at: Address,
@@ -52,23 +53,23 @@ impl Service {
         timeout: Duration,
         on_loss: OnLoss,
     ) -> Result<Outcome, ApiError> {
-        if update.change.brings_collection() {
-            self.allow_type(&update.change, Consistency::Quorum).await?;
+        if update.change.carries_collection() {
+            self.check_value_type(&update.change, Consistency::Quorum).await?;
         }
-        self.load.grow(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
-        let _token = self.begin_unless_draining()?;
+        self.load.readmit_if_larger(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
+        let _token = self.track_request_unless_draining()?;
         let ack_by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
-        self.update(at, update, ack_by, timeout, Written::Unknown).await
+        self.propose_update(at, update, ack_by, timeout, Written::Unknown).await
     }
 
     /// A quorum write of one of the node's internal rows, for a request in flight. It is allowed while the node drains.
-    pub(in crate::api) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
-        self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
+    pub(in crate::api) async fn write_internal_row(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
+        self.propose_update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
     }
 
     /// Proposes an update that is already admitted. `ack_by` says which nodes must have it before the answer. `on_failure` is what an error
     /// reports about whether it was written.
-    pub(super) async fn update(
+    pub(super) async fn propose_update(
         &self,
         at: Address,
         update: Update,
@@ -79,7 +80,7 @@ impl Service {
         let shard = self.store().shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);
-        match tokio::time::timeout(timeout + REPLICATOR_SLACK, proposing).await {
+        match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
             }

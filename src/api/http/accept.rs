@@ -48,7 +48,7 @@ pub(super) fn preferred<T: Copy>(headers: &HeaderMap, offers: &[(&str, T)]) -> O
 }
 
 /// Marks a response as depending on `Accept`.
-pub(super) fn varying(mut response: Response) -> Response {
+pub(super) fn with_vary_accept(mut response: Response) -> Response {
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
     response
 }

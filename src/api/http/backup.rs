@@ -24,7 +24,7 @@ use super::request;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::backup::Copied;
-use crate::api::execution::command::{Consistency, named_org};
+use crate::api::execution::command::{Consistency, parse_org};
 use crate::blocking;
 use crate::types::Flaw;
 
@@ -53,7 +53,7 @@ struct CopyOptions {
 pub(super) async fn list(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: BackupListOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
-    let org = options.org.map(|org| named_org(&org)).transpose()?;
+    let org = options.org.map(|org| parse_org(&org)).transpose()?;
     let shards = caller.shards_to_copy(org, consistency).await?;
     let shards: Vec<_> = shards.iter().map(|shard| json!({ "org": shard.org, "namespace": shard.namespace })).collect();
     let cluster_info = caller.cluster();
@@ -67,7 +67,7 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let shard = request::shard(request.uri(), "/v1/backup/")?;
     let copied = match (options.salvage, consistency) {
-        (false, _) => caller.copy(&shard, consistency).await?,
+        (false, _) => caller.back_up_shard(&shard, consistency).await?,
         (true, Consistency::Local) => caller.salvage(&shard).await?,
         (true, _) => {
             return Err(ApiError::Invalid("salvage=true takes this node's copy: add consistency=local".to_owned()));

@@ -39,15 +39,15 @@ use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
 use super::entries::{self, ListEntry, Placeholder};
-use super::format::{Blob, Format, at, content};
-use super::kv::check;
-use super::request::{self, Lifetime, Options};
-use super::typed::{self, JsonView};
+use super::format::{Blob, Format, content, with_field_path};
+use super::kv::check_applied;
+use super::request::{self, Options, TtlOptions};
+use super::typed::{self, JsonConverter};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::execution::command::{Batch, BatchOp, Consistency};
-use crate::api::execution::service::not_blind;
+use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::clock::ClockOffset;
 use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
@@ -132,7 +132,7 @@ pub(super) struct ResultBody {
 }
 
 impl ListEntry for ResultBody {
-    fn value(&mut self) -> Option<&mut Blob> {
+    fn value_mut(&mut self) -> Option<&mut Blob> {
         self.value.as_mut()
     }
 }
@@ -143,7 +143,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     let timeout = options.timeout(&caller)?;
     let shard = request::shard(request.uri(), "/v1/batch/")?;
     let format = Format::of_body(request.headers())?;
-    let answer_format = format.of_answer(request.headers());
+    let answer_format = format.for_response(request.headers());
     // A caller that may not even read the shard is refused outright, not operation by operation.
     caller.check(Want::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
@@ -153,20 +153,21 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     // A local write must be *blind*: independent of the key's current value.
     let is_refused = |op: &BatchOp| matches!(op, BatchOp::Write(_, update) if update.blind().is_none());
     if writes == Consistency::Local && ops.iter().any(is_refused) {
-        return Err(not_blind());
+        return Err(local_write_needs_quorum_error());
     }
     // The memory reservation for the response. It grows by the values that are read.
-    let mut reservation = caller.answer_share(&shard.org);
+    let mut reservation = caller.reply_reservation(&shard.org);
     let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
     // Only a batch without writes is cancelled if its client disconnects.
-    let mut results = if is_get.contains(&false) { run.await } else { caller.presence().unless_left(run).await? };
+    let mut results =
+        if is_get.contains(&false) { run.await } else { caller.presence().unless_disconnected(run).await? };
     // Convert the collections that were read to their JSON form.
-    JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
+    JsonConverter::new(&caller, &shard.org).convert_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         caller.metrics().http.count_error(error.row().label);
     }
     let results = result_bodies(results, &is_get, caller.clock_offset());
-    Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, reservation))
+    Ok(entries::list_response(answer_format, &ResultsBody { results: Placeholder::default() }, results, reservation))
 }
 
 fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, ApiError> {
@@ -176,7 +177,7 @@ fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, A
         }
         why => why,
     })?;
-    let placed = |(n, op)| checked(op, caller).map_err(|why| at(&format!("ops[{n}]"), why));
+    let placed = |(n, op)| checked(op, caller).map_err(|why| with_field_path(&format!("ops[{n}]"), why));
     batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
@@ -201,8 +202,8 @@ fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
             };
             let (_, bytes) = content(put.text, put.value)?;
             let value = typed::parse(put.kind, bytes, config.value_bytes_max)?;
-            let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
-            let change = lifetime.put(value, lifetime.expires(caller)?);
+            let lifetime = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
+            let change = lifetime.to_change(value, lifetime.expires(caller)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })
         }
     })
@@ -219,12 +220,12 @@ pub(super) fn result_bodies(
 
 fn result_body(result: Result<Outcome, ApiError>, is_get: bool, clock_offset: ClockOffset) -> ResultBody {
     // `check_applied` turns a write that was not applied into an error.
-    let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
+    let checked = result.and_then(|outcome| check_applied(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {
             status: 200,
             kind: row.value.is_collection().then(|| row.value.value_type().to_string()),
-            expires: row.value.expires().map(|expires| clock_offset.shown(expires)),
+            expires: row.value.expires().map(|expires| clock_offset.to_date(expires)),
             value: Some(Blob(row.value.into_bytes())),
             upd: Some(row.upd),
             ..Default::default()

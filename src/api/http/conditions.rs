@@ -45,7 +45,7 @@ impl Conditions {
     }
 
     /// Evaluates the conditions for a read that found version `upd`. They do not apply to a read that finds nothing (section 13.2.1).
-    pub(super) fn of_read(&self, upd: Ballot) -> ReadVerdict {
+    pub(super) fn evaluate_read(&self, upd: Ballot) -> ReadVerdict {
         if self.if_match.as_ref().is_some_and(|wanted| !wanted.contains(upd)) {
             ReadVerdict::Failed
         } else if self.if_none_match.as_ref().is_some_and(|known| known.contains(upd)) {
@@ -56,7 +56,7 @@ impl Conditions {
     }
 
     /// Combines the conditions of a write into the single condition that its round evaluates.
-    pub(super) fn of_write(self) -> Condition {
+    pub(super) fn write_condition(self) -> Condition {
         use TaggedVersions::{Any, Listed};
         // Holds if the key's version is in `upds`, or with `except` if it is not. `or_absent` says whether it holds for a key without a
         // value.
@@ -204,8 +204,8 @@ mod tests {
         ];
         for (lines, written, read) in rows {
             let conditions = conditions(lines).unwrap();
-            assert_eq!(conditions.of_read(Ballot(1)), *read, "{lines:?}");
-            let condition = conditions.of_write();
+            assert_eq!(conditions.evaluate_read(Ballot(1)), *read, "{lines:?}");
+            let condition = conditions.write_condition();
             let found = [Some(1), Some(2), None].map(|upd| is_written(condition.clone(), upd));
             assert_eq!(found, *written, "{lines:?}: {condition:?}");
         }

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::accept;
 use super::format::{Blob, Format};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 
 /// A chunk ends once it reaches this many bytes.
@@ -28,7 +28,7 @@ const ARRAY_32: u8 = 0xdd;
 /// An entry of the list.
 pub(super) trait ListEntry: Serialize + Send + 'static {
     /// Its value, whose encoded length is known without encoding it.
-    fn value(&mut self) -> Option<&mut Blob>;
+    fn value_mut(&mut self) -> Option<&mut Blob>;
 }
 
 /// Marks where the entries go in a response's envelope. In JSON no `[` may come before it. In MessagePack nothing may come after it.
@@ -37,14 +37,14 @@ pub(super) struct Placeholder([(); 0]);
 
 /// Responds with `envelope`, with `entries` in its [`Placeholder`]. The memory reservation `reservation` is released once the last
 /// entry is encoded.
-pub(super) fn answer(
+pub(super) fn list_response(
     format: Format,
     envelope: &impl Serialize,
     entries: Vec<impl ListEntry>,
-    reservation: Share,
+    reservation: Reservation,
 ) -> Response {
     let begun = BodyChunks::new(format, envelope, entries, reservation).and_then(BodyChunks::into_response);
-    accept::varying(begun.unwrap_or_else(|why| {
+    accept::with_vary_accept(begun.unwrap_or_else(|why| {
         let detail = format!("the answer cannot be encoded: {why}");
         ApiError::Internal { detail, written: Written::Unknown }.into_response()
     }))
@@ -58,11 +58,11 @@ struct BodyChunks<T> {
     entries: std::vec::IntoIter<T>,
     /// The encoded envelope after the entries.
     tail: Vec<u8>,
-    _share: Share,
+    _share: Reservation,
 }
 
 impl<T: ListEntry> BodyChunks<T> {
-    fn new(format: Format, envelope: &impl Serialize, entries: Vec<T>, reservation: Share) -> io::Result<Self> {
+    fn new(format: Format, envelope: &impl Serialize, entries: Vec<T>, reservation: Reservation) -> io::Result<Self> {
         let mut head = Vec::new();
         format.write(&mut head, envelope)?;
         let no_placeholder = || io::Error::other("its frame has no place for the entries");
@@ -110,9 +110,9 @@ impl<T: ListEntry> BodyChunks<T> {
         let mut count = Count(self.tail.len() + commas);
         for entry in self.entries.as_mut_slice() {
             // Take a JSON value out while the entry is measured, so that it is not encoded just to be counted.
-            let aside = entry.value().filter(|_| is_json).map(|value| std::mem::take(&mut value.0));
+            let aside = entry.value_mut().filter(|_| is_json).map(|value| std::mem::take(&mut value.0));
             self.format.write(&mut count, entry)?;
-            if let Some((value, bytes)) = entry.value().zip(aside) {
+            if let Some((value, bytes)) = entry.value_mut().zip(aside) {
                 // As base64 with padding.
                 count.0 += bytes.len().div_ceil(3) * 4;
                 value.0 = bytes;
@@ -163,7 +163,7 @@ mod tests {
     }
 
     impl ListEntry for Option<Blob> {
-        fn value(&mut self) -> Option<&mut Blob> {
+        fn value_mut(&mut self) -> Option<&mut Blob> {
             self.as_mut()
         }
     }
@@ -180,9 +180,13 @@ mod tests {
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
                 let envelope = Frame { is_good: true, entries: Placeholder::default() };
-                let mut chunks =
-                    BodyChunks::new(format, &envelope, entries, Pool::new(PoolSpec::new("answers", 0), None).share())
-                        .unwrap();
+                let mut chunks = BodyChunks::new(
+                    format,
+                    &envelope,
+                    entries,
+                    Pool::new(PoolSpec::new("answers", 0), None).reservation(),
+                )
+                .unwrap();
                 let mut all = vec![chunks.next_chunk().unwrap()];
                 assert_eq!(all[0].len() + chunks.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
                 while !chunks.is_done() {

@@ -50,7 +50,7 @@ pub(super) fn content(text: Option<String>, value: Option<Blob>) -> Result<(&'st
 }
 
 /// Adds the location within the body to an error.
-pub(super) fn at(location: &str, error: ApiError) -> ApiError {
+pub(super) fn with_field_path(location: &str, error: ApiError) -> ApiError {
     match error {
         ApiError::Invalid(why) => ApiError::Invalid(format!("{location}: {why}")),
         ApiError::TooLarge(why) => ApiError::TooLarge(format!("{location}: {why}")),
@@ -85,7 +85,7 @@ impl Format {
     }
 
     /// The format of the response: the one that the client prefers, or the request body's if it has no preference.
-    pub(super) fn of_answer(self, headers: &HeaderMap) -> Self {
+    pub(super) fn for_response(self, headers: &HeaderMap) -> Self {
         let (own, others): (Vec<_>, Vec<_>) = FORMATS.iter().partition(|(_, format)| *format == self);
         accept::preferred(headers, &[own, others].concat()).unwrap_or(self)
     }

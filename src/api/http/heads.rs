@@ -21,7 +21,7 @@ use http_body_util::BodyExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::raw_answer;
-use crate::api::admission::pool::{ALLOWANCE_BYTES, Share};
+use crate::api::admission::pool::{ALLOWANCE_BYTES, Reservation};
 use crate::api::error::ApiError;
 
 /// The most bytes that hyper gets from one read: just under what a connection may buffer without a reservation. hyper doubles its buffer
@@ -96,11 +96,11 @@ pub(super) struct Tap<'a, S> {
     head_bytes: usize,
     /// The longest head so far. hyper never shrinks its buffer, so `share` keeps this much memory reserved.
     longest_head_bytes: usize,
-    share: Share,
+    share: Reservation,
 }
 
 impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
-    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, share: Share) -> Self {
+    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, share: Reservation) -> Self {
         Self {
             inner,
             traffic,

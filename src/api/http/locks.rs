@@ -97,7 +97,7 @@ fn address(caller: &Caller, path: &str) -> Result<Address, ApiError> {
     Ok(Address { shard, key: Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)? })
 }
 
-fn taken(TakenLock { token, expires, valid }: TakenLock) -> Response {
+fn taken(TakenLock { token, expires, valid_for: valid }: TakenLock) -> Response {
     json(&TakenBody { token, expires, valid_ms: u64::try_from(valid.as_millis()).unwrap_or(u64::MAX) })
 }
 

@@ -88,7 +88,7 @@ where
 {
     let traffic = Arc::new(Traffic::default());
     // The wrapper replaces hyper's own bare responses to malformed requests with this API's errors (`heads.rs`).
-    let mut tap = Tap::new(stream, Arc::clone(&traffic), caller.share());
+    let mut tap = Tap::new(stream, Arc::clone(&traffic), caller.input_reservation());
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.
         request.extensions_mut().insert(Arc::clone(&shared));
@@ -104,7 +104,7 @@ where
         tracing::debug!(%error, "an HTTP connection ended early");
     }
     let Some(refusal) = tap.refusal() else {
-        return if backlog.is_over() { HttpEnd::Unread } else { HttpEnd::Done };
+        return if backlog.is_given_up() { HttpEnd::Unread } else { HttpEnd::Done };
     };
     caller.metrics().http.requests.increment(1);
     caller.metrics().http.count_error(refusal.row().label);
@@ -140,7 +140,7 @@ fn router() -> Router {
         .route("/v1/openapi.json", get(async || ([(CONTENT_TYPE, "application/json")], OPENAPI)))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .layer(middleware::from_fn(rules::keep))
+        .layer(middleware::from_fn(rules::enforce))
         .layer(middleware::from_fn(unread::discard))
         // Makes routes of the handlers now, and not for each request.
         .with_state(())
@@ -186,19 +186,22 @@ async fn no_method(request: Request) -> Response {
 /// Routes a request, but only once the client's buffered replies are below the limits. A stuck client gets an error and is disconnected. A
 /// read is cancelled if its client disconnects.
 async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Incoming>) -> Result<Response, Infallible> {
-    if let Err(why) = backlog.room().await {
+    if let Err(why) = backlog.wait_below_limit().await {
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
     // The connection's caller, with the token that this request presents.
-    let request_caller = caller.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
+    let request_caller = caller.with_token(request.headers().get(AUTHORIZATION).and_then(bearer));
     if request_caller.presence().is_over_tcp() {
         // The page is the key browser. A link from any site may lead to it: it holds no data, and changes nothing by itself.
-        if request_caller.has_page() && page::is_asked_for(&request) {
+        if request_caller.serves_key_browser() && page::is_asked_for(&request) {
             return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
         }
         if !request_caller.has_known_token()
-            && let Err(why) =
-                browsers::check(request.headers(), request_caller.has_page(), request_caller.presence().is_over_tls())
+            && let Err(why) = browsers::check(
+                request.headers(),
+                request_caller.serves_key_browser(),
+                request_caller.presence().is_over_tls(),
+            )
         {
             return Ok(why.into_response());
         }
@@ -207,7 +210,7 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
     if !request.method().is_safe() {
         return ROUTER.call(request).await;
     }
-    caller.presence().unless_left(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
+    caller.presence().unless_disconnected(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
 }
 
 /// Counts and times every request. While the node drains, asks the client to close the connection, so that the client goes elsewhere before

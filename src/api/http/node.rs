@@ -12,7 +12,7 @@ use super::kv::json;
 use super::request;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Consistency, named_org};
+use crate::api::execution::command::{Consistency, parse_org};
 use crate::cluster::change::VoterChange;
 use crate::types::NodeId;
 
@@ -39,7 +39,7 @@ pub(super) async fn orgs(caller: Caller, request: Request) -> Result<Response, A
 /// `GET /v1/shards?org=`: `{"shards":[ShardStatus]}`, for all orgs if none is given.
 pub(super) async fn shards(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let options: ShardsOptions = request::query(request.uri())?;
-    let org = options.org.map(|org| named_org(&org)).transpose()?;
+    let org = options.org.map(|org| parse_org(&org)).transpose()?;
     Ok(json(&json!({ "shards": caller.shard_statuses(org).await? })))
 }
 
@@ -144,7 +144,7 @@ fn nodes_in(list: &str) -> Result<Vec<NodeId>, ApiError> {
 
 /// Starts a change of the cluster's configuration, and answers 202 with the cluster's status.
 async fn change(caller: &Caller, change: VoterChange) -> Result<Response, ApiError> {
-    caller.change(change).await?;
+    caller.change_voters(change).await?;
     Ok((StatusCode::ACCEPTED, json(&caller.cluster())).into_response())
 }
 

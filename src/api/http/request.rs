@@ -12,9 +12,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::access::caller::Caller;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written, shortened};
-use crate::api::execution::command::{Consistency, named_org};
+use crate::api::execution::command::{Consistency, parse_org};
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 
@@ -49,7 +49,7 @@ pub(super) fn shard(uri: &Uri, route: &str) -> Result<ShardId, ApiError> {
     let mut parts = uri.path().strip_prefix(route).unwrap_or_default().split('/');
     let mut part = || decoded(parts.next().unwrap_or_default());
     let (org, namespace) = (part()?, part()?);
-    Ok(ShardId { org: named_org(&org)?, namespace: Namespace::parse(&namespace)? })
+    Ok(ShardId { org: parse_org(&org)?, namespace: Namespace::parse(&namespace)? })
 }
 
 /// The parameters of a write, and of a read of one key.
@@ -75,22 +75,22 @@ pub(super) struct PutOptions {
 
 impl PutOptions {
     /// Splits the parameters into those common to all writes, and the value's lifetime.
-    pub(super) fn parts(self) -> (Options, Lifetime) {
+    pub(super) fn split(self) -> (Options, TtlOptions) {
         let Self { consistency, timeout, ttl, keep_ttl, .. } = self;
-        (Options { consistency, timeout }, Lifetime { ttl, keep_ttl })
+        (Options { consistency, timeout }, TtlOptions { ttl, keep_ttl })
     }
 }
 
 /// How long a value is to live: for ever, unless a client says so.
 #[derive(Debug)]
-pub(super) struct Lifetime {
+pub(super) struct TtlOptions {
     /// A time such as `30s`.
     pub(super) ttl: Option<String>,
     /// Keep the expiry of the previous value.
     pub(super) keep_ttl: bool,
 }
 
-impl Lifetime {
+impl TtlOptions {
     /// Validates the lifetime and computes the expiry. It can be called before the value is read.
     pub(super) fn expires(&self, caller: &Caller) -> Result<Option<Expiry>, ApiError> {
         let Some(text) = &self.ttl else { return Ok(None) };
@@ -110,7 +110,7 @@ impl Lifetime {
     }
 
     /// The change that stores `value` with this expiry.
-    pub(super) fn put(&self, value: Value, expires: Option<Expiry>) -> Change {
+    pub(super) fn to_change(&self, value: Value, expires: Option<Expiry>) -> Change {
         if self.keep_ttl { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(expires)) }
     }
 }
@@ -155,7 +155,7 @@ pub(super) fn timeout(text: Option<&str>, caller: &Caller) -> Result<Option<Dura
 /// A complete body, and its memory reservation, which is held until the request ends.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
-    share: Share,
+    share: Reservation,
 }
 
 impl Received {
@@ -165,7 +165,7 @@ impl Received {
         caller: &Caller,
         org: &Org,
         parse: impl FnOnce(&[u8], &Caller) -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<(T, Share), ApiError> {
+    ) -> Result<(T, Reservation), ApiError> {
         let Self { bytes, share } = self;
         if bytes.len() <= PARSE_HERE_BYTES_MAX {
             return Ok((parse(&bytes, caller)?, share));
@@ -182,7 +182,7 @@ impl Received {
 
 /// Reads a whole body of at most `max` bytes; `what` names it in errors.
 pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str) -> Result<Received, ApiError> {
-    let mut share = caller.share();
+    let mut share = caller.input_reservation();
     let late = || ApiError::SlowClient(format!("{what} did not arrive within {BODY_WITHIN:?}"));
     let received = tokio::time::timeout(BODY_WITHIN, read_chunks(&mut share, &mut body, max, what)).await;
     let bytes = received.unwrap_or_else(|_| Err(late()))?;
@@ -190,7 +190,7 @@ pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str
 }
 
 /// Reads the body chunk by chunk, reserving its memory in `share`.
-async fn read_chunks(share: &mut Share, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
+async fn read_chunks(share: &mut Reservation, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
     let too_large = || ApiError::TooLarge(format!("{what} has more than the {max} bytes allowed"));
     let announced = usize::try_from(HttpBody::size_hint(body).lower()).unwrap_or(usize::MAX);
     if announced > max {

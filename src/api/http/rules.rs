@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use crate::api::error::ApiError;
 
 /// Middleware that passes valid requests on, and refuses the rest.
-pub(super) async fn keep(request: Request, next: Next) -> Response {
+pub(super) async fn enforce(request: Request, next: Next) -> Response {
     match check(&request) {
         Ok(()) => next.run(request).await,
         Err(why @ ApiError::UnsupportedMediaType(_)) => ([(ACCEPT_ENCODING, "identity")], why).into_response(),

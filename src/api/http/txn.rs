@@ -31,12 +31,12 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::batch::{ResultBody, result_bodies};
 use super::entries::{self, ListEntry as _, Placeholder};
-use super::format::{Blob, Format, at, content};
-use super::request::{self, Lifetime, Options};
-use super::typed::{self, JsonView};
+use super::format::{Blob, Format, content, with_field_path};
+use super::request::{self, Options, TtlOptions};
+use super::typed::{self, JsonConverter};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::batch::check_read;
 use crate::api::execution::command::Consistency;
@@ -168,7 +168,7 @@ pub(super) async fn handle(
     let timeout = options.timeout(&caller)?;
     let shard = request::shard(request.uri(), "/v1/txn/")?;
     let format = Format::of_body(request.headers())?;
-    let answer_format = format.of_answer(request.headers());
+    let answer_format = format.for_response(request.headers());
     // Whether the transaction writes is known only after its body is parsed.
     caller.check(Want::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
@@ -186,16 +186,17 @@ pub(super) async fn handle(
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     // Build the response: complete the large collections, convert collections to JSON, and reserve memory for the values.
     let (envelope, mut results) = split_results(transacted, &is_get);
-    let mut reservation = caller.answer_share(&shard.org);
+    let mut reservation = caller.reply_reservation(&shard.org);
     Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut reservation)).await;
-    JsonView::new(&caller, &shard.org).show_reads(&mut results, &is_get).await;
+    JsonConverter::new(&caller, &shard.org).convert_reads(&mut results, &is_get).await;
     let mut results = result_bodies(results, &is_get, caller.clock_offset());
-    let counted = reservation.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
+    let counted =
+        reservation.resize(results.iter_mut().filter_map(ResultBody::value_mut).map(|value| value.0.len()).sum());
     // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
     if !is_get.contains(&false) {
         counted?;
     }
-    Ok(entries::answer(answer_format, &envelope, results, reservation))
+    Ok(entries::list_response(answer_format, &envelope, results, reservation))
 }
 
 /// Replaces each large collection that a get has found, so far only its head row, by the full value. `gets` has the key of each operation
@@ -205,12 +206,12 @@ async fn assemble(
     mut assembler: VersionAssembler<'_>,
     gets: &[Option<Key>],
     results: &mut [Result<Outcome, ApiError>],
-    reservation: &mut Share,
+    reservation: &mut Reservation,
 ) {
     // Retain the pages of all collections first, because assembling one takes time in which the others may change.
     let found =
         results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
-    found.for_each(|row| assembler.keep(&row.value));
+    found.for_each(|row| assembler.retain(&row.value));
     // `capacity` becomes an error once the response is too large, and all later collections fail with it.
     let (deadline, mut bytes, mut capacity) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
     for (result, key) in results.iter_mut().zip(gets) {
@@ -289,12 +290,14 @@ impl TxnParser<'_> {
                 OpBody::Del(del) => (format!("{name}[{n}].del"), del.key, Change::Del),
                 OpBody::Put(put) => {
                     let location = format!("{name}[{n}].put");
-                    let (field, bytes) = content(put.text, put.value).map_err(|why| at(&location, why))?;
+                    let (field, bytes) = content(put.text, put.value).map_err(|why| with_field_path(&location, why))?;
                     let value = typed::parse(put.kind, bytes, self.caller.config().value_bytes_max);
-                    let value = value.map_err(|why| at(&format!("{location}.{field}"), why))?;
-                    let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
-                    let expires = lifetime.expires(self.caller).map_err(|why| at(&format!("{location}.ttl"), why))?;
-                    (location, put.key, lifetime.put(value, expires))
+                    let value = value.map_err(|why| with_field_path(&format!("{location}.{field}"), why))?;
+                    let lifetime = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
+                    let expires = lifetime
+                        .expires(self.caller)
+                        .map_err(|why| with_field_path(&format!("{location}.ttl"), why))?;
+                    (location, put.key, lifetime.to_change(value, expires))
                 }
             };
             let key = self.key(&location, &key)?;
@@ -311,7 +314,7 @@ impl TxnParser<'_> {
     fn key(&mut self, location: &str, key: &str) -> Result<Key, ApiError> {
         let location = format!("{location}.key");
         let key = Key::parse_bytes(key.as_bytes(), self.caller.config().key_bytes_max);
-        let key = key.map_err(|why| at(&location, why.into()))?;
+        let key = key.map_err(|why| with_field_path(&location, why.into()))?;
         self.keys.insert(key.clone());
         if self.keys.len() > TRANSACTION_KEYS_MAX {
             let why =

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::request::ECHO_BYTES_MAX;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{SLICE_STEPS, Slice};
-use crate::api::admission::pool::{Share, keeping};
+use crate::api::admission::pool::{Reservation, attach_reservation};
 use crate::api::error::{ApiError, shortened};
 use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
 use crate::api::execution::pages::ASSEMBLED_BYTES_MAX;
@@ -24,10 +24,10 @@ use crate::types::{Org, Value, ValueType};
 pub(super) const TYPE: HeaderName = HeaderName::from_static("outrigger-type");
 
 /// The advice in the error for a collection that is too large for one request.
-pub(super) const IN_PORTIONS: &str = "send it in portions to /v1/uploads";
+pub(super) const UPLOAD_ADVICE: &str = "send it in portions to /v1/uploads";
 
 /// A collection's JSON is at most this many times its size: an escaped control character takes six bytes.
-pub(super) const JSON_TIMES_MAX: usize = 6;
+pub(super) const JSON_EXPANSION_MAX: usize = 6;
 /// The most strings in the JSON of a collection that is larger than one value may be. Each takes about 70 bytes while it is parsed.
 const STRINGS_MAX: usize = 4 * 1024 * 1024;
 /// The cost of converting one byte to JSON, in steps of CPU work, each about a nanosecond.
@@ -55,8 +55,8 @@ pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Va
 pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
     // Counts the unescaped quotes, two per string, to bound the memory of parsing before it starts.
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
-    if json.len() > JSON_TIMES_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
-        return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {IN_PORTIONS}")));
+    if json.len() > JSON_EXPANSION_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
+        return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {UPLOAD_ADVICE}")));
     }
     let value = Value::from(flat(kind, json)?).of_kind(kind);
     let longest = Form::flat(&value).map_or(0, |form| form.longest(kind));
@@ -77,7 +77,7 @@ fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
 }
 
 /// Converts the collections of one response to JSON, which counts against the memory pool for replies until it is sent.
-pub(super) struct JsonView<'a> {
+pub(super) struct JsonConverter<'a> {
     caller: &'a Caller,
     org: &'a Org,
     /// Counts the work done on this task, so that it yields after each time slice.
@@ -85,18 +85,18 @@ pub(super) struct JsonView<'a> {
     /// The size of all JSON made so far.
     bytes: usize,
     /// The reservation for those bytes. Each converted value holds a reference to it.
-    reservation: Option<Arc<Mutex<Share>>>,
+    reservation: Option<Arc<Mutex<Reservation>>>,
     /// After one value is refused, no more are converted.
     refusal: Option<ApiError>,
 }
 
-impl<'a> JsonView<'a> {
+impl<'a> JsonConverter<'a> {
     pub(super) fn new(caller: &'a Caller, org: &'a Org) -> Self {
         Self { caller, org, slice: Slice::default(), bytes: 0, reservation: None, refusal: None }
     }
 
     /// Replaces the bytes of a flat collection by its JSON. Its type and its expiry stay.
-    pub(super) async fn show(&mut self, value: &mut Value) -> Result<(), ApiError> {
+    pub(super) async fn convert(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_collection() {
             let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
             *value = Value::from(json).of_kind(value.value_type()).expiring(value.expires());
@@ -106,23 +106,23 @@ impl<'a> JsonView<'a> {
 
     /// Like `convert`, but leaves a paged collection as it is. Lists and watches omit its value, or each change would send the whole
     /// collection.
-    pub(super) async fn show_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
-        if value.is_paged() { Ok(()) } else { self.show(value).await }
+    pub(super) async fn convert_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
+        if value.is_paged() { Ok(()) } else { self.convert(value).await }
     }
 
-    pub(super) async fn show_item(&mut self, item: &mut Item) -> Result<(), ApiError> {
+    pub(super) async fn convert_item(&mut self, item: &mut Item) -> Result<(), ApiError> {
         match &mut item.value {
-            Some(value) => self.show_unless_paged(value).await,
+            Some(value) => self.convert_unless_paged(value).await,
             None => Ok(()),
         }
     }
 
     /// Converts the results of the gets in a batch or a transaction. Each get fails separately, as the writes have already taken effect.
-    pub(super) async fn show_reads(mut self, results: &mut [Result<Outcome, ApiError>], is_get: &[bool]) {
+    pub(super) async fn convert_reads(mut self, results: &mut [Result<Outcome, ApiError>], is_get: &[bool]) {
         for (result, is_get) in results.iter_mut().zip(is_get) {
             if *is_get
                 && let Ok(Outcome { after: Some(row), .. }) = result
-                && let Err(why) = self.show(&mut row.value).await
+                && let Err(why) = self.convert(&mut row.value).await
             {
                 *result = Err(why);
             }
@@ -142,12 +142,12 @@ impl<'a> JsonView<'a> {
         let (kind, stored) = (value.value_type(), value.clone().into_bytes());
         let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.caller.config().value_bytes_max);
         let json = if steps <= SLICE_STEPS {
-            self.slice.pause(steps).await;
+            self.slice.spend_and_yield(steps).await;
             collections::to_json(kind, &stored)
         } else {
             let deadline = self.caller.deadline(self.caller.config().timeout_max);
             let made = self.caller.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
-            made.map_err(|stop| stop.error("the read", deadline.within))?
+            made.map_err(|stop| stop.error("the read", deadline.timeout))?
         };
         // Refuse JSON that is larger than a `PUT` accepts, so that whatever is read can be written back.
         if is_assembled && json.len() > ASSEMBLED_BYTES_MAX {
@@ -155,8 +155,8 @@ impl<'a> JsonView<'a> {
         }
         self.bytes += json.len();
         let reservation =
-            self.reservation.get_or_insert_with(|| Arc::new(Mutex::new(self.caller.answer_share(self.org))));
+            self.reservation.get_or_insert_with(|| Arc::new(Mutex::new(self.caller.reply_reservation(self.org))));
         reservation.lock().resize(self.bytes)?;
-        Ok(keeping(json, Arc::clone(reservation)))
+        Ok(attach_reservation(json, Arc::clone(reservation)))
     }
 }

@@ -13,9 +13,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::conditions::Conditions;
-use super::kv::{json, written};
-use super::request::{self, Lifetime};
-use super::typed::{self, JSON_TIMES_MAX};
+use super::kv::{json, write_response};
+use super::request::{self, TtlOptions};
+use super::typed::{self, JSON_EXPANSION_MAX};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
@@ -74,14 +74,14 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
     let element_max = caller.config().value_bytes_max;
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
     // `max` limits the parsed chunk. Its JSON may be several times as long, because of escapes.
-    let sent = request::body(&caller, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
+    let sent = request::body(&caller, request.into_body(), JSON_EXPANSION_MAX * max, "the portion").await?;
     let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, element_max);
     let (chunk, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
     if chunk.as_bytes().len() > max {
         let why = format!("the portion takes more than {max} bytes; nothing was added: send fewer elements at once");
         return Err(ApiError::TooLarge(why));
     }
-    let length = Box::pin(caller.add_portion(&upload, offset, &chunk)).await?;
+    let length = Box::pin(caller.add_chunk(&upload, offset, &chunk)).await?;
     Ok(json(&json!({ "length": length })))
 }
 
@@ -91,11 +91,11 @@ pub(super) async fn finish(caller: Caller, request: Request) -> Result<Response,
     let upload = upload_in(request.uri(), timeout.as_deref(), &caller)?;
     let to = Destination {
         key: Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)?,
-        condition: Conditions::of(request.headers())?.of_write(),
-        expires: Lifetime { ttl, keep_ttl }.expires(&caller)?,
+        condition: Conditions::of(request.headers())?.write_condition(),
+        expires: TtlOptions { ttl, keep_ttl }.expires(&caller)?,
         keeps_expiry: keep_ttl,
     };
-    written(&Box::pin(caller.finish_upload(&upload, length, &to)).await?)
+    write_response(&Box::pin(caller.finish_upload(&upload, length, &to)).await?)
 }
 
 pub(super) async fn discard(caller: Caller, request: Request) -> Result<Response, ApiError> {

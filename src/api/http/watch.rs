@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kv::ItemBody;
 use super::request;
-use super::typed::JsonView;
+use super::typed::JsonConverter;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
@@ -107,7 +107,9 @@ impl EventStream {
     /// Waits for the next events. Returns their chunks, and the state after them unless they end the stream with an error. `None` if the
     /// client has disconnected, or the watch has ended.
     async fn next_chunks(mut self) -> Option<(Vec<WatchChunk>, Option<Self>)> {
-        let Ok(Some(events)) = self.caller.presence().unless_left(self.watching.next()).await else { return None };
+        let Ok(Some(events)) = self.caller.presence().unless_disconnected(self.watching.next()).await else {
+            return None;
+        };
         let events = match events {
             Ok(events) => authorize_and_convert(events, &self.caller, &self.shard).await,
             Err(error) => Err(error),
@@ -127,10 +129,10 @@ async fn authorize_and_convert(
     shard: &ShardId,
 ) -> Result<Vec<WatchEvent>, ApiError> {
     caller.check(Want::Read(shard))?;
-    let mut converter = JsonView::new(caller, &shard.org);
+    let mut converter = JsonConverter::new(caller, &shard.org);
     for event in &mut events {
         if let WatchEvent::Put { value, .. } = event {
-            converter.show_unless_paged(value).await?;
+            converter.convert_unless_paged(value).await?;
         }
     }
     Ok(events)

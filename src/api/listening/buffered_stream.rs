@@ -84,7 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
                 Poll::Ready(Ok(count @ 1..)) => {
                     (self.silence_timer, self.unread_timer) = (None, None);
                     chunk.advance(count);
-                    self.backlog.take(count);
+                    self.backlog.release(count);
                     if chunk.is_empty() {
                         self.queue.pop_front();
                     }
@@ -114,8 +114,8 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
         if !has_timed_out {
             return Ok(());
         }
-        if let Some(limit) = self.backlog.met() {
-            self.backlog.count(limit);
+        if let Some(limit) = self.backlog.reached_limit() {
+            self.backlog.count_closed_connection(limit);
         }
         Err(self.fail(io::ErrorKind::TimedOut.into()))
     }
@@ -124,17 +124,17 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     fn fail(&mut self, why: io::Error) -> io::Error {
         self.is_broken = true;
         self.queue = VecDeque::new();
-        self.backlog.take(self.backlog.queued());
+        self.backlog.release(self.backlog.queued());
         why
     }
 
     /// Whether more bytes may be queued now.
     fn has_capacity(&self) -> bool {
         // The final error to a stuck client is queued regardless of the limits, and so is a small amount for any client.
-        if self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES {
+        if self.backlog.is_given_up() || self.backlog.queued() < ALLOWANCE_BYTES {
             return true;
         }
-        self.backlog.is_sending() && self.backlog.met().is_none()
+        self.backlog.is_sending() && self.backlog.reached_limit().is_none()
     }
 
     /// Queues all of `bufs`, even if that passes a limit. Returns their size.
@@ -269,7 +269,7 @@ mod tests {
 
     /// A stream that may buffer `connection_max` bytes, and replays the text "first".
     fn buffered(inner: DuplexStream, connection_max: usize) -> (ReplyBufferedStream<DuplexStream>, Arc<Backlog>) {
-        let backlog = WaitingReplies::alone(connection_max, 2 * connection_max).backlog();
+        let backlog = WaitingReplies::standalone(connection_max, 2 * connection_max).backlog();
         (ReplyBufferedStream::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), TIMEOUTS), backlog)
     }
 

@@ -39,7 +39,7 @@ impl Cancellation {
     }
 
     /// The output of `work`, or `None` if the token is cancelled first.
-    pub(in crate::api) async fn or<T>(self, work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    pub(in crate::api) async fn unless_cancelled<T>(self, work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         match select(self, work).await {
             Either::Left(_) => None,
             Either::Right((done, _)) => Some(done),
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!((&mut cancellation).now_or_never(), None);
         let waiting = tokio::spawn(async move {
             (&mut cancellation).await;
-            cancellation.or(pin!(ready(()))).await
+            cancellation.unless_cancelled(pin!(ready(()))).await
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());

@@ -15,7 +15,7 @@ pub(in crate::api) enum Dialect {
 }
 
 /// Detects the dialect, or returns `None` if more input is needed. `first` is all input so far, without leading blank lines.
-pub(in crate::api) fn tell(first: &[u8]) -> Option<Dialect> {
+pub(in crate::api) fn detect(first: &[u8]) -> Option<Dialect> {
     if first.first() == Some(&b'*') {
         return Some(Dialect::Resp);
     }
@@ -60,9 +60,9 @@ mod tests {
             ("P", None),
             ("GET /v1/orgs HTTP/1.1\r", None),
         ] {
-            assert_eq!(tell(first.as_bytes()), expected, "{first:?}");
+            assert_eq!(detect(first.as_bytes()), expected, "{first:?}");
         }
-        let long = |line: &str| tell(format!("{line}{}", "x".repeat(LINE_BYTES_MAX)).as_bytes());
+        let long = |line: &str| detect(format!("{line}{}", "x".repeat(LINE_BYTES_MAX)).as_bytes());
         assert_eq!(long("PUT /"), Some(Dialect::Http));
         assert_eq!([long("SET /k "), long("GET k"), long("x")], [Some(Dialect::Resp); 3]);
     }

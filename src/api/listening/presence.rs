@@ -52,7 +52,7 @@ impl Presence {
     }
 
     /// True once no answer can reach the client. One system call, from any thread.
-    pub(in crate::api) fn has_left(&self) -> bool {
+    pub(in crate::api) fn is_disconnected(&self) -> bool {
         let Self::Socket(socket) = self else { return false };
         socket.upgrade().is_none_or(|socket| {
             (socket.is_tcp() && socket.has_client_ended_input())
@@ -61,19 +61,19 @@ impl Presence {
     }
 
     /// True once the client has left, or sends no more.
-    pub(in crate::api) fn has_hung_up(&self) -> bool {
-        self.has_left()
+    pub(in crate::api) fn has_ended_input(&self) -> bool {
+        self.is_disconnected()
             || matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.has_client_ended_input()))
     }
 
     /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
     pub(in crate::api) async fn left(&self) {
-        self.until(Self::has_left, TCP_GRACE).await;
+        self.until(Self::is_disconnected, TCP_GRACE).await;
     }
 
     /// Waits until [`Presence::has_ended_input`] holds.
     pub(in crate::api) async fn hung_up(&self) {
-        self.until(Self::has_hung_up, Duration::ZERO).await;
+        self.until(Self::has_ended_input, Duration::ZERO).await;
     }
 
     /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `condition` holds.
@@ -91,17 +91,17 @@ impl Presence {
     }
 
     /// Waits for `work`, and drops it if the client disconnects. Not for writes: a write that was received in full is always executed.
-    pub(in crate::api) async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+    pub(in crate::api) async fn unless_disconnected<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::select! {
             biased;
             done = work => Ok(done),
-            () = self.left() => Err(client_left()),
+            () = self.left() => Err(client_disconnected()),
         }
     }
 }
 
 /// The error for a request whose client has disconnected. Only the metrics see it.
-pub(in crate::api) fn client_left() -> ApiError {
+pub(in crate::api) fn client_disconnected() -> ApiError {
     ApiError::SlowClient("the client left before its answer".to_owned())
 }
 
@@ -135,12 +135,12 @@ mod tests {
                 theirs.shutdown().await.unwrap();
             }
             tokio::task::yield_now().await;
-            let mut waiting = Box::pin(presence.unless_left(pending::<()>()));
-            assert!(!presence.has_left() && waiting.as_mut().now_or_never().is_none());
+            let mut waiting = Box::pin(presence.unless_disconnected(pending::<()>()));
+            assert!(!presence.is_disconnected() && waiting.as_mut().now_or_never().is_none());
             drop(theirs);
-            assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(Err(client_left())));
+            assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(Err(client_disconnected())));
             drop(writer);
-            assert!(presence.has_left());
+            assert!(presence.is_disconnected());
         }
     }
 }

@@ -32,7 +32,7 @@ pub(in crate::api) struct SocketFile {
 
 impl SocketFile {
     /// Listens at `path`. A stale socket file is replaced, but one on which another process answers is an error.
-    pub(in crate::api) async fn take(path: PathBuf, mode: u32) -> Result<(Self, UnixListener), Error> {
+    pub(in crate::api) async fn bind(path: PathBuf, mode: u32) -> Result<(Self, UnixListener), Error> {
         let mut this = Self { path, mode, ours: None, stale: None };
         if this.find().await?.is_some() {
             this.clear()?;
@@ -52,7 +52,7 @@ impl SocketFile {
 
     /// Listens again if the path is free. A stale file is removed only once two calls in a row have found it, and the first of them
     /// returns `None`. That is so that a process that is just about to listen keeps its file.
-    pub(super) async fn retake(&mut self) -> Result<Option<UnixListener>, Error> {
+    pub(super) async fn rebind(&mut self) -> Result<Option<UnixListener>, Error> {
         let found = self.find().await?;
         if found.is_some() && found != self.stale {
             self.stale = found;
@@ -66,7 +66,7 @@ impl SocketFile {
     }
 
     /// Removes the file if it is ours: a successor may have put its own there already.
-    pub(in crate::api) fn leave(&self) {
+    pub(in crate::api) fn remove_if_ours(&self) {
         if self.is_ours() {
             let _ = fs::remove_file(&self.path);
         }

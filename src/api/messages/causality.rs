@@ -142,7 +142,8 @@ impl RecentCommits {
     pub(super) fn add_from_peer(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
         // The store may show a commit before `on_commit` has been called with it. Wait until it has been.
         replicator.wait_for_subscribers();
-        for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.holds(shard)) {
+        for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.has_or_is_fetching_copy(shard))
+        {
             self.ring.lock().push(version.clone());
         }
     }
@@ -150,7 +151,7 @@ impl RecentCommits {
     /// Waits until a peer's commits are visible to this node's local reads.
     pub(super) async fn wait_until_visible(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
         // Wait only for shards that this node holds. The first read of any other shard fetches it from a majority.
-        for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.holds(shard)) {
+        for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.has_or_is_fetching_copy(shard)) {
             loop {
                 let committed = self.committed.notified();
                 if version.is_visible_in(store).await {

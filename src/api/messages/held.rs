@@ -124,11 +124,11 @@ impl HeldMessages {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::messages::{By, Publication, Topic};
+    use crate::api::messages::{Publication, Topic, TopicKind};
     use crate::types::{Ballot, Key, ShardId};
 
     fn message(org: &str, text: &str) -> RelayItem {
-        let channel = Topic::new(ShardId::parse(org, "n").unwrap(), By::Channel, "c".into());
+        let channel = Topic::new(ShardId::parse(org, "n").unwrap(), TopicKind::Channel, "c".into());
         RelayItem::Message(Publication { channel, payload: text.to_owned().into() })
     }
 

@@ -22,7 +22,7 @@ use super::mailbox::{Delivery, Mailbox, Posted, Publication};
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::routes::{MatchingTopics, Routes};
 use super::send_queue::{CommitSource, PeerQueue, RelayItem};
-use super::table::{By, Topic, TopicEntry};
+use super::table::{Topic, TopicEntry, TopicKind};
 use crate::api::admission::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::admission::pool::Pool;
 use crate::api::admission::pools::Pools;
@@ -100,12 +100,12 @@ impl Hub {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
                 self.flush().await;
             }
-            slice.pause(0).await;
+            slice.spend_and_yield(0).await;
         }
     }
 
     /// How many subscribers a message would reach now.
-    pub(in crate::api) fn reach(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
+    pub(in crate::api) fn recipient_count(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
         let routes = self.routes.read();
         Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.subscriber_count(audience)).sum())
     }
@@ -117,7 +117,7 @@ impl Hub {
         let posted = Posted::new(message, deliveries, &self.mailbox_memory);
         for (topic, audience) in matches {
             for mailbox in &audience.local {
-                let pattern = (topic.by == By::Pattern).then(|| topic.name.clone());
+                let pattern = (topic.kind == TopicKind::Pattern).then(|| topic.name.clone());
                 mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
             }
         }
@@ -131,9 +131,9 @@ impl Hub {
         slice: &mut Slice,
     ) -> Result<(), ApiError> {
         let mut routes = self.routes.write();
-        let is_new_pattern = topic.by == By::Pattern && routes.table.get(topic).is_none();
+        let is_new_pattern = topic.kind == TopicKind::Pattern && routes.table.get(topic).is_none();
         // Count the patterns with the same prefix before their first wildcard.
-        let same_prefix_count = if is_new_pattern { routes.table.of_stem(topic).count() } else { 0 };
+        let same_prefix_count = if is_new_pattern { routes.table.with_same_prefix(topic).count() } else { 0 };
         slice.spend(CHANGE_STEPS + topic.weight() + same_prefix_count * PATTERN_STEPS);
         if same_prefix_count >= PATTERNS_ALIKE_MAX {
             return Err(ApiError::Busy(format!(
@@ -162,7 +162,7 @@ impl Hub {
     }
 
     /// The topics that have subscribers on any node. The lock is taken for one page of topics at a time.
-    pub(in crate::api) fn topics(&self, scope: &ShardId, by: By) -> impl Iterator<Item = Topic> {
+    pub(in crate::api) fn topics(&self, scope: &ShardId, by: TopicKind) -> impl Iterator<Item = Topic> {
         let first = Topic::new(scope.clone(), by, Bytes::new());
         let mut next = Some(Bound::Included(first.clone()));
         let pages = std::iter::from_fn(move || {
@@ -329,7 +329,7 @@ impl Hub {
             });
             for (source, topic) in counted {
                 self.set_remote(peer, source, &topic, 0, &mut slice);
-                slice.pause(0).await;
+                slice.spend_and_yield(0).await;
             }
             tokio::task::yield_now().await;
         }
@@ -347,7 +347,8 @@ mod tests {
         let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
         let hub = Hub::new(&pools, &memory);
         let send_queue = hub.open(&peer, None);
-        let topic = |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, name.into());
+        let topic =
+            |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, name.into());
         let is_sent = |name| {
             hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
             !send_queue.take().unwrap().is_empty()

@@ -62,7 +62,7 @@ fn bytes_max(usual: usize, excess: usize) -> usize {
 
 impl Drop for Posted {
     fn drop(&mut self) {
-        self.total.give_back(self.bytes);
+        self.total.release(self.bytes);
     }
 }
 
@@ -135,14 +135,14 @@ mod tests {
 
     use super::*;
     use crate::api::admission::pool::PoolSpec;
-    use crate::api::messages::By;
+    use crate::api::messages::TopicKind;
     use crate::types::ShardId;
 
     /// On a busy node the batching delay is long, and large messages would exceed the subscriber's limit during it.
     #[test]
     fn the_subscriber_is_notified_of_the_first_message_and_once_many_bytes_wait() {
         let (mailbox, total) = (Mailbox::default(), Pool::new(PoolSpec::new("messages", 256 << 20), None));
-        let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
+        let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
         let rings = [1, 1, GATHERED_BYTES_MAX, 1].map(|bytes| {
             let message = Publication { channel: channel.clone(), payload: vec![0; bytes].into() };
             mailbox.put(Delivery { posted: Posted::new(message, 1, &total), pattern: None });

@@ -26,4 +26,4 @@ mod table;
 pub(crate) use hub::Hub;
 pub(super) use mailbox::{Mailbox, Publication};
 pub(crate) use relay::{follow_peers, serve_peers};
-pub(super) use table::{By, Topic};
+pub(super) use table::{Topic, TopicKind};

@@ -238,7 +238,7 @@ impl<'a> PeerListener<'a> {
                 RelayStep::WaitCutShort => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
             }
             // Yields if the item has used up the time slice.
-            self.slice.pause(0).await;
+            self.slice.spend_and_yield(0).await;
         }
     }
 }
@@ -261,7 +261,7 @@ async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) ->
 mod tests {
     use super::*;
     use crate::api::admission::pools::Pools;
-    use crate::api::messages::{By, Publication, Topic};
+    use crate::api::messages::{Publication, Topic, TopicKind};
     use crate::memory::MemoryBounds;
     use crate::types::ShardId;
 
@@ -273,7 +273,7 @@ mod tests {
         let (hub, (answers, mut batches)) = (Hub::new(&Pools::new(&memory), &memory), mpsc::channel(PUBLISHERS));
         let peer = NodeId::parse("b").unwrap();
         let send_queue = hub.open(&peer, None);
-        let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
+        let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {
                 let (send_queue, message) =

@@ -35,11 +35,11 @@ impl RemoteTopics {
     }
 
     /// Whether the peer must be sent every message, because some of its topics did not fit.
-    pub(super) fn wants_all(&self, peer: &NodeId) -> bool {
+    pub(super) fn needs_every_message(&self, peer: &NodeId) -> bool {
         self.unlisted.contains_key(peer)
     }
 
-    pub(super) fn wanting_all(&self) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn peers_needing_every_message(&self) -> impl Iterator<Item = &NodeId> {
         self.unlisted.keys()
     }
 
@@ -54,7 +54,7 @@ impl RemoteTopics {
     ) {
         let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(Audience::has_remote);
         let (was_counted, hash) =
-            (is_counted(table), self.hasher.hash_one((source, &topic.scope, topic.by as u8, &topic.name)));
+            (is_counted(table), self.hasher.hash_one((source, &topic.scope, topic.kind as u8, &topic.name)));
         // A new topic that does not fit becomes unlisted. Only this pool's own limit is checked, not that of the larger pool it belongs to:
         // a burst of requests can fill that one, and the topic would stay unlisted long after the burst.
         if count > 0 && !was_counted && self.pool.taken() + topic.weight() > self.pool.max() {
@@ -63,7 +63,7 @@ impl RemoteTopics {
         }
         // The topic fits now, or has no subscribers left. If it was the peer's last unlisted one, the peer no longer needs every message.
         if self.unlisted.get_mut(peer).is_some_and(|hashes| hashes.remove(&hash) && hashes.is_empty()) {
-            self.forget_unlisted(peer);
+            self.clear_unfitted_topics(peer);
         }
         table.change(topic, |audience| {
             let counts = if source == SubscriberSource::Peer { &mut audience.remote } else { &mut audience.forwarded };
@@ -72,12 +72,12 @@ impl RemoteTopics {
         });
         match (was_counted, is_counted(table)) {
             (false, true) => self.pool.add(topic.weight()),
-            (true, false) => self.pool.give_back(topic.weight()),
+            (true, false) => self.pool.release(topic.weight()),
             _ => {}
         }
     }
 
-    pub(super) fn forget_unlisted(&mut self, peer: &NodeId) {
+    pub(super) fn clear_unfitted_topics(&mut self, peer: &NodeId) {
         self.unlisted.remove(peer);
     }
 }

@@ -114,7 +114,7 @@ impl Routes {
         // Count only the voters that can be sent a message. A peer gets its send queue when it calls this node (`relay.rs`), and its
         // subscriptions may arrive before that.
         let reachable_voters = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
-        let on_reachable_voters: usize = reachable_voters.map(|voter| audience.at(voter)).sum();
+        let on_reachable_voters: usize = reachable_voters.map(|voter| audience.count_on(voter)).sum();
         // Observers can be counted in two ways: by their own reports, if they are connected to this node, or by a voter's report. Both
         // may cover the same observers, so the larger count is taken. A voter relies on the observers' own reports.
         let reported_by_observers = self.count_on_observers(audience);
@@ -125,14 +125,14 @@ impl Routes {
     /// The subscribers that observers have announced to this node themselves.
     fn count_on_observers(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
         let on_all_peers: usize = audience.remote.values().map(|count| *count as usize).sum();
-        let on_voters: usize = self.voters.iter().map(|voter| audience.at(voter)).sum();
+        let on_voters: usize = self.voters.iter().map(|voter| audience.count_on(voter)).sum();
         on_all_peers - on_voters
     }
 
     /// How many subscribers of a message the peer has, or `None` if the peer is not to get the message.
     pub(super) fn deliveries_at(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
-        let on_peer = matches.iter().map(|(_, audience)| audience.at(peer)).sum();
-        (on_peer > 0 || self.remote.wants_all(peer)).then_some(on_peer)
+        let on_peer = matches.iter().map(|(_, audience)| audience.count_on(peer)).sum();
+        (on_peer > 0 || self.remote.needs_every_message(peer)).then_some(on_peer)
     }
 
     /// Like `deliveries_at`, for a message published on this node. It also counts the subscribers on other observers, to which the peer may
@@ -165,8 +165,9 @@ impl Routes {
         let on_all_observers = audience.map_or(0, |audience| self.count_on_observers(audience));
         for (peer, send_queue) in recipients {
             // The subscribers on all observers but the peer itself. Zero if this node does not forward for the peer.
-            let others =
-                audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| on_all_observers - audience.at(peer));
+            let others = audience
+                .filter(|_| self.forwards_for(peer))
+                .map_or(0, |audience| on_all_observers - audience.count_on(peer));
             send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
         }
     }
@@ -199,7 +200,7 @@ impl Routes {
 
     /// Announces to the peers that this node has begun or ceased to overflow, if it has.
     fn announce_overflow(&mut self) {
-        let is_overflowing = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
+        let is_overflowing = self.remote.peers_needing_every_message().any(|peer| self.forwards_for(peer));
         if self.is_overflowing != is_overflowing {
             self.is_overflowing = is_overflowing;
             let recipients = self.send_queues.values().filter(|send_queue| send_queue.supports_forwarding());
@@ -218,7 +219,7 @@ impl Routes {
 
     /// Ends both reasons for sending every message to a peer: that its topics did not fit here, and that it overflows itself.
     pub(super) fn clear_overflow_of(&mut self, peer: &NodeId) {
-        self.remote.forget_unlisted(peer);
+        self.remote.clear_unfitted_topics(peer);
         self.overflowing_voters.remove(peer);
         self.announce_overflow();
     }

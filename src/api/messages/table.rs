@@ -12,7 +12,7 @@ use crate::types::{NodeId, ShardId};
 
 /// How a subscription names its channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::api) enum By {
+pub(in crate::api) enum TopicKind {
     Channel,
     Pattern,
     /// A channel of `SSUBSCRIBE`. These have a separate set of names, which no pattern matches.
@@ -23,27 +23,27 @@ pub(in crate::api) enum By {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::api) struct Topic {
     pub(in crate::api) scope: ShardId,
-    pub(in crate::api) by: By,
+    pub(in crate::api) kind: TopicKind,
     /// A pattern's prefix before its first wildcard. Patterns are sorted by it, so a message is tried only on those whose prefix fits.
     stem: Bytes,
     pub(in crate::api) name: Bytes,
 }
 
 impl Topic {
-    pub(in crate::api) fn new(scope: ShardId, by: By, name: Bytes) -> Self {
-        let stem = if by == By::Pattern { glob::literal_prefix(&name).into() } else { Bytes::new() };
-        Self { scope, by, stem, name }
+    pub(in crate::api) fn new(scope: ShardId, by: TopicKind, name: Bytes) -> Self {
+        let stem = if by == TopicKind::Pattern { glob::literal_prefix(&name).into() } else { Bytes::new() };
+        Self { scope, kind: by, stem, name }
     }
 
     /// The approximate memory that a subscription to the topic takes.
     pub(in crate::api) fn weight(&self) -> usize {
         // A fixed overhead, plus the name. A pattern is also kept compiled, which is far larger: a character class of three bytes takes 40.
-        1024 + self.name.len() * if self.by == By::Pattern { 24 } else { 1 }
+        1024 + self.name.len() * if self.kind == TopicKind::Pattern { 24 } else { 1 }
     }
 
     /// Whether both topics are of the same kind and namespace.
     pub(super) fn has_same_scope_and_kind(&self, other: &Self) -> bool {
-        self.by == other.by && self.scope == other.scope
+        self.kind == other.kind && self.scope == other.scope
     }
 }
 
@@ -64,7 +64,7 @@ impl<C> Audience<C> {
     }
 
     /// The number of subscribers on `peer`.
-    pub(super) fn at(&self, peer: &NodeId) -> usize {
+    pub(super) fn count_on(&self, peer: &NodeId) -> usize {
         self.remote.get(peer).map_or(0, |count| *count as usize)
     }
 }
@@ -93,7 +93,7 @@ impl<C> TopicTable<C> {
 
     /// Changes a topic's subscribers, and returns the new number of local ones. A topic without any subscriber is removed.
     pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C>)) -> usize {
-        let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
+        let glob = || (topic.kind == TopicKind::Pattern).then(|| Box::new(Glob::new(&topic.name)));
         let empty =
             || Audience { local: Vec::new(), remote: BTreeMap::new(), forwarded: BTreeMap::new(), glob: glob() };
         let before = self.topics.len();
@@ -103,7 +103,7 @@ impl<C> TopicTable<C> {
         if local == 0 && !audience.has_remote() {
             self.topics.remove(topic);
         }
-        if topic.by == By::Pattern {
+        if topic.kind == TopicKind::Pattern {
             // The table has grown by one, shrunk by one, or kept its size.
             self.patterns = self.patterns + self.topics.len() - before;
         }
@@ -111,7 +111,7 @@ impl<C> TopicTable<C> {
     }
 
     /// The patterns that have the stem of this one.
-    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
+    pub(super) fn with_same_prefix(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         let first = Topic { name: Bytes::new(), ..pattern.clone() };
         self.from(Bound::Included(&first))
             .take_while(move |(topic, _)| topic.stem == first.stem && topic.has_same_scope_and_kind(&first))
@@ -120,16 +120,20 @@ impl<C> TopicTable<C> {
     /// The channel itself, then the patterns that match it.
     pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<TopicEntry<'_, C>>, Stop> {
         let mut found = Vec::from_iter(self.topics.get_key_value(channel));
-        if channel.by != By::Channel || self.patterns == 0 {
+        if channel.kind != TopicKind::Channel || self.patterns == 0 {
             return Ok(found);
         }
         // Only a pattern whose stem is a prefix of the name can match. Try those prefixes, longest first, as `probe.stem`. To skip the ones
         // that no pattern has, take the stem that sorts just before the probe, and shorten the probe to what the two have in common.
-        let mut probe =
-            Topic { scope: channel.scope.clone(), by: By::Pattern, stem: channel.name.clone(), name: Bytes::new() };
+        let mut probe = Topic {
+            scope: channel.scope.clone(),
+            kind: TopicKind::Pattern,
+            stem: channel.name.clone(),
+            name: Bytes::new(),
+        };
         loop {
             budget.pay(ITEM_STEPS + probe.stem.len())?;
-            for (pattern, audience) in self.of_stem(&probe) {
+            for (pattern, audience) in self.with_same_prefix(&probe) {
                 if let Some(glob) = &audience.glob
                     && glob.matches(&channel.name, budget)?
                 {
@@ -154,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    fn topic(namespace: &str, by: By, name: impl Into<Bytes>) -> Topic {
+    fn topic(namespace: &str, by: TopicKind, name: impl Into<Bytes>) -> Topic {
         Topic::new(ShardId::parse("acme", namespace).unwrap(), by, name.into())
     }
 
@@ -174,9 +178,9 @@ mod tests {
                 (0..random.random_range(0..5)).map(|_| b"aab*?\\[]"[random.random_range(0..8)]).collect();
             topic(["x", "y"][random.random_range(0..2)], by, name)
         };
-        let patterns: BTreeSet<_> = (0..300).map(|_| draw(By::Pattern)).collect();
+        let patterns: BTreeSet<_> = (0..300).map(|_| draw(TopicKind::Pattern)).collect();
         let table = table(&patterns);
-        for channel in (0..500).map(|_| draw(By::Channel)) {
+        for channel in (0..500).map(|_| draw(TopicKind::Channel)) {
             let mut found: Vec<_> =
                 table.matching(&channel, &budget).unwrap().into_iter().map(|(topic, _)| topic).collect();
             found.sort();
@@ -189,9 +193,9 @@ mod tests {
 
     #[test]
     fn patterns_with_another_prefix_are_not_tried() {
-        let patterns: Vec<_> = (0..10_000).map(|n| topic("x", By::Pattern, format!("user:{n}:*"))).collect();
+        let patterns: Vec<_> = (0..10_000).map(|n| topic("x", TopicKind::Pattern, format!("user:{n}:*"))).collect();
         // The budget is far too small to try all 10,000 patterns, so `matching` would fail if it did.
-        let (channel, budget) = (topic("x", By::Channel, "user:5000:mail"), Budget::of_steps(10 * ITEM_STEPS));
+        let (channel, budget) = (topic("x", TopicKind::Channel, "user:5000:mail"), Budget::of_steps(10 * ITEM_STEPS));
         assert_eq!(table(&patterns).matching(&channel, &budget).unwrap().len(), 1);
     }
 }

@@ -45,7 +45,7 @@ pub(crate) async fn watch_caches(service: Arc<Service>) {
         tokio::time::sleep(MEASURE_EVERY).await;
         for shard in service.store().shards_being_written() {
             if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(_))) {
-                service.keep_cache(&shard);
+                service.ensure_cache_task(&shard);
             }
         }
     }
@@ -53,7 +53,7 @@ pub(crate) async fn watch_caches(service: Arc<Service>) {
 
 impl Service {
     /// Starts a task that keeps the cache within its limit, unless one is running.
-    pub(in crate::api) fn keep_cache(self: &Arc<Self>, shard: &ShardId) {
+    pub(in crate::api) fn ensure_cache_task(self: &Arc<Self>, shard: &ShardId) {
         let mut caches = self.quotas.caches.lock();
         if !caches.contains(shard) {
             caches.insert(shard.clone());
@@ -108,7 +108,7 @@ impl CacheTask {
             let footprint = self.measure().await?;
             let now = service.monotonic();
             let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
-            let plan = state.pressure.relief(limit, footprint, is_gc_expected, self.is_home(), now);
+            let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
             self.carry_out(&plan, &mut state, limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
             if footprint != state.last_footprint || is_evicting_usefully {
@@ -179,7 +179,7 @@ impl CacheTask {
 
     /// Measures the shard's file, once it has all committed writes. A shard without a file is empty.
     async fn measure(&self) -> Result<Footprint, ApiError> {
-        match self.service.filed(&self.shard, self.service.timeout(None)).await? {
+        match self.service.find_flushed(&self.shard, self.service.timeout(None)).await? {
             Some(open) => self.service.blocking(None, move |_| open.footprint()).await,
             None => Ok(Footprint::default()),
         }

@@ -32,7 +32,7 @@ impl Service {
 
     async fn try_to_evict(&self, shard: &ShardId, bytes_max: u64) -> Result<bool, ApiError> {
         // Victims are chosen from the shard's file, so `find_flushed` first waits until that has the committed writes.
-        let Some(open) = self.filed(shard, self.timeout(None)).await? else { return Ok(false) };
+        let Some(open) = self.find_flushed(shard, self.timeout(None)).await? else { return Ok(false) };
         let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
         // `None` means that no key has to be evicted: see `SWEEP_WAIT`.
         let Some(victims) = self.blocking(None, move |_| open.victims(bytes_max, is_lock)).await? else {

@@ -34,20 +34,24 @@ impl Service {
     /// The shard's size: a recent measurement, plus the writes admitted since.
     pub(super) async fn shard_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let now = self.monotonic();
-        if let Some(stored) = self.quotas.usage.lock().of(shard, now) {
+        if let Some(stored) = self.quotas.usage.lock().recent_bytes(shard, now) {
             return Ok(stored);
         }
         // There is no recent measurement: measure the file on a blocking thread, and remember the result. `None` means the default timeout.
-        let stored = match self.filed(shard, self.timeout(None)).await? {
+        let stored = match self.find_flushed(shard, self.timeout(None)).await? {
             Some(open) => self.blocking(None, move |_| open.used_bytes()).await?,
             None => 0,
         };
-        self.quotas.usage.lock().found(shard, stored, now);
+        self.quotas.usage.lock().record_measurement(shard, stored, now);
         Ok(stored)
     }
 
     /// The shard, if it is stored here. First waits, up to `timeout`, until its file has all committed writes.
-    async fn filed(&self, shard: &ShardId, timeout: Duration) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
+    async fn find_flushed(
+        &self,
+        shard: &ShardId,
+        timeout: Duration,
+    ) -> Result<Option<Arc<crate::store::Shard>>, ApiError> {
         let found = self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         if let Some(open) = &found {
             // Ignore a timeout: a size that lacks the latest writes is better than none.

@@ -40,7 +40,7 @@ pub(super) struct EvictionPlan {
 impl Pressure {
     /// Decides on credit and eviction from a measurement. `limit` is the cache's limit in bytes. `is_gc_expected` says whether its
     /// tombstones are being garbage-collected. If not, they do not reduce the credit, because writers would then wait for ever.
-    pub(super) fn relief(
+    pub(super) fn plan(
         &mut self,
         limit: u64,
         footprint: Footprint,
@@ -80,7 +80,7 @@ mod tests {
             (9_800, 9_000, false, 125, None),
         ] {
             let plan =
-                Pressure::default().relief(1_000, footprint(used, tombstones), is_gc_expected, true, Duration::ZERO);
+                Pressure::default().plan(1_000, footprint(used, tombstones), is_gc_expected, true, Duration::ZERO);
             assert_eq!(plan, EvictionPlan { credit, evict_to }, "{used}, {tombstones}");
         }
     }
@@ -90,7 +90,7 @@ mod tests {
         let mut pressure = Pressure::default();
         // Each pair is a second and the bytes used then. The cache last shrinks at second 2, so the timeout ends at second 4.
         let evicts = [(0, 950), (1, 990), (2, 960), (3, 990), (4, 990), (5, 700), (9, 950)].map(|(second, used)| {
-            pressure.relief(1_000, footprint(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
+            pressure.plan(1_000, footprint(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
         });
         assert_eq!(evicts, [false, false, false, false, true, false, false]);
     }

@@ -37,8 +37,8 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
         let mut shown = service.quotas.uses.lock();
         // A gauge cannot be removed, so set those of limits that no longer apply to zero.
         let is_gone = |old: &&LimitUse| !uses.iter().any(|new| (new.kind, &new.pattern) == (old.kind, &old.pattern));
-        shown.iter().filter(is_gone).for_each(|old| old.show(0.0));
-        uses.iter().for_each(|new| new.show(new.ratio()));
+        shown.iter().filter(is_gone).for_each(|old| old.set_gauge(0.0));
+        uses.iter().for_each(|new| new.set_gauge(new.ratio()));
         *shown = uses;
         rest = (service.monotonic().saturating_sub(began) * REST_FACTOR).max(REST_MIN);
     }
@@ -81,7 +81,7 @@ mod tests {
         let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true }];
         let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];
         let sizes = sizes.map(|(org, name, mebibytes)| (mebibytes << 20, ShardId::parse(org, name).unwrap()));
-        let lines: Vec<_> = uses_of(&orgs, &shards, sizes.into_iter()).iter().map(LimitUse::line).collect();
+        let lines: Vec<_> = uses_of(&orgs, &shards, sizes.into_iter()).iter().map(LimitUse::status_line).collect();
         let org = "org b uses 92.0 MiB of 100.0 MiB (92 %); its largest shard is b/jobs, with 90.0 MiB";
         assert_eq!(lines, ["cache a/cache uses 8.0 MiB of 10.0 MiB (80 %)", org]);
     }

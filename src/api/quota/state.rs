@@ -78,11 +78,11 @@ impl LimitUse {
     }
 
     /// Sets the limit's gauge.
-    pub(super) fn show(&self, ratio: f64) {
+    pub(super) fn set_gauge(&self, ratio: f64) {
         metrics::gauge!(telemetry::LIMIT_USE, "kind" => self.kind, "limit" => self.pattern.clone()).set(ratio);
     }
 
-    pub(super) fn line(&self) -> String {
+    pub(super) fn status_line(&self) -> String {
         let (Self { kind, largest: (shard, its_bytes), .. }, percent) = (self, 100.0 * self.ratio());
         let used = format!("uses {} of {} ({percent:.0} %)", ByteSize(self.bytes), ByteSize(self.bytes_max));
         match *kind {
@@ -94,7 +94,7 @@ impl LimitUse {
 
 impl ShardQuotas {
     /// The lines for `status`: one for each limit whose shard `is_visible` accepts.
-    pub(in crate::api) fn lines(&self, is_visible: impl Fn(&ShardId) -> bool) -> Vec<String> {
-        self.uses.lock().iter().filter(|used| is_visible(&used.largest.0)).map(LimitUse::line).collect()
+    pub(in crate::api) fn status_lines(&self, is_visible: impl Fn(&ShardId) -> bool) -> Vec<String> {
+        self.uses.lock().iter().filter(|used| is_visible(&used.largest.0)).map(LimitUse::status_line).collect()
     }
 }

@@ -12,7 +12,7 @@
 use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
 use super::inline::OwnedArgs;
-use super::request::{Alone, Queue, Request};
+use super::request::{Exclusive, Queue, Request};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
 /// The most commands between `MULTI` and `EXEC`.
@@ -43,14 +43,14 @@ impl Queue {
             )));
         }
         let words = OwnedArgs::copy(args);
-        self.bytes += words.weight();
+        self.bytes += words.memory_bytes();
         if self.commands.len() >= QUEUE_MAX || self.bytes > QUEUE_BYTES_MAX {
             return Err(Refusal::new(format!(
                 "ERR a transaction has at most {QUEUE_MAX} commands, of {QUEUE_BYTES_MAX} bytes together"
             )));
         }
         self.commands.push(words);
-        self.selects |= spec.name == "select";
+        self.has_select |= spec.name == "select";
         Ok(spec)
     }
 
@@ -91,7 +91,7 @@ impl MultiAndLogin {
         // `EXEC` with arguments is an error, and also discards the open transaction.
         if args.len() > 1 && is(&["exec"]) {
             self.queue = None;
-            return Ok((&EXEC, Request::Alone(Alone::ExecWithArguments)));
+            return Ok((&EXEC, Request::Exclusive(Exclusive::ExecWithArguments)));
         }
         let Some(queue) = &mut self.queue else {
             match args.len() {
@@ -107,7 +107,7 @@ impl MultiAndLogin {
             1 if is(&["multi"]) => return Err(Refusal::new("ERR MULTI calls can not be nested")),
             2.. if is(&["watch"]) => return Err(Refusal::new("ERR WATCH inside MULTI is not allowed")),
             1 if is(&["exec"]) => {
-                return Ok((&EXEC, Request::Alone(Alone::Exec(self.queue.take().unwrap_or_default()))));
+                return Ok((&EXEC, Request::Exclusive(Exclusive::Exec(self.queue.take().unwrap_or_default()))));
             }
             1 if is(&["discard"]) => {
                 self.queue = None;
@@ -166,17 +166,19 @@ mod tests {
     use super::*;
     use crate::api::resp::context::CommandResponse;
     use crate::api::resp::reply::Version;
-    use crate::api::resp::request::AtOnce;
+    use crate::api::resp::request::Immediate;
 
     /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error. For `EXEC` it is the
     /// number of queued commands, and whether the transaction has failed.
     fn outcomes(admission: &mut MultiAndLogin, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
         let tell = |command: &&str| match admission.admit(OwnedArgs::of(command.as_bytes()).unwrap().args(), limits) {
-            Ok((_, Request::AtOnce(AtOnce::Constant(answer)))) => {
+            Ok((_, Request::Immediate(Immediate::Constant(answer)))) => {
                 String::from_utf8_lossy(&CommandResponse::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
             }
-            Ok((_, Request::Alone(Alone::Exec(queue)))) => format!("{} {}", queue.commands.len(), queue.is_aborted),
+            Ok((_, Request::Exclusive(Exclusive::Exec(queue)))) => {
+                format!("{} {}", queue.commands.len(), queue.is_aborted)
+            }
             Ok(_) => "ok".to_owned(),
             Err(refusal) => refusal.line.split(' ').next().unwrap().to_owned(),
         };

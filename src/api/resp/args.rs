@@ -169,7 +169,7 @@ impl From<ApiError> for Refusal {
 pub(super) const SHOWN_BYTES_MAX: usize = 128;
 
 /// The start of an argument, for an error message. Invalid UTF-8 is shown as replacement characters.
-pub(super) fn shown(argument: &[u8]) -> Cow<'_, str> {
+pub(super) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(until_nul(argument.get(..SHOWN_BYTES_MAX).unwrap_or(argument)))
 }
 

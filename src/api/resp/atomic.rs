@@ -9,8 +9,8 @@ use bytes::BytesMut;
 use super::args::Refusal;
 use super::context::Context;
 use super::inline::OwnedArgs;
-use super::keyspace::several_shards;
-use super::operation::{Operation, Several};
+use super::keyspace::several_shards_error;
+use super::operation::{MultiKeyOp, Operation};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
@@ -22,7 +22,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
 use crate::api::execution::local_copy::LocalCopy;
-use crate::api::execution::service::not_blind;
+use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 
@@ -39,9 +39,9 @@ pub(super) enum AtomicItem {
     ReadyReply(BytesMut),
 }
 
-impl From<Several> for AtomicItem {
-    fn from(several: Several) -> Self {
-        Self::Operation(Operation::Several(several))
+impl From<MultiKeyOp> for AtomicItem {
+    fn from(several: MultiKeyOp) -> Self {
+        Self::Operation(Operation::MultiKey(several))
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) struct AtomicGroup {
     /// Whether the commands come from `MULTI`. Their replies then form one array.
     pub(super) is_multi: bool,
     /// The database that the last `SELECT` in the transaction names, if there is one.
-    pub(super) selects: Option<u8>,
+    pub(super) selected_database: Option<u8>,
 }
 
 impl AtomicGroup {
@@ -98,7 +98,8 @@ impl AtomicGroup {
                 }
                 AtomicItem::Script(call) => script::run(call, workspace, copy, caller, reply)?,
                 AtomicItem::Publish(publish) => {
-                    let steps_spent = publish.clone().defer(workspace.buffer, workspace.keyspace, caller, reply)?;
+                    let steps_spent =
+                        publish.clone().publish_after_commit(workspace.buffer, workspace.keyspace, caller, reply)?;
                     workspace.budget.pay(steps_spent)?;
                 }
                 AtomicItem::ReadyReply(answer) => {
@@ -107,7 +108,7 @@ impl AtomicGroup {
                 }
             }
             check_reply_bytes(reply.bytes())?;
-            workspace.hold(MemoryUse::Reply, reply.bytes())?;
+            workspace.reserve_memory(MemoryUse::Reply, reply.bytes())?;
         }
         Ok(())
     }
@@ -125,7 +126,7 @@ impl AtomicGroup {
 impl Context {
     /// Fails if the connection has chosen local writes, because atomic commands need a quorum.
     pub(super) fn check_quorum_writes(&self) -> Result<(), ApiError> {
-        if self.writes == Consistency::Local { Err(not_blind()) } else { Ok(()) }
+        if self.write_consistency == Consistency::Local { Err(local_write_needs_quorum_error()) } else { Ok(()) }
     }
 
     /// The single shard that holds all these keys, and the keys sorted and without duplicates. `is_multi` only chooses the advice in the
@@ -140,7 +141,7 @@ impl Context {
         for key in &keys {
             let key_shard = self.keyspace.shard_of(key.as_str())?;
             if *shard.get_or_insert_with(|| key_shard.clone()) != key_shard {
-                return Err(several_shards());
+                return Err(several_shards_error());
             }
         }
         let shard = shard.map_or_else(|| self.keyspace.shard.clone(), std::borrow::Cow::into_owned);

@@ -1,7 +1,7 @@
 //! The registry of RESP connections, for `CLIENT LIST` and `CLIENT KILL`.
 //!
 //! A caller can list the connections whose shard it may read, and kill those whose shard it may write. It can always see its own
-//! connection. A connection's shard is `keyspace.home()`: the shard of its database 0, which has nothing to do with a home node.
+//! connection. A connection's shard is `keyspace.base_shard()`: the shard of its database 0, which has nothing to do with a home node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -60,7 +60,7 @@ pub(super) struct Client {
     /// The client's address and the node's, if the connection is over TCP.
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
-    /// A copy of the connection's settings and activity, which the connection updates with `choose` and `act`.
+    /// A copy of the connection's settings and activity, which the connection updates with `publish_session` and `publish_activity`.
     shown: Mutex<(Session, Activity)>,
     /// The state of `CLIENT TRACKING` (client-side caching), if it is on.
     pub(super) tracking: Mutex<Option<Tracking>>,
@@ -91,8 +91,8 @@ impl Clients {
         Self { unix_address: format!("{path}:0"), known: Mutex::default() }
     }
 
-    /// Registers a connection, until it [leaves](Self::leave).
-    pub(super) fn enter(&self, now: Duration, addresses: Option<[SocketAddr; 2]>) -> Arc<Client> {
+    /// Registers a connection, until it [leaves](Self::unregister).
+    pub(super) fn register(&self, now: Duration, addresses: Option<[SocketAddr; 2]>) -> Arc<Client> {
         let addresses = addresses.map(|both| both.map(|address| address.to_string()));
         let mut known = self.known.lock();
         known.last_id += 1;
@@ -104,7 +104,7 @@ impl Clients {
         client
     }
 
-    pub(super) fn leave(&self, client: &Client) {
+    pub(super) fn unregister(&self, client: &Client) {
         self.known.lock().clients.remove(&client.id);
     }
 
@@ -121,7 +121,7 @@ impl Clients {
     /// The connection with this id, if `me` may see it.
     pub(super) fn visible(&self, id: i64, me: &Client, caller: &Caller) -> Option<Arc<Client>> {
         let found = self.known.lock().clients.get(&id).cloned();
-        found.filter(|client| id == me.id || caller.may(Want::Read(&client.session().keyspace.home())))
+        found.filter(|client| id == me.id || caller.may(Want::Read(&client.session().keyspace.base_shard())))
     }
 
     /// The client's end of its connection, and the node's.
@@ -153,14 +153,14 @@ impl Clients {
         caller: &Caller,
         is_blocked: impl Fn(i64) -> bool,
     ) -> String {
-        let found = self.find(which, me, |session| caller.may(Want::Read(&session.keyspace.home())));
+        let found = self.find(which, me, |session| caller.may(Want::Read(&session.keyspace.base_shard())));
         found.iter().map(|client| self.line(client, is_blocked(client.id), caller.monotonic())).collect()
     }
 
     /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
     /// not killed here: it has to close itself.
     pub(super) fn kill(&self, which: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
-        let found = self.find(which, me, |session| caller.may(Want::Write(&session.keyspace.home())));
+        let found = self.find(which, me, |session| caller.may(Want::Write(&session.keyspace.base_shard())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())
@@ -215,12 +215,12 @@ impl Client {
     }
 
     /// Makes the connection's changed settings visible to other connections.
-    pub(super) fn choose(&self, session: &Session) {
+    pub(super) fn publish_session(&self, session: &Session) {
         self.shown.lock().0 = session.clone();
     }
 
     /// Makes the connection's last command and its activity visible to other connections.
-    pub(super) fn act(&self, command: &'static str, activity: Activity) {
+    pub(super) fn publish_activity(&self, command: &'static str, activity: Activity) {
         let mut shown = self.shown.lock();
         shown.0.command = command;
         shown.1 = activity;

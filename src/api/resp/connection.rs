@@ -42,10 +42,10 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::Slice;
 use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFlight};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
-use crate::api::messages::By;
+use crate::api::messages::TopicKind;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::traces::TraceSpan;
 use crate::types::{KeyMap, Seeded};
@@ -66,7 +66,7 @@ pub(super) enum Order {
     /// All but those that can follow it in the [`Sequence`], the connection's pipeline of scripts, transactions and moves.
     Sequence,
     /// All of them.
-    Alone,
+    Exclusive,
 }
 
 /// The result of an asynchronous command that has finished.
@@ -113,9 +113,9 @@ pub(super) struct Connection {
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
     pub(super) in_flight: ConnectionInFlight,
     /// The memory that is reserved for `input` and the commands in flight.
-    pub(super) input_memory: Share,
+    pub(super) input_memory: Reservation,
     /// The memory that is reserved for the largest reply, until the client has read all replies.
-    pub(super) reply_memory: Option<Share>,
+    pub(super) reply_memory: Option<Reservation>,
     /// Why the command being read is discarded, if the reason is not its size.
     pub(super) discard_reason: Option<ApiError>,
     /// The keys that have a command of this connection in flight.
@@ -168,8 +168,8 @@ impl Connection {
         let bulk_bytes_max = value_bytes_max.max(key_bytes_max);
         let parser = Parser::new(bulk_bytes_max, COMMAND_BYTES_MAX.max(2 * bulk_bytes_max));
         let now = caller.monotonic();
-        let client = shared.clients.enter(now, caller.presence().addresses());
-        let input_memory = caller.share();
+        let client = shared.clients.register(now, caller.presence().addresses());
+        let input_memory = caller.input_reservation();
         Self {
             caller,
             in_flight: ConnectionInFlight::new(&shared.pipeline_limit),
@@ -227,9 +227,9 @@ impl Connection {
         let (held_replies, held_bytes) = self.replies.held();
         let activity = Activity {
             last: self.last_command_at,
-            channels: count(By::Channel),
-            patterns: count(By::Pattern),
-            shard_channels: count(By::ShardChannel),
+            channels: count(TopicKind::Channel),
+            patterns: count(TopicKind::Pattern),
+            shard_channels: count(TopicKind::ShardChannel),
             is_in_multi: self.multi_and_login.is_in_multi(),
             input_bytes: self.input.len(),
             input_bytes_free: self.input.capacity() - self.input.len(),
@@ -238,7 +238,7 @@ impl Connection {
             held_replies,
             held_bytes,
         };
-        self.client.act(self.session.command, activity);
+        self.client.publish_activity(self.session.command, activity);
     }
 
     /// True if no more commands will be answered, and all replies have been handed to the stream.
@@ -254,7 +254,7 @@ impl Connection {
 
     /// True if no more replies should be produced for now: too many wait for the client, or the time slice is used up.
     pub(super) fn is_output_full(&self) -> bool {
-        self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.met().is_some()
+        self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.reached_limit().is_some()
     }
 
     /// Counts the buffered replies in the backlog, and releases the memory that was reserved for replies which the client has read.
@@ -262,14 +262,14 @@ impl Connection {
         let is_all_sent = || self.replies.bytes() + self.backlog.queued() == 0;
         self.reply_memory.take_if(|_| is_all_sent());
         self.backlog.hold(self.replies.bytes());
-        if !self.sequence.unread.is_empty() && !self.is_output_full() {
-            self.sequence.unread.clear();
+        if !self.sequence.unread_reservations.is_empty() && !self.is_output_full() {
+            self.sequence.unread_reservations.clear();
         }
     }
 
     /// Why the connection ended. Valid once it is finished.
     pub(super) fn ended(&self) -> Ended {
-        if self.has_protocol_error || self.backlog.is_over() { Ended::Unread } else { Ended::Done }
+        if self.has_protocol_error || self.backlog.is_given_up() { Ended::Unread } else { Ended::Done }
     }
 
     /// Gives up on a client that keeps sending without reading. This error is its last reply, in place of all commands not yet started.
@@ -316,8 +316,8 @@ impl Connection {
         Context {
             caller: self.caller.clone(),
             keyspace: self.session.keyspace.clone(),
-            consistency: self.session.consistency,
-            writes: self.session.writes,
+            read_consistency: self.session.read_consistency,
+            write_consistency: self.session.write_consistency,
             version: self.session.version,
             shared: Arc::clone(&self.shared),
             span: self.span.as_ref().map(|span| span.as_parent().clone()),
@@ -376,6 +376,6 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.shared.clients.leave(&self.client);
+        self.shared.clients.unregister(&self.client);
     }
 }

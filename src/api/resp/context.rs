@@ -11,7 +11,7 @@ use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
 use crate::store::update::Row;
@@ -24,9 +24,9 @@ pub(super) struct Context {
     pub(super) caller: Caller,
     pub(super) keyspace: Keyspace,
     /// The consistency of the connection's reads.
-    pub(super) consistency: Consistency,
+    pub(super) read_consistency: Consistency,
     /// The consistency of the connection's writes.
-    pub(super) writes: Consistency,
+    pub(super) write_consistency: Consistency,
     /// RESP2 or RESP3.
     pub(super) version: Version,
     /// The state that all connections share.
@@ -44,13 +44,13 @@ pub(super) struct CommandResponse {
     /// The error's label, if the reply is an error.
     pub(super) error: Option<&'static str>,
     /// The reply's share of the memory budget for replies, if the reply may be large.
-    pub(super) share: Option<Share>,
+    pub(super) reservation: Option<Reservation>,
     /// The database that the connection has selected after a transaction.
-    pub(super) selects: Option<u8>,
+    pub(super) selected_database: Option<u8>,
     /// The command has waited for an element, so its duration says nothing about this node's speed.
     pub(super) has_blocked: bool,
     /// No later command of the connection runs.
-    pub(super) is_last: bool,
+    pub(super) closes_connection: bool,
     /// The result of an HTTP transaction, in place of `out`.
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
 }
@@ -80,8 +80,8 @@ impl Context {
         Self {
             caller,
             keyspace: Keyspace::before_login(),
-            consistency: Consistency::Quorum,
-            writes: Consistency::Quorum,
+            read_consistency: Consistency::Quorum,
+            write_consistency: Consistency::Quorum,
             version: Version::Resp2,
             shared,
             span: None,
@@ -106,7 +106,7 @@ impl Context {
         work: impl Fn(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, Stop> {
         match work(&Budget::of_steps(steps_max)) {
-            Err(Stop::Spent) => {}
+            Err(Stop::BudgetExhausted) => {}
             ended => return ended,
         }
         // Boxed, so that the futures of small commands stay small.
@@ -120,6 +120,6 @@ impl Context {
         work: impl Fn(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, ApiError> {
         let deadline = self.caller.deadline(self.caller.config().timeout_max);
-        self.compute(steps_max, &deadline, work).await.map_err(|stop| stop.error("the command", deadline.within))
+        self.compute(steps_max, &deadline, work).await.map_err(|stop| stop.error("the command", deadline.timeout))
     }
 }

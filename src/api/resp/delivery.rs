@@ -26,7 +26,7 @@ impl Connection {
         let create = || {
             Subscriptions::new(
                 caller.messages(),
-                caller.service().pools.subscriptions.share_for(&session.keyspace.shard.org),
+                caller.service().pools.subscriptions.reservation_for(&session.keyspace.shard.org),
             )
         };
         let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(create())), Ok(()));
@@ -60,7 +60,7 @@ impl Connection {
     pub(super) fn deliver(&mut self) {
         // Client-side caching: process the latest changes now, so that the reply to a write is sent together with its invalidation.
         if self.session.is_tracking {
-            self.client.tracking.lock().iter().for_each(Tracking::catch_up);
+            self.client.tracking.lock().iter().for_each(Tracking::flush_changes);
         }
         if self.takes_invalidations()
             && let Some(pending) = self.client.invalidations.take()
@@ -82,9 +82,9 @@ impl Connection {
     }
 
     /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
-    /// `backlog.met()` is the limit on unread replies that has been reached, if any.
+    /// `backlog.reached_limit()` is the limit on unread replies that has been reached, if any.
     pub(super) fn takes_invalidations(&self) -> bool {
-        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.met().is_none() && !self.session.ended
+        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.reached_limit().is_none() && !self.session.ended
     }
 
     /// Writes one chunk of the subscriptions' messages.

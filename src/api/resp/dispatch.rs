@@ -15,16 +15,16 @@ use super::atomic::{AtomicGroup, AtomicItem};
 use super::connection::{Begun, Connection, Order};
 use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
-use super::operation::{Several, Single};
+use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::reply::Reply;
-use super::request::{Alone, AtOnce, HandlerContext, Job, Login, Queue, Request};
+use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
 use super::sequence::{SequenceTag, can_overtake_sequence, fits_sequence};
 use super::views::Needs;
 use super::wait::BlockingPop;
 use super::watched::Watched;
 use crate::api::access::Want;
-use crate::api::access::caller::FILLING;
+use crate::api::access::caller::RESTORING_MESSAGE;
 use crate::api::admission::budget::LARGE_ITEM_STEPS;
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::ApiError;
@@ -44,7 +44,7 @@ impl Connection {
         if self.is_exclusive_running || waits_for_sequence {
             return Begun::NotYet(request);
         }
-        let needs_data = matches!(request, Request::OnKey(..) | Request::Alone(_));
+        let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         if needs_data && self.refuses_as_loading() {
             self.answer_while_loading(request);
             return Begun::Yes;
@@ -63,15 +63,15 @@ impl Connection {
                 Ok(at) => self.begin_on_key(at, single, bytes),
                 Err(error) => self.fail(&error),
             },
-            Request::AtOnce(immediate) => self.answer_immediately(immediate),
-            Request::Alone(_) | Request::SubscriptionChange(_) | Request::Publish(_)
+            Request::Immediate(immediate) => self.answer_immediately(immediate),
+            Request::Exclusive(_) | Request::SubscriptionChange(_) | Request::Publish(_)
                 if !self.running.is_empty() && !extends_sequence =>
             {
                 return Begun::NotYet(request);
             }
             Request::SubscriptionChange(change) => return self.pubsub(change),
             Request::Publish(publish) => self.publish(publish),
-            Request::Alone(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
+            Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
         }
         Begun::Yes
     }
@@ -81,28 +81,28 @@ impl Connection {
     ///
     /// Clients resend a whole pipeline, so once one command is refused, the rest is too. The flag is cleared when the input is used up.
     fn refuses_as_loading(&mut self) -> bool {
-        self.is_loading |= self.caller.service().is_filling() && !self.caller.is_unauthenticated();
+        self.is_loading |= self.caller.service().is_restoring() && !self.caller.is_unauthenticated();
         self.is_loading
     }
 
     /// Refuses a request with `LOADING`, unless it is a job that can answer without the data.
     fn answer_while_loading(&mut self, request: Request) {
-        if let Request::Alone(Alone::Job(Job { fallback: Some(handler), .. })) = request {
+        if let Request::Exclusive(Exclusive::Job(Job { fallback: Some(handler), .. })) = request {
             return self.run_handler(handler);
         }
         // Even a refused `EXEC` ends the watches.
-        if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
+        if matches!(request, Request::Exclusive(Exclusive::Exec(_) | Exclusive::ExecWithArguments)) {
             *self.watched.lock() = Watched::default();
         }
-        self.refuse(&Refusal { line: format!("LOADING {FILLING}"), label: "busy" });
+        self.refuse(&Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy" });
     }
 
     /// Whether commands may join the sequence. The executor keeps order only within one shard. A connection with key tracking records
     /// its keys only once all earlier commands have ended.
     fn allows_sequence(&self) -> bool {
-        self.session.keyspace.only().is_some()
+        self.session.keyspace.single_shard().is_some()
             && !self.session.is_tracking
-            && self.session.writes == Consistency::Quorum
+            && self.session.write_consistency == Consistency::Quorum
     }
 
     /// Whether an earlier command of this connection is still running on the key.
@@ -111,36 +111,37 @@ impl Connection {
     }
 
     /// Whether the command may start although its key is busy. An edit may follow earlier edits, because the executor keeps them in order.
-    fn is_edit_after_edits(&self, at: &Address, single: &Single) -> bool {
-        matches!(single, Single::Edit { .. }) && self.queued_edits.contains_key(at)
+    fn is_edit_after_edits(&self, at: &Address, single: &SingleKeyOp) -> bool {
+        matches!(single, SingleKeyOp::Edit { .. }) && self.queued_edits.contains_key(at)
     }
 
     /// Starts a command on one key. `start` takes which later commands wait for it, its class for metrics, its cost and its future.
-    fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
+    fn begin_on_key(&mut self, at: Address, single: SingleKeyOp, bytes: usize) {
         match single {
-            Single::Read(view) => self.begin_read(at, view, bytes),
-            Single::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
+            SingleKeyOp::Read(view) => self.begin_read(at, view, bytes),
+            SingleKeyOp::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
             // A write whose reply needs the previous value, such as `GETSET`.
-            Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
+            SingleKeyOp::Write(update, answer) if answer.needs == Needs::ValueBefore => {
                 let cost = self.cost_with_reply(&at, bytes);
                 let job = self.context().exchange(at.clone(), update, answer);
                 self.start(Order::Key(at), Class::Write, cost, job);
             }
-            Single::Write(update, answer) => {
+            SingleKeyOp::Write(update, answer) => {
                 let stored_bytes = self.caller.value_bytes(&at);
                 let job = self.context().write(at.clone(), stored_bytes, update, answer);
                 self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
             }
-            Single::Edit { .. } => self.begin_edit(at, single, bytes),
+            SingleKeyOp::Edit { .. } => self.begin_edit(at, single, bytes),
         }
     }
 
     /// Whether a plain write has to go through the executor, because batches are using its key or the key is hot.
     fn has_to_queue(&self, at: &Address) -> bool {
-        self.session.writes == Consistency::Quorum && self.shared.executor.is_in_use(at, self.caller.service())
+        self.session.write_consistency == Consistency::Quorum
+            && self.shared.executor.must_queue_write(at, self.caller.service())
     }
 
-    fn begin_edit(&mut self, at: Address, single: Single, bytes: usize) {
+    fn begin_edit(&mut self, at: Address, single: SingleKeyOp, bytes: usize) {
         let queued = self.queued_edits.entry(at.clone()).or_default();
         *queued += 1;
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
@@ -152,34 +153,34 @@ impl Connection {
     }
 
     /// Answers a command about the connection or the server, which needs no key.
-    fn answer_immediately(&mut self, immediate: AtOnce) {
+    fn answer_immediately(&mut self, immediate: Immediate) {
         match immediate {
-            AtOnce::Constant(answer) => self.answer(answer),
-            AtOnce::ServerQuery(handler) | AtOnce::Action(None, handler) => self.run_handler(handler),
-            AtOnce::Action(Some(login), handler) => match self.log_in(&login) {
+            Immediate::Constant(answer) => self.answer(answer),
+            Immediate::ServerQuery(handler) | Immediate::Action(None, handler) => self.run_handler(handler),
+            Immediate::Action(Some(login), handler) => match self.log_in(&login) {
                 Ok(()) => self.run_handler(handler),
                 Err(error) => self.fail(&error),
             },
-            AtOnce::Ping(text) if self.is_subscribed() => self.answer(|reply| {
+            Immediate::Ping(text) if self.is_subscribed() => self.answer(|reply| {
                 reply.push(2);
                 reply.bulk(b"pong");
                 reply.bulk(&text.unwrap_or_default());
             }),
-            AtOnce::Ping(text) => self.answer(|reply| reply.pong(text.as_deref())),
-            AtOnce::Select(database) => match self.select(database) {
+            Immediate::Ping(text) => self.answer(|reply| reply.pong(text.as_deref())),
+            Immediate::Select(database) => match self.select(database) {
                 Ok(()) => self.answer(|reply| reply.ok()),
                 Err(error) => self.fail(&error),
             },
-            AtOnce::Unwatch => {
+            Immediate::Unwatch => {
                 *self.watched.lock() = Watched::default();
                 self.answer(|reply| reply.ok());
             }
-            AtOnce::Reset => {
+            Immediate::Reset => {
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
                 self.multi_and_login = MultiAndLogin::default();
                 // Log out: the caller presents no token from now on.
-                self.caller = self.caller.showing(None);
+                self.caller = self.caller.with_token(None);
                 self.client.stop_tracking(&mut self.session);
                 self.session.reset();
                 self.run_handler(|_, reply| reply.simple("RESET"));
@@ -200,14 +201,14 @@ impl Connection {
         if has_failed {
             shared.statistics.of(command).failed.add(1);
         }
-        client.choose(session);
+        client.publish_session(session);
     }
 
     /// Switches to another database. Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would
     /// run in the previous database.
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
-        self.client.choose(&self.session);
+        self.client.publish_session(&self.session);
         self.renew_tracking();
         Ok(())
     }
@@ -216,14 +217,15 @@ impl Connection {
     /// the client empty its cache.
     fn renew_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
-            self.session.ended |= tracking.renew(&self.shared.trackers, &self.caller, &self.session.keyspace).is_err();
+            self.session.ended |=
+                tracking.reapply_options(&self.shared.trackers, &self.caller, &self.session.keyspace).is_err();
         }
     }
 
     /// Switches to the login's token and shard. The selected database number does not change, as in Redis.
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
         let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
-        let caller = self.caller.log_in(named.and_then(Keyspace::only), login.token);
+        let caller = self.caller.log_in(named.and_then(Keyspace::single_shard), login.token);
         let logged_in = caller.and_then(|caller| {
             let keyspace = named.unwrap_or(current).select(current.database())?;
             Ok((caller, keyspace))
@@ -232,29 +234,31 @@ impl Connection {
         (self.caller, self.session.keyspace) = logged_in?;
         self.renew_tracking();
         if login.wants_quorum_reads {
-            self.session.consistency = Consistency::Quorum;
+            self.session.read_consistency = Consistency::Quorum;
         }
         Ok(())
     }
 
     /// Starts an exclusive command, which joins the sequence if `is_sequenced`.
-    fn begin_exclusive(&mut self, exclusive: Alone, bytes: usize, is_sequenced: bool) {
+    fn begin_exclusive(&mut self, exclusive: Exclusive, bytes: usize, is_sequenced: bool) {
         self.slice.spend(LARGE_ITEM_STEPS);
         let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
         match exclusive {
-            Alone::Keys(several) => self.begin_on_keys(context, several, bytes, sequence),
-            Alone::Script(call) => match context.find_script(call) {
+            Exclusive::Keys(several) => self.begin_on_keys(context, several, bytes, sequence),
+            Exclusive::Script(call) => match context.find_script(call) {
                 Ok(call) => self.begin_script(context, call, bytes, sequence),
                 Err(refusal) => self.refuse(&refusal),
             },
-            Alone::Job(job) if job.may_write => self.start(Order::Alone, Class::Other, bytes, (job.run)(context)),
-            Alone::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
-            Alone::Watch(keys) => {
-                let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
-                self.start(Order::Alone, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
+            Exclusive::Job(job) if job.may_write => {
+                self.start(Order::Exclusive, Class::Other, bytes, (job.run)(context))
             }
-            Alone::Exec(queue) => self.begin_exec(context, queue, bytes, sequence),
-            Alone::ExecWithArguments => {
+            Exclusive::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
+            Exclusive::Watch(keys) => {
+                let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
+                self.start(Order::Exclusive, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
+            }
+            Exclusive::Exec(queue) => self.begin_exec(context, queue, bytes, sequence),
+            Exclusive::ExecWithArguments => {
                 *self.watched.lock() = Watched::default();
                 let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
                 self.refuse(&Refusal::new(why));
@@ -263,29 +267,37 @@ impl Connection {
     }
 
     /// Starts a command on several keys, or one that may block.
-    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
+    fn begin_on_keys(
+        &mut self,
+        context: Context,
+        several: MultiKeyOp,
+        bytes: usize,
+        sequence: Option<Arc<SequenceTag>>,
+    ) {
         match several {
-            Several::Blocking(pop) => {
+            MultiKeyOp::Blocking(pop) => {
                 self.count_as_worker(&pop);
                 // Over TCP, only reading on to the end of the input shows that a blocked client has left.
                 self.reads_ahead = self.caller.presence().is_over_tcp();
                 let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
-                self.start(Order::Alone, class, bytes, context.pop(pop, self.session.id));
+                self.start(Order::Exclusive, class, bytes, context.pop(pop, self.session.id));
             }
-            Several::PutEach(pairs) if sequence.is_none() => {
-                self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs));
+            MultiKeyOp::PutEach(pairs) if sequence.is_none() => {
+                self.start(Order::Exclusive, Class::Write, bytes, context.put_each(pairs));
             }
-            Several::Atomic(..) | Several::PutEach(_) => {
+            MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) => {
                 let (order, group) = (order_of(sequence.as_deref()), AtomicGroup::of(several));
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
-            Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
-            Several::ReadEach(keys, reply_kind) => {
+            MultiKeyOp::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
+            MultiKeyOp::ReadEach(keys, reply_kind) => {
                 self.start_read(Class::Read, bytes, context.read_each(keys, reply_kind))
             }
-            Several::DeleteEach(keys) => self.start(Order::Alone, Class::Write, bytes, context.delete_each(keys)),
-            Several::InvalidArguments(key, invalid) => {
+            MultiKeyOp::DeleteEach(keys) => {
+                self.start(Order::Exclusive, Class::Write, bytes, context.delete_each(keys))
+            }
+            MultiKeyOp::InvalidArguments(key, invalid) => {
                 self.start_read(Class::Read, bytes, context.reply_to_invalid(key, invalid))
             }
         }
@@ -310,7 +322,7 @@ impl Connection {
         }
         // A read-only script is cancelled if its client leaves.
         let presence = self.caller.presence().clone();
-        self.start(order, Class::Write, bytes, async move { presence.unless_left(job).await? });
+        self.start(order, Class::Write, bytes, async move { presence.unless_disconnected(job).await? });
     }
 
     fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
@@ -334,12 +346,12 @@ impl Connection {
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
         let (presence, job) = (self.caller.presence().clone(), Box::pin(job));
-        self.start(Order::Alone, class, bytes, async move { presence.unless_left(job).await? });
+        self.start(Order::Exclusive, class, bytes, async move { presence.unless_disconnected(job).await? });
     }
 }
 
 fn order_of(sequence: Option<&SequenceTag>) -> Order {
-    if sequence.is_some() { Order::Sequence } else { Order::Alone }
+    if sequence.is_some() { Order::Sequence } else { Order::Exclusive }
 }
 
 /// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.

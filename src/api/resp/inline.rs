@@ -47,7 +47,7 @@ impl OwnedArgs {
     }
 
     /// The approximate size in memory, in bytes.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.text.len() + self.ranges.len() * size_of::<Range<usize>>()
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::args::{DATABASES, Refusal};
 use super::key_encoding::prefix_of;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, named_org};
+use crate::api::execution::command::{Address, parse_org};
 use crate::store::{CANONICAL_KINDS, ns_from_key};
 use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 
@@ -56,7 +56,7 @@ impl Keyspace {
         let is_org_wide = namespace == ANY_NAMESPACE;
         let default = Namespace::default_name();
         let namespace = if is_org_wide { default.as_str() } else { namespace };
-        let shard = ShardId { org: named_org(org)?, namespace: Namespace::parse(namespace).map_err(ApiError::from)? };
+        let shard = ShardId { org: parse_org(org)?, namespace: Namespace::parse(namespace).map_err(ApiError::from)? };
         Ok(Some(Self { shard, is_org_wide, database: 0 }))
     }
 
@@ -65,7 +65,7 @@ impl Keyspace {
     }
 
     /// The shard of database 0, which the user named. Unrelated to a shard's home node.
-    pub(super) fn home(&self) -> ShardId {
+    pub(super) fn base_shard(&self) -> ShardId {
         let name = self.shard.namespace.as_str().rsplit_once('.').filter(|_| self.database > 0);
         let namespace = name.and_then(|(name, _)| Namespace::parse(name).ok());
         ShardId { org: self.shard.org.clone(), namespace: namespace.unwrap_or_else(|| self.shard.namespace.clone()) }
@@ -73,7 +73,7 @@ impl Keyspace {
 
     /// This user's keys in `database`.
     pub(super) fn select(&self, database: u8) -> Result<Self, ApiError> {
-        let ShardId { org, namespace } = self.home();
+        let ShardId { org, namespace } = self.base_shard();
         Ok(Self { shard: ShardId { org, namespace: numbered(namespace, database)? }, database, ..*self })
     }
 
@@ -83,7 +83,7 @@ impl Keyspace {
     }
 
     /// The single shard in which all keys live, if there is one. Otherwise each command is authorized for the shards of its keys.
-    pub(super) fn only(&self) -> Option<&ShardId> {
+    pub(super) fn single_shard(&self) -> Option<&ShardId> {
         (!self.is_org_wide).then_some(&self.shard)
     }
 
@@ -125,12 +125,12 @@ fn numbered(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
 }
 
 /// The error for `what`, such as "a script", if it tries to continue in another database.
-pub(super) fn one_database(what: &str) -> ApiError {
+pub(super) fn several_databases_error(what: &str) -> ApiError {
     ApiError::Invalid(format!("{what} works on the keys of one database, as each database is a shard of its own"))
 }
 
 /// The error for an atomic command whose keys live in different shards.
-pub(super) fn several_shards() -> ApiError {
+pub(super) fn several_shards_error() -> ApiError {
     ApiError::Invalid("the keys are of several namespaces; what happens at once can only be in one of them".to_owned())
 }
 

@@ -75,7 +75,7 @@ pub(super) async fn best_effort(context: &Context) -> Vec<String> {
     let (deadline, mut lines) = (caller.deadline(BEST_EFFORT_TIMEOUT), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
-        if caller.may(Want::Read(shard)) && service.replicator.holds(shard) {
+        if caller.may(Want::Read(shard)) && service.replicator.has_or_is_fetching_copy(shard) {
             let counted = tokio::time::timeout(deadline.left(), cached_or_count(context, shard)).await;
             // Asking for time zero returns the cached count even if it is out of date.
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));

@@ -13,9 +13,9 @@ use super::connection::Connection;
 use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::OwnedArgs;
 use super::input::READ_BYTES;
-use super::operation::Single;
+use super::operation::SingleKeyOp;
 use super::parse::Step;
-use super::request::{Alone, Request};
+use super::request::{Exclusive, Request};
 use super::spans;
 use super::views::Needs;
 use crate::api::admission::budget::ITEM_STEPS;
@@ -141,10 +141,11 @@ impl Connection {
         let service = self.caller.service();
         service.peers.get().is_some()
             && match request {
-                Request::OnKey(_, Single::Write(_, answer)) => {
+                Request::OnKey(_, SingleKeyOp::Write(_, answer)) => {
                     answer.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
                 }
-                Request::OnKey(_, Single::Edit { .. }) | Request::Alone(Alone::Script(_) | Alone::Keys(_)) => true,
+                Request::OnKey(_, SingleKeyOp::Edit { .. })
+                | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
                 _ => false,
             }
     }

@@ -31,7 +31,7 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::glob::{self, Glob};
-use crate::api::messages::By;
+use crate::api::messages::TopicKind;
 use crate::store::feed::{Event, Taken, Watch};
 use crate::store::update::Op;
 use crate::types::{Causes, ShardId};
@@ -94,19 +94,19 @@ impl Notifications {
     }
 
     /// Whether `name` is subscribed to here. `by` says if it is a channel, a pattern, or a channel of `SSUBSCRIBE`, which never matches.
-    pub(super) fn has(&mut self, by: By, name: &Bytes) -> bool {
-        by != By::ShardChannel && self.of(by).contains_key(name)
+    pub(super) fn has(&mut self, by: TopicKind, name: &Bytes) -> bool {
+        by != TopicKind::ShardChannel && self.of(by).contains_key(name)
     }
 
-    fn of(&mut self, by: By) -> &mut BTreeMap<Bytes, Source> {
-        if by == By::Pattern { &mut self.patterns } else { &mut self.channels }
+    fn of(&mut self, by: TopicKind) -> &mut BTreeMap<Bytes, Source> {
+        if by == TopicKind::Pattern { &mut self.patterns } else { &mut self.channels }
     }
 
     /// Subscribes to all `names` that can match keyspace notifications, or on an error to none. `notifier` is notified when there are
     /// changes.
     pub(super) fn subscribe<'a>(
         &mut self,
-        by: By,
+        by: TopicKind,
         names: impl Iterator<Item = &'a Bytes>,
         keyspace: &Keyspace,
         caller: &Caller,
@@ -114,7 +114,7 @@ impl Notifications {
     ) -> Result<(), Refusal> {
         // Find the source of each name that can match, and check the limit, before anything is changed.
         let (mut count, mut sources) = (self.len(), BTreeMap::new());
-        for name in names.filter(|_| by != By::ShardChannel) {
+        for name in names.filter(|_| by != TopicKind::ShardChannel) {
             if !sources.contains_key(name)
                 && let Some(source) = source(by, name, keyspace)?
             {
@@ -145,9 +145,14 @@ impl Notifications {
     }
 
     /// Ends the subscriptions that are not to be kept.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, caller: &Caller, notifier: &Arc<Notify>) {
+    pub(super) fn retain(
+        &mut self,
+        is_kept: impl Fn(TopicKind, &Bytes) -> bool,
+        caller: &Caller,
+        notifier: &Arc<Notify>,
+    ) {
         let before = self.len();
-        for by in [By::Channel, By::Pattern] {
+        for by in [TopicKind::Channel, TopicKind::Pattern] {
             self.of(by).retain(|name, _| is_kept(by, name));
         }
         if self.len() < before {
@@ -206,7 +211,7 @@ impl Notifications {
         slice.spend(self.len() * ITEM_STEPS);
         for (origin, watch) in &self.watches {
             // The token may have been revoked in the meantime.
-            caller.check_right(Want::Read(&origin.shard))?;
+            caller.check_permission(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
             for event in &events {
@@ -290,9 +295,9 @@ fn named_database(literal: &[u8]) -> Option<u8> {
 
 /// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace. `None` if it cannot match any
 /// keyspace notification.
-fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
+fn source(by: TopicKind, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
     // `literal` is the part before any wildcard. Every notification channel begins with `_`.
-    let literal = if by == By::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
+    let literal = if by == TopicKind::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
     if literal.first().is_some_and(|first| *first != b'_') {
         return Ok(None);
     }
@@ -302,11 +307,11 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
     let source = |shard, prefix: &str| Source {
         origin: Origin { shard, database },
         prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
-        glob: if by == By::Pattern { Glob::new(name) } else { Glob::default() },
+        glob: if by == TopicKind::Pattern { Glob::new(name) } else { Glob::default() },
     };
     // The name is in `__keyspace@N__:`, so it gives a key, or a prefix of keys, and only those are watched.
     if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
-        if by == By::Channel {
+        if by == TopicKind::Channel {
             let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
             let shard = keyspace.shard_of(key.as_str())?.into_owned();
             return Ok(Some(source(shard, key.as_str())));
@@ -316,10 +321,10 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
     }
     // Otherwise all keys of the shard are watched, if the name can match an event's channel or, as `__key*` does, any key's channel.
     let could_be = |channel: &str| {
-        if by == By::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
+        if by == TopicKind::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
     };
     let is_event = EVENTS.iter().chain(Causes::NAMES).any(|event| could_be(&format!("{by_event}{event}")));
-    let may_be_keyspace = by == By::Pattern && by_key.as_bytes().starts_with(&literal);
+    let may_be_keyspace = by == TopicKind::Pattern && by_key.as_bytes().starts_with(&literal);
     Ok((is_event || may_be_keyspace).then(|| source(keyspace.shard.clone(), "")))
 }
 
@@ -328,7 +333,7 @@ mod tests {
     use super::*;
 
     /// The namespace and the key prefix that a subscription of the user `acme/*` watches.
-    fn found(by: By, name: &str) -> Option<(String, String)> {
+    fn found(by: TopicKind, name: &str) -> Option<(String, String)> {
         let keyspace = Keyspace::of_user(b"acme/*").unwrap().unwrap();
         let source = source(by, name.as_bytes(), &keyspace).ok()??;
         Some((source.origin.shard.namespace.to_string(), source.prefix))
@@ -340,27 +345,27 @@ mod tests {
         // `xadd`, but none with `y`.
         let at = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
         for (by, name, expected) in [
-            (By::Channel, "__keyspace@0__:a", at("default", "a")),
-            (By::Channel, "__keyspace@0__:a*", at("default", "a*")),
-            (By::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
-            (By::Channel, "__keyspace@0__:", at("default", "\u{fdd0}empty")),
-            (By::Channel, "__keyspace@1__:a", at("default.1", "a")),
-            (By::Channel, "__keyspace@16__:a", None),
-            (By::Channel, "__keyevent@0__:set", at("default", "")),
-            (By::Channel, "__keyevent@0__:del", at("default", "")),
-            (By::Channel, "__keyevent@0__:expired", at("default", "")),
-            (By::Channel, "news", None),
-            (By::Pattern, "__keyspace@0__:a*", at("default", "a")),
-            (By::Pattern, "__keyspace@0__:wf/mail/*", at("mail", "wf/mail/")),
-            (By::Pattern, "__keyspace@0__:wf/ma*", at("default", "wf/ma")),
-            (By::Pattern, "__keyspace@0__:a\\*", at("default", "a*")),
-            (By::Pattern, "__key*", at("default", "")),
-            (By::Pattern, "*", at("default", "")),
-            (By::Pattern, "__keyevent@0__:*", at("default", "")),
-            (By::Pattern, "__keyevent@0__:s?t", at("default", "")),
-            (By::Pattern, "__keyevent@0__:x*", at("default", "")),
-            (By::Pattern, "__keyevent@0__:y*", None),
-            (By::Pattern, "news*", None),
+            (TopicKind::Channel, "__keyspace@0__:a", at("default", "a")),
+            (TopicKind::Channel, "__keyspace@0__:a*", at("default", "a*")),
+            (TopicKind::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
+            (TopicKind::Channel, "__keyspace@0__:", at("default", "\u{fdd0}empty")),
+            (TopicKind::Channel, "__keyspace@1__:a", at("default.1", "a")),
+            (TopicKind::Channel, "__keyspace@16__:a", None),
+            (TopicKind::Channel, "__keyevent@0__:set", at("default", "")),
+            (TopicKind::Channel, "__keyevent@0__:del", at("default", "")),
+            (TopicKind::Channel, "__keyevent@0__:expired", at("default", "")),
+            (TopicKind::Channel, "news", None),
+            (TopicKind::Pattern, "__keyspace@0__:a*", at("default", "a")),
+            (TopicKind::Pattern, "__keyspace@0__:wf/mail/*", at("mail", "wf/mail/")),
+            (TopicKind::Pattern, "__keyspace@0__:wf/ma*", at("default", "wf/ma")),
+            (TopicKind::Pattern, "__keyspace@0__:a\\*", at("default", "a*")),
+            (TopicKind::Pattern, "__key*", at("default", "")),
+            (TopicKind::Pattern, "*", at("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:*", at("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:s?t", at("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:x*", at("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:y*", None),
+            (TopicKind::Pattern, "news*", None),
         ] {
             assert_eq!(found(by, name), expected, "{by:?} {name}");
         }

@@ -48,7 +48,7 @@ pub(super) fn starts_with_ignore_case(text: &[u8], word: &str) -> bool {
 }
 
 /// The number at the start of a text and its length in bytes, as C's `strtod` parses it.
-pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
+pub(super) fn parse_float_prefix(text: &[u8]) -> Option<(f64, usize)> {
     match text {
         [b'-', rest @ ..] => parse_unsigned_float_prefix(rest).map(|(number, length)| (-number, length + 1)),
         [b'+', rest @ ..] => parse_unsigned_float_prefix(rest).map(|(number, length)| (number, length + 1)),

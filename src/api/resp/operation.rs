@@ -12,8 +12,7 @@ use super::invalid_arguments::InvalidArguments;
 use super::reply::{Reply, check_reply_bytes};
 use super::views::{Needs, OutcomeReply, View, string_or_nil};
 use super::wait::BlockingPop;
-use super::workspace::Program;
-pub(super) use super::workspace::{Fetch, Workspace};
+use super::workspace::{Program, Workspace};
 use crate::api::access::limits::INTEGER_BYTES_MAX;
 use crate::api::admission::budget::{ITEM_STEPS, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
@@ -21,12 +20,12 @@ use crate::store::update::{Change, Update};
 use crate::types::{Key, Value};
 
 pub(super) enum Operation {
-    Single(Key, Single),
-    Several(Several),
+    SingleKey(Key, SingleKeyOp),
+    MultiKey(MultiKeyOp),
 }
 
 /// A command on one key. It runs concurrently with commands on other keys.
-pub(super) enum Single {
+pub(super) enum SingleKeyOp {
     /// A read. The view computes the reply from the key's value.
     Read(Box<dyn View>),
     /// An update that is evaluated within a single Paxos round, and how its outcome becomes the reply.
@@ -38,7 +37,7 @@ pub(super) enum Single {
 
 /// A command on several keys. Two kinds that may name only one are here too, because they also run exclusively on their connection:
 /// blocking commands, and commands with invalid arguments.
-pub(super) enum Several {
+pub(super) enum MultiKeyOp {
     /// Reads and writes its keys atomically.
     Atomic(Vec<Key>, Program),
     /// Only reads. Outside a transaction, it has the same consistency as the connection's other reads.
@@ -70,14 +69,14 @@ impl Operation {
     /// The keys that it names.
     pub(super) fn keys(&self) -> Vec<&Key> {
         match self {
-            Self::Single(key, _) | Self::Several(Several::InvalidArguments(key, _)) => vec![key],
-            Self::Several(Several::Blocking(pop)) => pop.wait.keys.iter().chain(&pop.wait.target).collect(),
-            Self::Several(Several::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
-            Self::Several(
-                Several::Atomic(keys, _)
-                | Several::Query(keys, _)
-                | Several::ReadEach(keys, _)
-                | Several::DeleteEach(keys),
+            Self::SingleKey(key, _) | Self::MultiKey(MultiKeyOp::InvalidArguments(key, _)) => vec![key],
+            Self::MultiKey(MultiKeyOp::Blocking(pop)) => pop.wait.keys.iter().chain(&pop.wait.target).collect(),
+            Self::MultiKey(MultiKeyOp::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
+            Self::MultiKey(
+                MultiKeyOp::Atomic(keys, _)
+                | MultiKeyOp::Query(keys, _)
+                | MultiKeyOp::ReadEach(keys, _)
+                | MultiKeyOp::DeleteEach(keys),
             ) => keys.iter().collect(),
         }
     }
@@ -85,10 +84,12 @@ impl Operation {
     /// Whether the values that the operation stores only result from removing or moving data, so that an org at its quota may run it.
     fn may_write_at_quota(&self) -> bool {
         match self {
-            Self::Single(_, Single::Write(update, _)) => matches!(update.change, Change::Del | Change::Expire(_)),
-            Self::Single(_, single) => single.growth() == 0,
+            Self::SingleKey(_, SingleKeyOp::Write(update, _)) => {
+                matches!(update.change, Change::Del | Change::Expire(_))
+            }
+            Self::SingleKey(_, single) => single.growth() == 0,
             // `DeleteEach` needs no exemption, because it stores no value.
-            Self::Several(several) => matches!(several, Several::Blocking(_)),
+            Self::MultiKey(several) => matches!(several, MultiKeyOp::Blocking(_)),
         }
     }
 
@@ -96,19 +97,19 @@ impl Operation {
     pub(super) fn apply(&self, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         workspace.budget.pay(ITEM_STEPS)?;
         workspace.buffer.check_size()?;
-        workspace.hold(MemoryUse::Rows, workspace.buffer.bytes())?;
-        workspace.buffer.set_freeing(self.may_write_at_quota());
+        workspace.reserve_memory(MemoryUse::Rows, workspace.buffer.bytes())?;
+        workspace.buffer.set_only_removes_or_moves(self.may_write_at_quota());
         match self {
-            Self::Single(key, single) => workspace.command(|workspace| single.apply(key, workspace, reply)),
-            Self::Several(several) => {
+            Self::SingleKey(key, single) => workspace.run_command(|workspace| single.apply(key, workspace, reply)),
+            Self::MultiKey(several) => {
                 workspace.budget.pay(self.keys().len() * ITEM_STEPS)?;
-                workspace.command(|workspace| several.apply(workspace, reply))
+                workspace.run_command(|workspace| several.apply(workspace, reply))
             }
         }
     }
 }
 
-impl Single {
+impl SingleKeyOp {
     /// The most bytes that the command adds to the value.
     pub(super) fn growth(&self) -> usize {
         match self {
@@ -147,7 +148,7 @@ impl Single {
     }
 }
 
-impl Several {
+impl MultiKeyOp {
     fn apply(&self, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let buffer = &mut *workspace.buffer;
         match self {
@@ -155,7 +156,7 @@ impl Several {
             Self::ReadEach(keys, MultiReadReply::Values) => {
                 let bytes = keys.iter().map(|key| buffer.peek(key).len()).sum();
                 check_reply_bytes(bytes)?;
-                workspace.supply.memory.hold(MemoryUse::Reply, reply.bytes() + bytes)?;
+                workspace.resources.memory.reserve(MemoryUse::Reply, reply.bytes() + bytes)?;
                 workspace.budget.pay(copy_steps(bytes))?;
                 reply.array(keys.len());
                 keys.iter().for_each(|key| string_or_nil(buffer.get(key).as_ref(), reply));

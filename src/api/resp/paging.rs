@@ -31,7 +31,7 @@ impl Workspace<'_> {
     /// A head counts the bytes that its writes have carried. One write may encode it several times, so only the change for which
     /// `is_first_change` is set adds to that count.
     pub(super) fn encode_collection(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
-        let (value, changed_pages) = self.supply.stored(form, kind, is_first_change, self.budget)?;
+        let (value, changed_pages) = self.resources.encode_for_write(form, kind, is_first_change, self.budget)?;
         if let Some(changed_pages) = changed_pages {
             // The page reader also collects the pages that the command writes.
             self.page_reader().write(changed_pages);
@@ -47,7 +47,7 @@ impl Workspace<'_> {
 
     /// Stops the command unless it has the longer timeout of a large transaction. The command is then run again with that timeout.
     pub(super) fn require_long_timeout(&self) -> Result<(), Stop> {
-        if self.supply.has_time_for_many { Ok(()) } else { Err(Stop::NeedsTime) }
+        if self.resources.has_long_timeout { Ok(()) } else { Err(Stop::NeedsLongTimeout) }
     }
 
     /// The whole collection in the flat form, which may take at most `bytes_max` bytes.
@@ -56,9 +56,9 @@ impl Workspace<'_> {
         if form.weight() > SHORT_TIMEOUT_BYTES_MAX {
             self.require_long_timeout()?;
         }
-        let bytes_max = bytes_max.min(self.supply.memory_bounds().transaction);
+        let bytes_max = bytes_max.min(self.resources.memory_bounds().transaction);
         // Two copies: the flat form, and the dump or the new pages made from it.
-        self.hold(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
+        self.reserve_memory(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
         self.budget.pay(FLATTEN_STEPS_PER_BYTE * form.weight())?;
         let too_large = || {
             ApiError::TooLarge(format!(

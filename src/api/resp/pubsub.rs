@@ -17,11 +17,11 @@ use super::reply::Reply;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
-use crate::api::messages::{By, Hub, Mailbox, Publication, Topic};
+use crate::api::messages::{Hub, Mailbox, Publication, Topic, TopicKind};
 use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.
@@ -29,7 +29,7 @@ const SUBSCRIPTIONS_MAX: usize = 128 * 1024;
 
 /// A change of a connection's subscriptions. A change with many names takes several time slices.
 pub(super) struct SubscriptionChange {
-    by: By,
+    by: TopicKind,
     /// The channels or patterns that are not processed yet.
     names: VecDeque<Bytes>,
     phase: ChangePhase,
@@ -46,12 +46,12 @@ enum ChangePhase {
 }
 
 impl SubscriptionChange {
-    pub(super) fn subscribe(by: By, names: VecDeque<Bytes>) -> Self {
+    pub(super) fn subscribe(by: TopicKind, names: VecDeque<Bytes>) -> Self {
         Self { by, names, phase: ChangePhase::BeforeSubscribing }
     }
 
     /// Without names, unsubscribes from all subscriptions of that kind.
-    pub(super) fn unsubscribe(by: By, names: VecDeque<Bytes>) -> Self {
+    pub(super) fn unsubscribe(by: TopicKind, names: VecDeque<Bytes>) -> Self {
         Self { by, names, phase: ChangePhase::BeforeUnsubscribing }
     }
 
@@ -66,12 +66,12 @@ impl SubscriptionChange {
     /// The first element of the confirmation that the client gets for each name.
     fn confirmation_name(&self) -> &'static [u8] {
         match (self.by, self.is_unsubscribe()) {
-            (By::Channel, false) => b"subscribe",
-            (By::Pattern, false) => b"psubscribe",
-            (By::ShardChannel, false) => b"ssubscribe",
-            (By::Channel, true) => b"unsubscribe",
-            (By::Pattern, true) => b"punsubscribe",
-            (By::ShardChannel, true) => b"sunsubscribe",
+            (TopicKind::Channel, false) => b"subscribe",
+            (TopicKind::Pattern, false) => b"psubscribe",
+            (TopicKind::ShardChannel, false) => b"ssubscribe",
+            (TopicKind::Channel, true) => b"unsubscribe",
+            (TopicKind::Pattern, true) => b"punsubscribe",
+            (TopicKind::ShardChannel, true) => b"sunsubscribe",
         }
     }
 }
@@ -79,7 +79,7 @@ impl SubscriptionChange {
 /// The arguments of `PUBLISH` and `SPUBLISH`.
 #[derive(Clone)]
 pub(super) struct Publish {
-    pub(super) by: By,
+    pub(super) by: TopicKind,
     pub(super) channel: Bytes,
     pub(super) payload: Bytes,
 }
@@ -87,15 +87,15 @@ pub(super) struct Publish {
 impl Publish {
     /// The message, if the caller may publish it. Its scope is the shard of the user's database 0, whichever database is selected.
     pub(super) fn authorize(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
-        let scope = keyspace.home();
-        caller.check_right(Want::Write(&scope))?;
+        let scope = keyspace.base_shard();
+        caller.check_permission(Want::Write(&scope))?;
         caller.charge_request(&scope.org)?;
         Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
     }
 
     /// Publishes from a transaction or a script: the message waits in the transaction buffer until the transaction has taken effect.
     /// Returns the steps spent.
-    pub(super) fn defer(
+    pub(super) fn publish_after_commit(
         self,
         buffer: &mut TransactionBuffer,
         keyspace: &Keyspace,
@@ -103,7 +103,7 @@ impl Publish {
         reply: &mut Reply<'_>,
     ) -> Result<usize, Stop> {
         let (message, mut slice) = (self.authorize(keyspace, caller)?, Slice::default());
-        let receivers = caller.messages().reach(&message.channel, &mut slice)?;
+        let receivers = caller.messages().recipient_count(&message.channel, &mut slice)?;
         reply.count(receivers);
         buffer.publish(message)?;
         Ok(slice.spent())
@@ -115,11 +115,11 @@ pub(super) struct Subscriptions {
     hub: Arc<Hub>,
     mailbox: Arc<Mailbox>,
     /// A subscription stays with the namespace that the connection had when it was made.
-    scopes: BTreeMap<By, BTreeMap<Bytes, ShardId>>,
+    scopes: BTreeMap<TopicKind, BTreeMap<Bytes, ShardId>>,
     notifications: Notifications,
     /// The memory that the subscriptions take, which `reservation` reserves.
     bytes: usize,
-    reservation: Share,
+    reservation: Reservation,
     /// How many messages still have to be sent before the connection may unsubscribe.
     due_before_unsubscribe: usize,
     /// There may be something to deliver.
@@ -127,7 +127,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    pub(super) fn new(hub: &Arc<Hub>, reservation: Share) -> Self {
+    pub(super) fn new(hub: &Arc<Hub>, reservation: Reservation) -> Self {
         let (mailbox, scopes, notifications) = Default::default();
         Self {
             hub: Arc::clone(hub),
@@ -141,7 +141,7 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn count(&self, by: By) -> usize {
+    pub(super) fn count(&self, by: TopicKind) -> usize {
         self.scopes.get(&by).map_or(0, BTreeMap::len)
     }
 
@@ -150,10 +150,10 @@ impl Subscriptions {
     }
 
     pub(super) fn has_channel(&self, name: &'static [u8]) -> bool {
-        self.scope(By::Channel, &Bytes::from_static(name)).is_some()
+        self.scope(TopicKind::Channel, &Bytes::from_static(name)).is_some()
     }
 
-    fn scope(&self, by: By, name: &Bytes) -> Option<&ShardId> {
+    fn scope(&self, by: TopicKind, name: &Bytes) -> Option<&ShardId> {
         self.scopes.get(&by)?.get(name)
     }
 
@@ -189,7 +189,7 @@ impl Subscriptions {
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
-        let (by, scope) = (change.by, keyspace.home());
+        let (by, scope) = (change.by, keyspace.base_shard());
         if change.phase == ChangePhase::BeforeSubscribing {
             self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
             change.phase = ChangePhase::Subscribing;
@@ -230,25 +230,25 @@ impl Subscriptions {
     /// Writes the confirmation for one name, with the number of subscriptions that the connection now has. Shard channels are counted
     /// separately from channels and patterns.
     fn confirm(&self, change: &SubscriptionChange, name: Option<&[u8]>, reply: &mut Reply<'_>) {
-        let sharded = self.count(By::ShardChannel);
+        let sharded = self.count(TopicKind::ShardChannel);
         reply.push(3);
         reply.bulk(change.confirmation_name());
         reply.bulk_or_nil(name);
-        reply.count(if change.by == By::ShardChannel { sharded } else { self.len() - sharded });
+        reply.count(if change.by == TopicKind::ShardChannel { sharded } else { self.len() - sharded });
     }
 
     fn add(&mut self, topic: Topic, caller: &Caller, slice: &mut Slice) -> Result<(), ApiError> {
-        if self.scope(topic.by, &topic.name) == Some(&topic.scope) {
+        if self.scope(topic.kind, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
         // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace. Such a
         // subscription gets only keyspace notifications, and is not registered with the hub.
         let is_notifications_only =
-            !caller.may(Want::Read(&topic.scope)) && self.notifications.has(topic.by, &topic.name);
+            !caller.may(Want::Read(&topic.scope)) && self.notifications.has(topic.kind, &topic.name);
         if !is_notifications_only {
-            caller.check_right(Want::Read(&topic.scope))?;
+            caller.check_permission(Want::Read(&topic.scope))?;
         }
-        self.remove(topic.by, &topic.name, slice);
+        self.remove(topic.kind, &topic.name, slice);
         if self.len() >= SUBSCRIPTIONS_MAX {
             return Err(ApiError::Busy(format!(
                 "a connection may have {SUBSCRIPTIONS_MAX} subscriptions; use a pattern"
@@ -259,11 +259,11 @@ impl Subscriptions {
             self.hub.subscribe(&topic, &self.mailbox, slice)?;
         }
         self.bytes += topic.weight();
-        self.scopes.entry(topic.by).or_default().insert(topic.name, topic.scope);
+        self.scopes.entry(topic.kind).or_default().insert(topic.name, topic.scope);
         Ok(())
     }
 
-    fn remove(&mut self, by: By, name: &Bytes, slice: &mut Slice) {
+    fn remove(&mut self, by: TopicKind, name: &Bytes, slice: &mut Slice) {
         if let Some(scope) = self.scopes.get_mut(&by).and_then(|names| names.remove(name)) {
             let topic = Topic::new(scope, by, name.clone());
             self.hub.unsubscribe(&topic, &self.mailbox, slice);
@@ -285,21 +285,23 @@ impl Subscriptions {
         for delivery in &deliveries {
             let Publication { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
-            let (by, name) =
-                delivery.pattern.as_ref().map_or((channel.by, &channel.name), |pattern| (By::Pattern, pattern));
+            let (by, name) = delivery
+                .pattern
+                .as_ref()
+                .map_or((channel.kind, &channel.name), |pattern| (TopicKind::Pattern, pattern));
             if last_authorized != Some((by, name, &channel.scope)) {
                 // Nothing may follow the confirmation that a subscription has ended.
                 if self.scope(by, name) != Some(&channel.scope) {
                     continue;
                 }
                 // The token may have been revoked in the meantime.
-                caller.check_right(Want::Read(&channel.scope))?;
+                caller.check_permission(Want::Read(&channel.scope))?;
                 last_authorized = Some((by, name, &channel.scope));
             }
             let parts: &[&[u8]] = match by {
-                By::Channel => &[b"message", name, payload],
-                By::Pattern => &[b"pmessage", name, &channel.name, payload],
-                By::ShardChannel => &[b"smessage", name, payload],
+                TopicKind::Channel => &[b"message", name, payload],
+                TopicKind::Pattern => &[b"pmessage", name, &channel.name, payload],
+                TopicKind::ShardChannel => &[b"smessage", name, payload],
             };
             reply.push(parts.len());
             parts.iter().for_each(|part| reply.bulk(part));
@@ -313,8 +315,9 @@ impl Drop for Subscriptions {
     /// Unsubscribes from everything. What does not fit into one time slice is left to a spawned task.
     fn drop(&mut self) {
         let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), Slice::default());
-        let topics_of_kind =
-            |(by, names): (By, BTreeMap<_, _>)| names.into_iter().map(move |(name, scope)| Topic::new(scope, by, name));
+        let topics_of_kind = |(by, names): (TopicKind, BTreeMap<_, _>)| {
+            names.into_iter().map(move |(name, scope)| Topic::new(scope, by, name))
+        };
         let mut queried_names = std::mem::take(&mut self.scopes).into_iter().flat_map(topics_of_kind);
         while !slice.is_overdrawn() {
             let Some(topic) = queried_names.next() else { return };
@@ -324,7 +327,7 @@ impl Drop for Subscriptions {
         runtime.spawn(async move {
             for topic in queried_names {
                 hub.unsubscribe(&topic, &mailbox, &mut slice);
-                slice.pause(0).await;
+                slice.spend_and_yield(0).await;
             }
         });
     }

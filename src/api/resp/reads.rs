@@ -6,7 +6,7 @@
 //! CPU work is counted in *steps* of about a nanosecond, so that the connection yields to other tasks after each time slice.
 
 use super::connection::{Connection, Order};
-use super::operation::Single;
+use super::operation::SingleKeyOp;
 use super::request::Request;
 use super::views::{View, needs_pages};
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
@@ -39,7 +39,7 @@ impl Connection {
     /// Answers a read from the local copy if it can, and otherwise starts a job for it. `bytes` is the size of its command.
     pub(super) fn begin_read(&mut self, Address { shard, key }: Address, view: Box<dyn View>, bytes: usize) {
         let mut next = Some(PendingRead { key, view, bytes });
-        if self.session.consistency == Consistency::Local
+        if self.session.read_consistency == Consistency::Local
             && let Err(error) = self.read_locally(&shard, &mut next)
         {
             return self.fail(&error);
@@ -54,12 +54,12 @@ impl Connection {
 
     /// Answers `next`, and the reads of the same shard that directly follow it. Leaves the first read that has to wait in `next`.
     fn read_locally(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
-        let Some(local_copy) = self.caller.open_shard(shard)? else { return Ok(()) };
+        let Some(local_copy) = self.caller.shard_if_readable_now(shard)? else { return Ok(()) };
         let (started, command) = (self.caller.monotonic(), self.session.command);
         let result = local_copy.reading(|reads| self.read_run(reads, shard, next)).flatten();
         let took = self.caller.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
-        self.shared.statistics.of(command).took(took);
+        self.shared.statistics.of(command).record_duration(took);
         match result {
             // The read stays in `next`. Its job settles the key's undecided vote, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
@@ -106,7 +106,7 @@ impl Connection {
     /// read joins while the connection tracks keys for client-side caching.
     fn next_read_of_run(&mut self, shard: &ShardId) -> Option<PendingRead> {
         match self.next_request() {
-            Some((Request::OnKey(key, Single::Read(view)), bytes))
+            Some((Request::OnKey(key, SingleKeyOp::Read(view)), bytes))
                 if !self.session.is_tracking && self.is_idle_key_of_shard(shard, &key) =>
             {
                 Some(PendingRead { key, view, bytes })
@@ -169,7 +169,7 @@ impl Connection {
 
     /// Reserves memory for a reply of this size. Returns false if there is not enough.
     fn try_reserve_reply(&mut self, shard: &ShardId, bytes: usize) -> bool {
-        let mut reservation = self.caller.answer_share(&shard.org);
+        let mut reservation = self.caller.reply_reservation(&shard.org);
         reservation.resize(bytes).map(|()| self.keep_reply_memory(reservation)).is_ok()
     }
 

@@ -12,7 +12,7 @@ use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::invalid_arguments::{InvalidArguments, KeyException};
 use super::keyspace::Keyspace;
-use super::operation::{Several, Single};
+use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::pubsub::{Publish, SubscriptionChange};
 use super::reply::Reply;
 use super::script::ScriptCall;
@@ -31,12 +31,12 @@ use crate::types::{Key, Value};
 /// A command, classified by how it is ordered with the other commands of its connection.
 pub(super) enum Request {
     /// Waits for earlier commands on this key.
-    OnKey(Key, Single),
+    OnKey(Key, SingleKeyOp),
     /// Uses no key, and is answered on the spot. It does not wait for earlier `OnKey` commands.
-    AtOnce(AtOnce),
+    Immediate(Immediate),
     /// Waits for all earlier commands, and all later ones wait for it. As an exception, consecutive scripts, transactions and atomic
     /// commands on several keys do not wait for each other, because the executor keeps them in order (`sequence.rs`).
-    Alone(Alone),
+    Exclusive(Exclusive),
     /// Subscribes or unsubscribes. Waits for all earlier commands, and then runs synchronously.
     SubscriptionChange(SubscriptionChange),
     /// Ordered like `SubscriptionChange`, because a message may announce the writes before it.
@@ -44,7 +44,7 @@ pub(super) enum Request {
 }
 
 /// Commands about the connection or the server.
-pub(super) enum AtOnce {
+pub(super) enum Immediate {
     /// The reply follows from the arguments.
     Constant(Box<dyn FnOnce(&mut Reply<'_>) + Send>),
     /// Asks about the connection or the server. It may be part of a transaction.
@@ -59,9 +59,9 @@ pub(super) enum AtOnce {
 }
 
 /// Commands that wait for all earlier commands of their connection, and that all later ones wait for.
-pub(super) enum Alone {
+pub(super) enum Exclusive {
     /// A command on several keys, or one that may block.
-    Keys(Several),
+    Keys(MultiKeyOp),
     Script(ScriptCall),
     Job(Job),
     Watch(Vec<Key>),
@@ -87,14 +87,14 @@ impl HandlerContext<'_> {
     pub(super) fn track(&self, request: &Request, command: u64) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
             let keys = match request {
-                Request::OnKey(key, Single::Read(_)) => vec![key],
-                Request::Alone(Alone::Keys(
-                    Several::Query(keys, _) | Several::ReadEach(keys, _) | Several::Atomic(keys, _),
+                Request::OnKey(key, SingleKeyOp::Read(_)) => vec![key],
+                Request::Exclusive(Exclusive::Keys(
+                    MultiKeyOp::Query(keys, _) | MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Atomic(keys, _),
                 )) => keys.iter().collect(),
-                Request::Alone(Alone::Script(call)) => call.keys.iter().collect(),
+                Request::Exclusive(Exclusive::Script(call)) => call.keys.iter().collect(),
                 _ => return,
             };
-            tracking.remember(&self.shared.trackers, &self.session.keyspace, command, &keys);
+            tracking.record_reads(&self.shared.trackers, &self.session.keyspace, command, &keys);
         }
     }
 }
@@ -108,12 +108,12 @@ impl Request {
 
     /// Like `read`, for a reply that may cost more. A [`View`] computes the reply from the value, and estimates that cost.
     pub(super) fn view(key: Key, view: impl View + 'static) -> Self {
-        Self::OnKey(key, Single::Read(Box::new(view)))
+        Self::OnKey(key, SingleKeyOp::Read(Box::new(view)))
     }
 
     /// A write of one key that is evaluated within a single Paxos round. `answer` turns its outcome into the reply.
     pub(super) fn write(key: Key, update: Update, answer: &'static OutcomeReply) -> Self {
-        Self::OnKey(key, Single::Write(update, answer))
+        Self::OnKey(key, SingleKeyOp::Write(update, answer))
     }
 
     /// A read-modify-write of one key, which makes the value longer by at most `growth` bytes.
@@ -124,7 +124,7 @@ impl Request {
     ) -> Self {
         Self::OnKey(
             key.clone(),
-            Single::Edit { growth, program: Box::new(move |workspace, reply| edit(&key, workspace, reply)) },
+            SingleKeyOp::Edit { growth, program: Box::new(move |workspace, reply| edit(&key, workspace, reply)) },
         )
     }
 
@@ -133,7 +133,7 @@ impl Request {
         keys: Vec<Key>,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
     ) -> Self {
-        Several::Atomic(keys, Box::new(program)).into()
+        MultiKeyOp::Atomic(keys, Box::new(program)).into()
     }
 
     /// A command that only reads several keys. Their number is fixed, as all of their values are in memory at once.
@@ -141,7 +141,7 @@ impl Request {
         keys: [Key; N],
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
     ) -> Self {
-        Several::Query(keys.into(), Box::new(program)).into()
+        MultiKeyOp::Query(keys.into(), Box::new(program)).into()
     }
 
     /// A blocking pop. `program` is the non-blocking form of the command, and returns false if it has found nothing.
@@ -149,24 +149,27 @@ impl Request {
         wait: Wait,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,
     ) -> Self {
-        Several::Blocking(BlockingPop { wait, program: Box::new(program) }.into()).into()
+        MultiKeyOp::Blocking(BlockingPop { wait, program: Box::new(program) }.into()).into()
     }
 
     /// A command with invalid arguments that Redis reports only if the key has a value. Otherwise the reply is `reply_if_absent`, with nil
     /// for `None`.
     pub(super) fn error_if_key_exists(key: Key, refusal: Refusal, reply_if_absent: Option<i64>) -> Self {
-        Several::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfAbsent(reply_if_absent) })
-            .into()
+        MultiKeyOp::InvalidArguments(
+            key,
+            InvalidArguments { refusal, exception: KeyException::IfAbsent(reply_if_absent) },
+        )
+        .into()
     }
 
     /// A `RESTORE` with invalid arguments that Redis reports only if the key has no value. Otherwise the reply is `BUSYKEY`.
     pub(super) fn error_if_key_absent(key: Key, refusal: Refusal) -> Self {
-        Several::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfPresent }).into()
+        MultiKeyOp::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfPresent }).into()
     }
 
     /// The length of the value that a single-key write carries. For `RESTORE`, that can be more than the client sent.
     pub(super) fn value_bytes(&self) -> usize {
-        if let Self::OnKey(_, Single::Write(update, _)) = self { update.change.weight() } else { 0 }
+        if let Self::OnKey(_, SingleKeyOp::Write(update, _)) = self { update.change.weight() } else { 0 }
     }
 }
 
@@ -177,11 +180,11 @@ impl Request {
     }
 
     pub(super) fn constant(answer: impl FnOnce(&mut Reply<'_>) + Send + 'static) -> Self {
-        Self::AtOnce(AtOnce::Constant(Box::new(answer)))
+        Self::Immediate(Immediate::Constant(Box::new(answer)))
     }
 
     pub(super) fn server_query(answer: impl FnOnce(&HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
-        Self::AtOnce(AtOnce::ServerQuery(Box::new(|handler_context, reply| answer(handler_context, reply))))
+        Self::Immediate(Immediate::ServerQuery(Box::new(|handler_context, reply| answer(handler_context, reply))))
     }
 
     pub(super) fn action(handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
@@ -192,7 +195,7 @@ impl Request {
         login: Option<Login>,
         handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>) + Send + 'static,
     ) -> Self {
-        Self::AtOnce(AtOnce::Action(login.map(Box::new), Box::new(handler)))
+        Self::Immediate(Immediate::Action(login.map(Box::new), Box::new(handler)))
     }
 
     /// Changes the session, and answers `OK`.
@@ -208,23 +211,26 @@ impl Request {
         match self {
             Self::OnKey(..) | Self::Publish(_) => true,
             Self::SubscriptionChange(_) => false,
-            Self::AtOnce(immediate) => !matches!(immediate, AtOnce::Action(..) | AtOnce::Reset),
-            Self::Alone(exclusive) => {
-                matches!(exclusive, Alone::Keys(_) | Alone::Script(_) | Alone::Job(Job { fallback: Some(_), .. }))
+            Self::Immediate(immediate) => !matches!(immediate, Immediate::Action(..) | Immediate::Reset),
+            Self::Exclusive(exclusive) => {
+                matches!(
+                    exclusive,
+                    Exclusive::Keys(_) | Exclusive::Script(_) | Exclusive::Job(Job { fallback: Some(_), .. })
+                )
             }
         }
     }
 }
 
-impl From<Several> for Request {
-    fn from(several: Several) -> Self {
-        Self::Alone(Alone::Keys(several))
+impl From<MultiKeyOp> for Request {
+    fn from(several: MultiKeyOp) -> Self {
+        Self::Exclusive(Exclusive::Keys(several))
     }
 }
 
 impl From<Job> for Request {
     fn from(job: Job) -> Self {
-        Self::Alone(Alone::Job(job))
+        Self::Exclusive(Exclusive::Job(job))
     }
 }
 
@@ -276,5 +282,5 @@ pub(super) struct Queue {
     /// A command was refused, so none of them will run.
     pub(super) is_aborted: bool,
     /// One of the commands is `SELECT`.
-    pub(super) selects: bool,
+    pub(super) has_select: bool,
 }

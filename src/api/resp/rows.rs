@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::context::Context;
 use super::workers::retry_in_outage;
 use crate::api::access::Want;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -14,13 +14,13 @@ use crate::types::ShardId;
 
 impl Context {
     pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.read_consistency);
         self.with_retry(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
     }
 
     /// Like `get_at`, and also reserves the memory for a reply that contains the value.
-    pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
+    pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Reservation), ApiError> {
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.read_consistency);
         self.with_retry(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))
             .await
     }
@@ -28,7 +28,7 @@ impl Context {
     /// Called before listing keys. With quorum reads, this node's copy first catches up with every write that any node has
     /// acknowledged.
     pub(super) async fn catch_up_to_list(&mut self, shard: &ShardId) -> Result<(), ApiError> {
-        if self.caller.reads_of(shard, self.consistency) == Consistency::Local {
+        if self.caller.read_consistency(shard, self.read_consistency) == Consistency::Local {
             return Ok(());
         }
         self.caller.check(Want::Read(shard))?;
@@ -44,18 +44,19 @@ impl Context {
         update: Update,
         stored_bytes: Option<usize>,
     ) -> Result<Outcome, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
-        let write =
-            |(at, update), timeout| self.caller.write_weighed(Write { at, update, consistency, timeout }, stored_bytes);
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.write_consistency);
+        let write = |(at, update), timeout| {
+            self.caller.write_with_known_size(Write { at, update, consistency, timeout }, stored_bytes)
+        };
         self.with_retry(wait, (at, update), write).await
     }
 
     /// Deletes a key. Returns true if it had a value.
     pub(super) async fn delete(&self, at: Address) -> Result<bool, ApiError> {
-        if !self.shared.is_hot(&self.caller, &at, self.writes) {
+        if !self.shared.is_hot(&self.caller, &at, self.write_consistency) {
             return Ok(self.update(at, Update::always(Change::Del), None).await?.before.is_some());
         }
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.write_consistency);
         // A hot key is written through the executor. The condition makes the verdict say whether there was a value.
         let update = || Update { condition: Condition::Present, change: Change::Del };
         let write = |at, timeout| self.shared.write(&self.caller, Write { at, update: update(), consistency, timeout });

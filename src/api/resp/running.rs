@@ -14,7 +14,7 @@ use super::slow_log::{SLOW_FROM, SlowCommand};
 use super::spans;
 use crate::api::admission::budget::{READ_STEPS, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::metrics::Class;
@@ -45,7 +45,7 @@ impl Connection {
         match &order {
             Order::Key(key) => drop(self.busy_keys.insert(key.clone())),
             Order::Sequence => self.sequence.add(),
-            Order::Alone => self.is_exclusive_running = true,
+            Order::Exclusive => self.is_exclusive_running = true,
         }
         let (started, version) = (self.caller.monotonic(), self.session.version);
         let (name, head) = (self.session.command, self.head.clone());
@@ -60,26 +60,26 @@ impl Connection {
     pub(super) fn finish(&mut self, finished: Finished) {
         let took = self.caller.monotonic().saturating_sub(finished.started);
         self.record_statistics(&finished, took);
-        if let Some(database) = finished.response.selects {
+        if let Some(database) = finished.response.selected_database {
             // This cannot fail: the transaction has already checked its `SELECT`.
             let _ = self.select(database);
         }
-        if finished.response.is_last {
+        if finished.response.closes_connection {
             (self.held_back, self.session.ended) = (None, true);
         }
         match &finished.order {
             Order::Key(key) => self.release_key(key),
             Order::Sequence => self.sequence.remove(finished.response.out.len(), finished.started + took),
-            Order::Alone => (self.is_exclusive_running, self.reads_ahead) = (false, false),
+            Order::Exclusive => (self.is_exclusive_running, self.reads_ahead) = (false, false),
         }
         self.in_flight.remove(finished.cost, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.slice.spend(READ_STEPS + copy_steps(finished.response.out.len().max(finished.cost.bytes)));
         // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But a sequence
         // starts commands by a guess at the size of their replies, so while the output is full, each of those keeps its own.
-        if let Some(reservation) = finished.response.share {
+        if let Some(reservation) = finished.response.reservation {
             if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.is_output_full() {
-                self.sequence.unread.push(reservation);
+                self.sequence.unread_reservations.push(reservation);
             } else {
                 self.keep_reply_memory(reservation);
             }
@@ -91,7 +91,7 @@ impl Connection {
         let tallies = self.shared.statistics.of(finished.name);
         if !finished.response.has_blocked {
             self.metrics().seconds(finished.class).record(took);
-            tallies.took(took);
+            tallies.record_duration(took);
             if took >= SLOW_FROM {
                 self.log_as_slow(finished, took);
             }
@@ -105,7 +105,7 @@ impl Connection {
     }
 
     fn log_as_slow(&self, finished: &Finished, took: Duration) {
-        let (shard, words_max) = match (&finished.order, self.session.keyspace.only()) {
+        let (shard, words_max) = match (&finished.order, self.session.keyspace.single_shard()) {
             (Order::Key(at), _) => (&at.shard, usize::MAX),
             (_, Some(shard)) => (shard, usize::MAX),
             // Log only the command's name. Its keys may belong to shards that readers of this shard must not see.
@@ -137,8 +137,8 @@ impl Connection {
 
     /// Keeps the memory reservation of the largest reply until all replies are sent. Smaller ones are released, because unread replies also
     /// count against the limit of the connection's backlog.
-    pub(super) fn keep_reply_memory(&mut self, reservation: Share) {
-        self.reply_memory = self.reply_memory.take().into_iter().chain([reservation]).max_by_key(Share::taken);
+    pub(super) fn keep_reply_memory(&mut self, reservation: Reservation) {
+        self.reply_memory = self.reply_memory.take().into_iter().chain([reservation]).max_by_key(Reservation::taken);
     }
 
     /// Collects all other commands that have finished in the meantime, so that their replies are sent in one write.

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::operation::Several;
-use super::request::{Alone, AtOnce, Request};
+use super::operation::MultiKeyOp;
+use super::request::{Exclusive, Immediate, Request};
 use crate::api::admission::load::ORG_BYTES_MAX;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 
 pub(super) struct Sequence {
@@ -20,7 +20,7 @@ pub(super) struct Sequence {
     /// The expected size of each reply.
     reply_bytes: usize,
     /// The memory shares of the replies that arrived while the client was not reading. They bound the cost of a wrong estimate.
-    pub(super) unread: Vec<Share>,
+    pub(super) unread_reservations: Vec<Reservation>,
     tag: Option<Arc<SequenceTag>>,
 }
 
@@ -41,7 +41,7 @@ impl SequenceTag {
 impl Default for Sequence {
     fn default() -> Self {
         // The first estimate is the whole limit, so that only one command starts.
-        Self { len: 0, reply_bytes: ORG_BYTES_MAX, unread: Vec::new(), tag: None }
+        Self { len: 0, reply_bytes: ORG_BYTES_MAX, unread_reservations: Vec::new(), tag: None }
     }
 }
 
@@ -74,17 +74,17 @@ impl Sequence {
 /// Whether a request can join a sequence: it goes to the executor as one command, and does not change its connection's state.
 pub(super) fn fits_sequence(request: &Request, bytes: usize) -> bool {
     match request {
-        Request::Alone(Alone::Script(_) | Alone::Keys(Several::Atomic(..))) => true,
-        Request::Alone(Alone::Keys(Several::PutEach(pairs))) => {
+        Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(MultiKeyOp::Atomic(..))) => true,
+        Request::Exclusive(Exclusive::Keys(MultiKeyOp::PutEach(pairs))) => {
             pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX
         }
         // A transaction that contains `SELECT` changes the state of its connection.
-        Request::Alone(Alone::Exec(queue)) => !queue.selects,
+        Request::Exclusive(Exclusive::Exec(queue)) => !queue.has_select,
         _ => false,
     }
 }
 
 /// Whether a request need not wait for the sequence, because its reply (such as `QUEUED`) depends on no earlier command.
 pub(super) fn can_overtake_sequence(request: &Request) -> bool {
-    matches!(request, Request::AtOnce(AtOnce::Constant(_) | AtOnce::Ping(_)))
+    matches!(request, Request::Immediate(Immediate::Constant(_) | Immediate::Ping(_)))
 }

@@ -48,7 +48,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let connection = Connection::new(caller, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::of(connection.client.killed().clone());
     // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
-    killed.or(pin!(run_loop(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
+    killed.unless_cancelled(pin!(run_loop(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
 
 /// Repeats three steps until the connection is finished: do all the work that needs no waiting, set the timers, wait for one event.
@@ -74,8 +74,8 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         if connection.is_finished() {
             break;
         }
-        if backlog_drained.is_none() && backlog.met().is_some() && !backlog.is_over() {
-            backlog_drained = Some(Arc::clone(backlog).room().boxed());
+        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_given_up() {
+            backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
         }
         // The timer of an unauthenticated client keeps running, whatever the client sends.
         if !connection.caller.is_unauthenticated() {
@@ -119,7 +119,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 }
             }
             // Invalidations or messages have arrived. The next iteration delivers them.
-            () = connection.client.invalidations.arrival(), if takes_invalidations => {}
+            () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(login_timer.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
@@ -148,7 +148,7 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
         work(connection);
         has_more_work |= connection.slice.is_overdrawn();
         // Charges nothing more, and yields if the slice is used up.
-        connection.slice.pause(0).await;
+        connection.slice.spend_and_yield(0).await;
     }
     // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
     if std::mem::take(&mut connection.waits_for_peers) {
@@ -175,11 +175,11 @@ async fn send_replies(
 
 /// Waits until the stream has sent some of its buffered replies on to the client.
 async fn wait_for_drain(writer: &mut (impl AsyncWrite + Unpin), backlog: &Backlog) -> std::io::Result<()> {
-    let sent_before = backlog.taken();
+    let sent_before = backlog.sent_bytes();
     poll_fn(|context| {
         // This stream's flush sends what it can, and is ready even if bytes remain. The socket then wakes the task once it takes more.
         ready!(Pin::new(&mut *writer).poll_flush(context))?;
-        if backlog.taken() == sent_before { Poll::Pending } else { Poll::Ready(Ok(())) }
+        if backlog.sent_bytes() == sent_before { Poll::Pending } else { Poll::Ready(Ok(())) }
     })
     .await
 }
@@ -200,7 +200,7 @@ mod tests {
     /// Regression test: a reply of 64 MiB was copied without yielding.
     #[tokio::test]
     async fn a_long_reply_is_handed_on_in_parts() {
-        let (backlog, mut output) = (WaitingReplies::alone(1, 1).backlog(), BytesMut::zeroed(WRITE_BYTES_MAX + 7));
+        let (backlog, mut output) = (WaitingReplies::standalone(1, 1).backlog(), BytesMut::zeroed(WRITE_BYTES_MAX + 7));
         for part in [WRITE_BYTES_MAX, 7] {
             assert_eq!(send_replies(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
         }

@@ -13,9 +13,9 @@ pub(super) struct Session {
     /// How the connection's keys map to shards, as set by its login and by `SELECT`.
     pub(super) keyspace: Keyspace,
     /// The consistency of the connection's reads.
-    pub(super) consistency: Consistency,
+    pub(super) read_consistency: Consistency,
     /// The consistency of the connection's writes.
-    pub(super) writes: Consistency,
+    pub(super) write_consistency: Consistency,
     pub(super) version: Version,
     pub(super) name: Bytes,
     /// The client library, as the client reports it.
@@ -36,8 +36,8 @@ impl Session {
         Self {
             id,
             keyspace: Keyspace::before_login(),
-            consistency: Consistency::Local,
-            writes: Consistency::Quorum,
+            read_consistency: Consistency::Local,
+            write_consistency: Consistency::Quorum,
             version: Version::Resp2,
             name: Bytes::new(),
             library_name: Bytes::new(),
@@ -66,6 +66,6 @@ impl Session {
 
     /// The user that `CLIENT LIST` shows: the shard that the login named, which is that of database 0.
     pub(super) fn user(&self) -> String {
-        self.keyspace.home().to_string()
+        self.keyspace.base_shard().to_string()
     }
 }

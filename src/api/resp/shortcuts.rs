@@ -17,17 +17,17 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use super::atomic::AtomicGroup;
 use super::context::{CommandResponse, Context};
 use super::invalid_arguments::InvalidArguments;
-use super::operation::{MultiReadReply, Several, Single};
+use super::operation::{MultiKeyOp, MultiReadReply, SingleKeyOp};
 use super::reply::{Reply, check_reply_bytes};
 use super::views::{OutcomeReply, View, needs_pages, string_or_nil, value_before};
 use super::watched::Watched;
 use super::workspace::{Program, Workspace};
 use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency};
-use crate::api::execution::service::not_blind;
+use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -45,7 +45,7 @@ const KEY_STEPS: usize = 8 * ITEM_STEPS;
 /// The memory that is reserved for the values of an `MGET` reply.
 struct ValuesMemory {
     bytes: usize,
-    reservation: Share,
+    reservation: Reservation,
 }
 
 impl ValuesMemory {
@@ -76,9 +76,7 @@ impl Context {
                 drop(reservation);
                 Box::pin(self.view_large(value, view)).await
             }
-            value => {
-                Ok(CommandResponse { share: reservation, ..self.answer(|reply| view.answer(value.as_ref(), reply)) })
-            }
+            value => Ok(CommandResponse { reservation, ..self.answer(|reply| view.answer(value.as_ref(), reply)) }),
         }
     }
 
@@ -90,7 +88,7 @@ impl Context {
         view: Box<dyn View>,
     ) -> Result<CommandResponse, ApiError> {
         let Address { shard, key } = at;
-        let read = Single::Read(view);
+        let read = SingleKeyOp::Read(view);
         let keys = vec![key.clone()];
         // The row's version does not matter: nothing is written, so no version is compared.
         let rows = BTreeMap::from([(key.clone(), Row { value: head, upd: Ballot::ZERO })]);
@@ -109,9 +107,9 @@ impl Context {
 
     /// Charges a reply whose length was not known in advance to the memory budget for replies.
     fn reserve_reply_memory(&self, response: CommandResponse) -> Result<CommandResponse, ApiError> {
-        let mut reservation = self.caller.answer_share(&self.keyspace.shard.org);
+        let mut reservation = self.caller.reply_reservation(&self.keyspace.shard.org);
         reservation.resize(response.out.len())?;
-        Ok(CommandResponse { share: Some(reservation), ..response })
+        Ok(CommandResponse { reservation: Some(reservation), ..response })
     }
 
     /// Proposes one update, and replies from its outcome. `stored_bytes` is the size of the key's current value, if it is known.
@@ -134,8 +132,8 @@ impl Context {
         answer: &'static OutcomeReply,
     ) -> Result<CommandResponse, ApiError> {
         // Only a quorum knows the previous value.
-        if self.writes == Consistency::Local {
-            return Err(not_blind());
+        if self.write_consistency == Consistency::Local {
+            return Err(local_write_needs_quorum_error());
         }
         // A collection fails these conditions anyway.
         if matches!(update.condition, Condition::Absent | Condition::ValueIs(_) | Condition::ValueIsNot(_)) {
@@ -147,7 +145,7 @@ impl Context {
             return Ok(self.answer(|reply| answer.write(&outcome, reply)));
         }
         // The slow path: a read-modify-write command, which checks the value's type itself.
-        self.edit(at, None, Single::Write(update, answer)).await
+        self.edit(at, None, SingleKeyOp::Write(update, answer)).await
     }
 
     /// Applies a change in one round, unless the key holds a collection. `None` if nothing was written, because the key holds the empty
@@ -221,24 +219,25 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         let program = Arc::new(program);
         let deadline = self.caller.deadline(self.caller.config().timeout_max);
-        let mut page_supply = self.caller.service().pages_for_all(&shard);
+        let mut page_supply = self.caller.service().unlimited_resources(&shard);
         loop {
             // The attempt may move to another thread, so it owns all that it uses.
             let (buffer, program, pages) = (self.new_buffer(&rows), Arc::clone(&program), Arc::clone(&page_supply));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let attempt = move |budget: &Budget| {
-                pages.memory.hold(MemoryUse::Rows, buffer.bytes())?;
+                pages.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
                 let mut buffer = buffer.clone();
                 let mut workspace = Workspace::new(&mut buffer, budget, &keyspace, &pages, None);
                 CommandResponse::unless_stopped(version, |reply| {
-                    workspace.command(|workspace| program(workspace, reply))
+                    workspace.run_command(|workspace| program(workspace, reply))
                 })
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, attempt).await {
                 Ok(response) => return self.reserve_reply_memory(response),
                 // Get the pages or the memory that the attempt has stopped for. Any other reason to stop becomes the error.
                 Err(stop) => {
-                    Box::pin(page_supply.before_retry(stop, "the command", &deadline, &mut self.consistency)).await?;
+                    Box::pin(page_supply.provide_for_retry(stop, "the command", &deadline, &mut self.read_consistency))
+                        .await?;
                 }
             }
             rows = Box::pin(self.read_rows(&keys)).await?;
@@ -267,11 +266,11 @@ impl Context {
         let mut reply = Reply::new(&mut out, self.version);
         reply.array(keys.len());
         // Memory is reserved as soon as a row is read, because the row may have to wait for earlier ones before it is written.
-        let reservation = self.caller.answer_share(&self.keyspace.shard.org);
+        let reservation = self.caller.reply_reservation(&self.keyspace.shard.org);
         let memory = parking_lot::Mutex::new(ValuesMemory { bytes: 0, reservation });
         let reserve_for = |row: Option<Row>| memory.lock().add(length_of(row.as_ref())).map(|()| row);
         self.read_all(keys, reserve_for, |row| string_or_nil(value_of(row.as_ref()), &mut reply)).await?;
-        Ok(CommandResponse { out, share: Some(memory.into_inner().reservation), ..CommandResponse::default() })
+        Ok(CommandResponse { out, reservation: Some(memory.into_inner().reservation), ..CommandResponse::default() })
     }
 
     /// Reads keys. Each row is passed to `on_read` as soon as it is read. The results of `on_read` are passed to `in_key_order` in the
@@ -292,7 +291,7 @@ impl Context {
         let mut slice = Slice::default();
         while let Some((bytes, item)) = reads.try_next().await? {
             in_key_order(item);
-            slice.pause(READ_STEPS + bytes).await;
+            slice.spend_and_yield(READ_STEPS + bytes).await;
         }
         Ok(())
     }
@@ -307,11 +306,11 @@ impl Context {
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
         let (keys_max, bytes_max) = self.caller.service().transaction_bounds();
         let fits = pairs.len() <= keys_max && bytes <= bytes_max;
-        let is_atomic = self.writes == Consistency::Quorum
+        let is_atomic = self.write_consistency == Consistency::Quorum
             && fits
             && self.check_same_shard(pairs.iter().map(|(key, _)| key).collect()).is_ok();
         if is_atomic {
-            let batch = AtomicGroup::of(Several::PutEach(pairs.clone()));
+            let batch = AtomicGroup::of(MultiKeyOp::PutEach(pairs.clone()));
             match self.clone().atomically(batch, Watched::default(), None).await {
                 // The old values are larger than a transaction may read, so write the pairs one by one. An `MSET` of up to
                 // `SMALL_KEYS_MAX` keys never gives up its atomicity in this way: it gets the error.
@@ -323,7 +322,7 @@ impl Context {
         let (mut last_values, mut slice) = (BTreeMap::new(), Slice::default());
         for (key, value) in pairs {
             last_values.insert(key, value);
-            slice.pause(ITEM_STEPS).await;
+            slice.spend_and_yield(ITEM_STEPS).await;
         }
         self.change_all(last_values.into_iter().map(|(key, value)| (key, Change::Put(value)))).await?;
         Ok(self.answer(|reply| reply.ok()))
@@ -357,7 +356,7 @@ impl Context {
             if first_error.is_none() || !deadline.left().is_zero() {
                 writes.extend(waiting.next());
             }
-            slice.pause(KEY_STEPS).await;
+            slice.spend_and_yield(KEY_STEPS).await;
         }
         first_error.map_or(Ok(had_value_count), Err)
     }

@@ -30,7 +30,7 @@ pub(super) struct CommandTallies {
 }
 
 impl CommandTallies {
-    pub(super) fn took(&self, time: Duration) {
+    pub(super) fn record_duration(&self, time: Duration) {
         self.nanos.add(usize::try_from(time.as_nanos()).unwrap_or(0));
     }
 }

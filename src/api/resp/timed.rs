@@ -12,7 +12,7 @@ use super::atomic::AtomicItem;
 use super::commands::{parse, parse_steps};
 use super::inline::OwnedArgs;
 use super::operation::Operation;
-use super::request::{Alone, Request};
+use super::request::{Exclusive, Request};
 use super::workspace::Workspace;
 use crate::api::access::caller::Caller;
 
@@ -31,7 +31,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
     };
     let parsed = parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
     // The processor work of parsing, which each later parse charges to the transaction's budget.
-    let steps = parse_steps(&parsed, raw_args.weight());
+    let steps = parse_steps(&parsed, raw_args.memory_bytes());
     let operation = match into_item(parsed?.1)? {
         AtomicItem::Operation(operation) if is_timed.get() => operation,
         item => return Ok(item),
@@ -41,8 +41,8 @@ pub(super) fn parse_item<E: From<Refusal>>(
         workspace.budget.pay(steps)?;
         let clock = || (workspace.buffer.time(), workspace.buffer.clock_offset());
         Ok(match parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
-            Ok((_, Request::OnKey(key, single))) => Some(Operation::Single(key, single)),
-            Ok((_, Request::Alone(Alone::Keys(several)))) => Some(Operation::Several(several)),
+            Ok((_, Request::OnKey(key, single))) => Some(Operation::SingleKey(key, single)),
+            Ok((_, Request::Exclusive(Exclusive::Keys(several)))) => Some(Operation::MultiKey(several)),
             _ => None,
         })
     };

@@ -12,10 +12,10 @@ use super::connection::COMMAND_BYTES_MAX;
 use super::context::{CommandResponse, Context};
 use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::OwnedArgs;
-use super::keyspace::{Keyspace, one_database};
+use super::keyspace::{Keyspace, several_databases_error};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
-use super::request::{Alone, AtOnce, HandlerContext, Job, Queue, Request};
+use super::request::{Exclusive, HandlerContext, Immediate, Job, Queue, Request};
 use super::sequence::SequenceTag;
 use super::session::Session;
 use super::timed::parse_item;
@@ -35,7 +35,7 @@ impl ParsedQueue {
     /// Fails unless a command on keys is in the same database as the first such command, which sets `keyspace`.
     fn check_same_database(&mut self, selected: &Keyspace) -> Result<(), ApiError> {
         let first = self.keyspace.get_or_insert_with(|| selected.clone());
-        if *first == *selected { Ok(()) } else { Err(one_database("a transaction")) }
+        if *first == *selected { Ok(()) } else { Err(several_databases_error("a transaction")) }
     }
 }
 
@@ -58,7 +58,11 @@ impl Context {
                 let final_database = session.keyspace.database();
                 let selects = (final_database != self.keyspace.database()).then_some(final_database);
                 let context = Self { keyspace: keyspace.unwrap_or(self.keyspace), ..self };
-                context.atomically(AtomicGroup { items, raw_args, is_multi: true, selects }, watched, sequence)
+                context.atomically(
+                    AtomicGroup { items, raw_args, is_multi: true, selected_database: selects },
+                    watched,
+                    sequence,
+                )
             });
         async move { submitted?.await }
     }
@@ -71,7 +75,7 @@ impl Context {
         };
         let (mut reply_bytes, mut value_bytes) = (0, 0);
         // For the replies that are produced here.
-        let mut reply_memory = self.caller.answer_share(&self.keyspace.shard.org);
+        let mut reply_memory = self.caller.reply_reservation(&self.keyspace.shard.org);
         // The position of the `MULTI` among the connection's commands. Client-side caching tracks the transaction's keys under that number.
         let multi_number = handler_context.session.commands.saturating_sub(queue.commands.len() as u64 + 1);
         for args in queue.commands.into_iter().map(Arc::new) {
@@ -105,23 +109,23 @@ impl Context {
     /// Converts one queued command. A command that uses no keys is answered right here.
     fn item_of(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<AtomicItem, Refusal> {
         let response = match request {
-            Request::OnKey(key, single) => return Ok(AtomicItem::Operation(Operation::Single(key, single))),
-            Request::Alone(Alone::Keys(several)) => return Ok(several.into()),
-            Request::Alone(Alone::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
+            Request::OnKey(key, single) => return Ok(AtomicItem::Operation(Operation::SingleKey(key, single))),
+            Request::Exclusive(Exclusive::Keys(several)) => return Ok(several.into()),
+            Request::Exclusive(Exclusive::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
-            Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
-            Request::AtOnce(AtOnce::ServerQuery(answer))
-            | Request::Alone(Alone::Job(Job { fallback: Some(answer), .. })) => {
+            Request::Immediate(Immediate::Constant(answer)) => self.answer(answer),
+            Request::Immediate(Immediate::ServerQuery(answer))
+            | Request::Exclusive(Exclusive::Job(Job { fallback: Some(answer), .. })) => {
                 self.answer(|reply| answer(handler_context, reply))
             }
-            Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
-            Request::AtOnce(AtOnce::Select(database)) => {
+            Request::Immediate(Immediate::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
+            Request::Immediate(Immediate::Select(database)) => {
                 handler_context.session.keyspace = self.keyspace.select(database)?;
                 self.answer(|reply| reply.ok())
             }
-            Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),
+            Request::Immediate(Immediate::Unwatch) => self.answer(|reply| reply.ok()),
             // These never get into the queue: see `Request::fits_transaction`.
-            Request::AtOnce(_) | Request::Alone(_) | Request::SubscriptionChange(_) => {
+            Request::Immediate(_) | Request::Exclusive(_) | Request::SubscriptionChange(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));
             }
         };

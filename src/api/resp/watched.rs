@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::context::{CommandResponse, Context};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Slice};
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
@@ -18,7 +18,7 @@ use crate::types::Key;
 
 /// The most keys that one `WATCH` looks up at once.
 const LOOKUPS_MAX: usize = 64;
-/// The CPU cost of looking up one key, in *steps* of about a nanosecond. `Slice::pause` counts them, and yields after each time slice.
+/// The CPU cost of looking up one key, in *steps* of about a nanosecond. `Slice::spend_and_yield` counts them, and yields after each time slice.
 const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
@@ -30,13 +30,13 @@ pub(super) struct Watched {
     /// The memory that the keys take.
     bytes: usize,
     /// Reserves those bytes, from the same memory budget as buffered input.
-    reservation: Option<Share>,
+    reservation: Option<Reservation>,
 }
 
 impl Watched {
     fn add(&mut self, at: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
         let bytes = self.bytes + size_of::<(Address, RowVersion)>() + at.key.as_str().len();
-        self.reservation.get_or_insert_with(|| caller.share()).resize(bytes)?;
+        self.reservation.get_or_insert_with(|| caller.input_reservation()).resize(bytes)?;
         self.bytes = bytes;
         self.keys.insert(at, version);
         Ok(())
@@ -76,7 +76,7 @@ impl Context {
     async fn not_yet_watched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
         let (mut new_keys, mut slice) = (HashSet::new(), Slice::default());
         for key in keys {
-            slice.pause(ITEM_STEPS).await;
+            slice.spend_and_yield(ITEM_STEPS).await;
             let (at, watched) = (self.keyspace.address(key)?, watched.lock());
             if !watched.keys.contains_key(&at) {
                 new_keys.insert(at);
@@ -101,7 +101,7 @@ impl Context {
             (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
         while let Some((at, version, value_bytes)) = lookups.try_next().await? {
             watched.lock().add(at, version, &self.caller)?;
-            slice.pause(LOOKUP_STEPS + value_bytes).await;
+            slice.spend_and_yield(LOOKUP_STEPS + value_bytes).await;
         }
         Ok(())
     }

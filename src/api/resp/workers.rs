@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Shared;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
-use crate::api::listening::presence::{Presence, client_left};
+use crate::api::listening::presence::{Presence, client_disconnected};
 use crate::types::ShardId;
 
 /// The longest that a command waits for a majority. It is shorter than the time for which other commands may queue for the same keys.
@@ -47,13 +47,13 @@ pub(super) async fn retry_in_outage<T, F: Future<Output = Result<T, ApiError>>>(
         // Poll until this node has a quorum again, and only then make the next attempt.
         loop {
             tokio::time::sleep(OUTAGE_BACK_OFF).await;
-            if presence.has_left() {
-                return Err(client_left());
+            if presence.is_disconnected() {
+                return Err(client_disconnected());
             }
             if deadline.left().is_zero() || service.is_draining() {
                 return Err(why);
             }
-            if service.observe().has_quorum() {
+            if service.cluster_status().has_quorum() {
                 break;
             }
         }

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::key_encoding::key_of;
-use super::keyspace::{Keyspace, several_shards};
+use super::keyspace::{Keyspace, several_shards_error};
 use super::reply::Reply;
 use crate::api::admission::budget::{Budget, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::execution::pages::{PageReader, PageSupply};
+use crate::api::execution::pages::{PageReader, RequestResources};
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::InvalidChange;
 use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value};
@@ -35,9 +35,9 @@ pub(super) struct Workspace<'a> {
     pub(super) budget: &'a Budget,
     pub(super) keyspace: &'a Keyspace,
     /// The shard of the transaction buffer, and the function that loads undeclared keys. `None` if the command may not use any.
-    pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    pub(super) undeclared_keys: Option<(&'a ShardId, Fetch<'a>)>,
     /// Provides the pages of large collections, and accounts for the command's memory.
-    pub(super) supply: &'a Arc<PageSupply>,
+    pub(super) resources: &'a Arc<RequestResources>,
     /// The key that a blocking pop is trying, outside a transaction.
     pub(super) source: Option<&'a Key>,
     /// The page reader of the current command, created when the command first opens a paged collection.
@@ -49,14 +49,22 @@ impl<'a> Workspace<'a> {
         buffer: &'a mut TransactionBuffer,
         budget: &'a Budget,
         keyspace: &'a Keyspace,
-        supply: &'a Arc<PageSupply>,
+        supply: &'a Arc<RequestResources>,
         unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     ) -> Self {
-        Self { buffer, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
+        Self {
+            buffer,
+            budget,
+            keyspace,
+            resources: supply,
+            undeclared_keys: unnamed,
+            source: None,
+            pages: OnceCell::new(),
+        }
     }
 
     /// Runs one command, and adds the pages that it wrote to the buffer. If a page that it needed was missing, its result is discarded.
-    pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
+    pub(super) fn run_command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         let result = run(self);
         // Without a reader, the command has opened no paged collection.
         let Some(written_pages) = self.pages.take().map(|reader| reader.finish(self.budget)) else { return result };
@@ -77,30 +85,32 @@ impl<'a> Workspace<'a> {
     }
 
     /// Accounts for memory that the command is about to allocate.
-    pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
-        self.supply.memory.hold(what, bytes)
+    pub(super) fn reserve_memory(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+        self.resources.memory.reserve(what, bytes)
     }
 
     /// The reader through which the current command reads pages. It also collects the pages that the command writes.
     pub(super) fn page_reader(&self) -> Rc<PageReader> {
         Rc::clone(
-            self.pages.get_or_init(|| PageReader::new(self.supply, self.buffer.written_pages().clone(), self.budget)),
+            self.pages
+                .get_or_init(|| PageReader::new(self.resources, self.buffer.written_pages().clone(), self.budget)),
         )
     }
 
     /// The value of an undeclared key. A name that is not a valid key has no value.
-    pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
+    pub(super) fn load_undeclared(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
         let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
-        if !self.buffer.covers(&key) {
+        if !self.buffer.is_loaded(&key) {
             let key_shard = self.keyspace.shard_of(key.as_str())?;
-            let (_, fetch) = self.unnamed.filter(|(shard, _)| **shard == *key_shard).ok_or_else(several_shards)?;
+            let (_, fetch) =
+                self.undeclared_keys.filter(|(shard, _)| **shard == *key_shard).ok_or_else(several_shards_error)?;
             fetch(&key, self.buffer)?;
         }
         Ok(self.buffer.get(&key))
     }
 
     /// Changes the bytes of a value, after padding it with zeros to `length`. The value keeps its expiry.
-    pub(super) fn patch(
+    pub(super) fn pad_and_modify(
         &mut self,
         key: &Key,
         length: usize,

@@ -28,7 +28,7 @@ pub(super) struct CloudBucket {
     pub(super) store: Box<dyn CloudStore>,
     pub(super) prefix: String,
     /// For error messages: the location, and the variables that give its address.
-    pub(super) place: String,
+    pub(super) location: String,
     pub(super) address_variables: &'static str,
     /// Whether expired credentials are renewed automatically.
     pub(super) renews_keys: bool,
@@ -80,7 +80,7 @@ impl CloudBucket {
                 && page.objects.iter().all(|found| found.name.starts_with(&prefix))
         };
         let mut page = page.filter(fits).ok_or_else(|| {
-            let Self { place, address_variables, .. } = self;
+            let Self { location: place, address_variables, .. } = self;
             BackupError::Failed(format!("{place} answers with no list of objects: check {address_variables}"))
         })?;
         page.objects.iter_mut().for_each(|object| object.name.replace_range(..self.prefix.len(), ""));
@@ -93,7 +93,7 @@ impl CloudBucket {
 
     /// Turns the library's error into ours: decides whether a retry can help, and adds advice. `doing` is the verb for the message.
     fn explain(&self, doing: &str, name: &str, error: &object_store::Error) -> BackupError {
-        let object = format!("{}/{name}", self.place);
+        let object = format!("{}/{name}", self.location);
         if let Some(unreachable) = cause::<HostUnreachable>(error) {
             return BackupError::Unreachable(unreachable.to_string());
         }
@@ -106,7 +106,7 @@ impl CloudBucket {
             return BackupError::Failed(format!("cannot {doing} {object}: {why}; {check_address}"));
         };
         let error_response = ErrorResponse::of(refusal.body().unwrap_or_default());
-        let message = format!("cannot {doing} {object}: {status}{}", error_response.shown());
+        let message = format!("cannot {doing} {object}: {status}{}", error_response.as_suffix());
         let advice = match (status.as_u16(), error_response.code.as_str()) {
             (_, "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated") => {
                 return BackupError::Archived(format!("{object} is archived: thaw it in the store first"));

@@ -63,7 +63,7 @@ impl ObjectStore {
         // `address_variables` names the variables that give the address, for error messages.
         let of = |store, prefix: &str, address_variables| {
             let (prefix, place) = (prefix.to_owned(), location.to_string());
-            ObjectBackend::Bucket(CloudBucket { store, prefix, place, address_variables, renews_keys })
+            ObjectBackend::Bucket(CloudBucket { store, prefix, location: place, address_variables, renews_keys })
         };
         let backend = match location {
             Location::S3 { bucket, prefix } => of(settings.s3(bucket)?, prefix, "AWS_REGION and AWS_ENDPOINT_URL"),

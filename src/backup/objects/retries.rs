@@ -18,7 +18,7 @@ pub struct StoreRetries {
     /// Whether failures are retried yet. With `once_answered`, this is false until the store's first answer.
     is_enabled: AtomicBool,
     /// The error of a request that is waiting for its next attempt.
-    waits_for: Mutex<Option<String>>,
+    retry_reason: Mutex<Option<String>>,
 }
 
 impl StoreRetries {
@@ -34,8 +34,8 @@ impl StoreRetries {
         Self { limit, ..Self::default() }
     }
 
-    pub(in crate::backup) fn waits_for(&self) -> Option<String> {
-        self.waits_for.lock().clone()
+    pub(in crate::backup) fn retry_reason(&self) -> Option<String> {
+        self.retry_reason.lock().clone()
     }
 
     /// Runs `attempt` again while the store is unreachable or busy, for up to `limit`. The pause doubles each time, with random jitter.
@@ -54,10 +54,10 @@ impl StoreRetries {
             let may_wait = !left.is_zero() && self.is_enabled.load(Ordering::Relaxed);
             match outcome {
                 Err(BackupError::Unreachable(why) | BackupError::Busy(why)) if may_wait => {
-                    *self.waits_for.lock() = Some(why);
+                    *self.retry_reason.lock() = Some(why);
                 }
                 ended => {
-                    *self.waits_for.lock() = None;
+                    *self.retry_reason.lock() = None;
                     return ended;
                 }
             }

@@ -105,7 +105,7 @@ impl ErrorResponse {
     }
 
     /// `: code: message`, to append to an error text. Empty parts are left out, and the length is limited.
-    pub(super) fn shown(&self) -> String {
+    pub(super) fn as_suffix(&self) -> String {
         let parts = [&self.code, &self.message].into_iter().filter(|part| !part.is_empty());
         let chars = parts.flat_map(|part| ": ".chars().chain(part.chars()));
         chars.map(|c| if c.is_control() { ' ' } else { c }).take(MESSAGE_CHARS_MAX).collect()

@@ -22,20 +22,20 @@ pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct BackupHealth {
     /// Why this node is not ready for clients, if the backups are the reason.
-    pub(crate) obstacle: tokio::sync::watch::Sender<Option<String>>,
+    pub(crate) not_ready_reason: tokio::sync::watch::Sender<Option<String>>,
     /// Remarks on the backups, for `status`.
     pub(crate) notes: Mutex<Vec<String>>,
 }
 
 impl BackupHealth {
     /// Fails, with the reason, until a new cluster has either restored itself from its backups or found that it need not.
-    pub(crate) fn check_filled(&self) -> Result<(), String> {
-        self.obstacle.borrow().clone().map_or(Ok(()), Err)
+    pub(crate) fn check_initial_restore_is_over(&self) -> Result<(), String> {
+        self.not_ready_reason.borrow().clone().map_or(Ok(()), Err)
     }
 }
 
 /// The scheduler's handles on its node.
-pub(crate) struct SchedulerParts {
+pub(crate) struct SchedulerContext {
     pub(crate) config: BackupConfig,
     pub(crate) store: Arc<Store>,
     pub(crate) replicator: Arc<QuorumReplicator>,
@@ -43,10 +43,10 @@ pub(crate) struct SchedulerParts {
     /// Reads the cluster's status.
     pub(crate) observe: Arc<dyn Observe>,
     /// Where the scheduler reports its own state.
-    pub(crate) news: Arc<BackupHealth>,
+    pub(crate) health: Arc<BackupHealth>,
 }
 
-impl SchedulerParts {
+impl SchedulerContext {
     /// The current date, in Unix milliseconds.
     pub(super) fn date(&self) -> i64 {
         self.store.clock_offset().date_at(self.store.time()) / 1_000_000
@@ -84,7 +84,7 @@ impl SchedulerParts {
     }
 
     /// The directory for temporary files.
-    pub(super) fn scratch(&self) -> PathBuf {
+    pub(super) fn scratch_dir(&self) -> PathBuf {
         self.store.root_dir().join(OWN_DIRECTORY)
     }
 }

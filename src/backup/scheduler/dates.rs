@@ -15,7 +15,7 @@ pub(super) struct TermDates {
 
 impl TermDates {
     /// The term's date, given a reading of both clocks in milliseconds.
-    pub(super) fn at(&mut self, date: i64, monotonic: i64) -> i64 {
+    pub(super) fn date_at(&mut self, date: i64, monotonic: i64) -> i64 {
         let (offset, observed_offset) = (self.offset.get_or_insert(date - monotonic), date - monotonic);
         self.were_clocks_set |= offset.abs_diff(observed_offset) > STEP_MILLIS_MAX;
         if !self.were_clocks_set {

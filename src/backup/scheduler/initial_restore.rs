@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::context::{FAILING_MAX, SchedulerParts, with_progress};
+use super::context::{FAILING_MAX, SchedulerContext, with_progress};
 use super::lease::{BackupLease, InitialRestore, LeaseRecord, RUNNING_TIME_UNKNOWN};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::{ApiError, Destination, Upload, is_lock};
@@ -43,14 +43,14 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 const STORE_OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Whether this node has the file of any client shard, even one that is empty by now.
-pub(super) async fn has_shards(context: &SchedulerParts) -> Result<bool, BackupError> {
+pub(super) async fn has_shards(context: &SchedulerContext) -> Result<bool, BackupError> {
     let store = Arc::clone(&context.store);
     run_blocking(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system())))
         .await
 }
 
 /// For a node that starts without `restore_if_new`: once the node has caught up, permanently ends any initial restore in progress.
-pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplicator>) {
+pub(crate) async fn give_up_initial_restore(store: Arc<Store>, replicator: Arc<QuorumReplicator>) {
     while replicator.watch().wait_for(|status| status.ready().is_ok()).await.is_ok() {
         match LeaseRecord::read(&store).await {
             Ok((record @ LeaseRecord { initial_restore: InitialRestore::InProgress { .. }, .. }, Some(version))) => {
@@ -72,7 +72,7 @@ pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplic
 }
 
 /// If the initial restore is failing, a suffix for the status: why, and how an operator can give it up and run `outrigger restore` instead.
-pub(super) fn failure_and_advice(context: &SchedulerParts, record: &LeaseRecord) -> Option<String> {
+pub(super) fn failure_and_advice(context: &SchedulerContext, record: &LeaseRecord) -> Option<String> {
     let why = record.failure.as_ref()?;
     // A cluster that gives up halfway starts its own history, so the suggested command must name the old one. One flag cannot name
     // several, though, and the failure's text may have suggested one already.
@@ -92,7 +92,7 @@ pub(super) fn failure_and_advice(context: &SchedulerParts, record: &LeaseRecord)
 }
 
 /// Decides whether the cluster needs an initial restore, and runs it. Returns once there is nothing more to restore.
-pub(super) async fn restore_if_new(context: &SchedulerParts, lease: &BackupLease) -> Result<(), BackupError> {
+pub(super) async fn restore_if_new(context: &SchedulerContext, lease: &BackupLease) -> Result<(), BackupError> {
     let LeaseRecord { initial_restore, partial_backups, .. } = lease.record.lock().clone();
     match initial_restore {
         InitialRestore::Over => return Ok(()),
@@ -148,7 +148,7 @@ async fn recorded_plan(
 
 /// Writes the plan to the lease record, restores it, and gives the cluster a new history that succeeds the restored one.
 async fn run_plan(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     repository: &Repository,
     lease: &BackupLease,
     plan: &RestorePlan,
@@ -164,7 +164,7 @@ async fn run_plan(
         record.partial_backups = plan.partial.iter().map(history_and_date).collect();
     }
     lease.save().await.map_err(BackupError::failed)?;
-    plan.passed_over.iter().for_each(|warning| tracing::warn!("{warning}"));
+    plan.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     download_and_write(context, repository, lease, plan).await?;
     let history = repository.successor_history_id(context.date()).await?;
     let mut record = lease.record.lock();
@@ -177,7 +177,7 @@ async fn run_plan(
 
 /// Downloads and verifies the backup, then writes its rows shard by shard, and reports the progress.
 async fn download_and_write(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     repository: &Repository,
     lease: &BackupLease,
     plan: &RestorePlan,
@@ -189,12 +189,12 @@ async fn download_and_write(
             [&downloaded_percent, &written, &rows].map(|count| count.load(Ordering::Relaxed));
         // The download counts as a tenth of the work.
         let percent = downloaded_percent / 10 + 90 * written / rows.max(1);
-        let (mut record, retry_reason) = (lease.record.lock(), repository.waits_for());
+        let (mut record, retry_reason) = (lease.record.lock(), repository.retry_reason());
         tracing::info!(percent, written, waits_for = retry_reason, "the cluster is being filled");
         (record.restored_percent, record.failure) = (percent, retry_reason);
     };
     let work = async {
-        let staged = Arc::new(Staged::read(repository, plan, &context.scratch(), &downloaded_percent).await?);
+        let staged = Arc::new(Staged::read(repository, plan, &context.scratch_dir(), &downloaded_percent).await?);
         rows.store(staged.shards.iter().map(|(_, keys)| keys).sum(), Ordering::Relaxed);
         for (shard, _) in &staged.shards {
             write_shard(context, &staged, shard, &written).await?;
@@ -210,7 +210,7 @@ async fn download_and_write(
 
 /// Writes a shard's rows from the downloaded (*staged*) backup, a batch at a time, and counts them in `written`.
 async fn write_shard(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     staged: &Arc<Staged>,
     shard: &ShardId,
     written: &AtomicU64,
@@ -234,7 +234,7 @@ async fn write_shard(
 }
 
 /// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock.
-fn as_restored(context: &SchedulerParts, key: Key, value: Value) -> Option<(Key, Value)> {
+fn as_restored(context: &SchedulerContext, key: Key, value: Value) -> Option<(Key, Value)> {
     let expires = value.expires().map(|Expiry(date)| Expiry(context.store.clock_offset().time_at(date)));
     let value = value.expiring(expires);
     (!value.has_expired(context.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
@@ -247,7 +247,7 @@ fn restore_error(shard: &ShardId, why: &dyn std::fmt::Display) -> BackupError {
 
 /// Retries a step, for a limited time, while the cluster is busy or has no quorum.
 async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     step: impl Fn() -> F,
 ) -> Result<T, ApiError> {
     let began = context.monotonic();
@@ -262,7 +262,7 @@ async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
 }
 
 /// Writes a row unless its key has a value. An expiring row may be gone at once, which is no failure.
-async fn write_row(context: &SchedulerParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
+async fn write_row(context: &SchedulerContext, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
     collections::check(value.value_type(), &value.clone().into_bytes()).map_err(|why| restore_error(shard, &why))?;
     let expires = value.expires();
     let write = Write {
@@ -280,7 +280,7 @@ async fn write_row(context: &SchedulerParts, shard: &ShardId, key: Key, value: V
 
 /// Restores a paged collection. If its pages are damaged it is skipped, because a retry would fail in the same way.
 async fn write_paged_collection(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     staged: &Staged,
     shard: &ShardId,
     key: Key,
@@ -322,12 +322,12 @@ async fn write_paged_collection(
 }
 
 /// Sends the collection's elements to the upload, chunk by chunk. Returns the upload's length.
-async fn send_chunks(context: &SchedulerParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
+async fn send_chunks(context: &SchedulerContext, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {
         let tree = tree.clone();
         let (chunk, next_start) = run_blocking(move || tree.portion(start)).await?;
-        let added = with_retry(context, || context.service.add_portion(upload, length, &chunk)).await;
+        let added = with_retry(context, || context.service.add_chunk(upload, length, &chunk)).await;
         (next, length) = (next_start, added.map_err(|why| restore_error(&upload.shard, &why))?);
     }
     Ok(length)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::context::{SchedulerParts, millis};
+use super::context::{SchedulerContext, millis};
 use crate::backup::ancestry::Maker;
 use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::BackupId;
@@ -74,7 +74,7 @@ pub(super) struct LeaseRecord {
     pub(super) verified: i64,
     /// The id of the history's last backup.
     #[serde(rename = "run")]
-    pub(super) run: Option<BackupId>,
+    pub(super) last_run: Option<BackupId>,
     /// The cluster's *running time* in milliseconds: a clock that starts as the date and is never adjusted.
     pub(super) running_time: i64,
     /// The version of the last flush request that the holder has answered. All writes that were acknowledged before it are in the
@@ -100,7 +100,7 @@ impl LeaseRecord {
     }
 
     /// The template for the cluster's scheduled backups: what their manifests say about the cluster, and which history they continue.
-    pub(super) fn backup_template(&self, context: &SchedulerParts) -> Maker {
+    pub(super) fn backup_template(&self, context: &SchedulerContext) -> Maker {
         let mut template = context.describe_cluster();
         template.history = self.history;
         template.manifest.restored_from_disks.clone_from(&self.restored_from_disks);
@@ -167,7 +167,7 @@ pub(super) struct BackupLease {
 }
 
 impl BackupLease {
-    pub(super) fn new(context: &SchedulerParts, node: String, record: LeaseRecord, version: Option<Ballot>) -> Self {
+    pub(super) fn new(context: &SchedulerContext, node: String, record: LeaseRecord, version: Option<Ballot>) -> Self {
         let (holder, holder_restores_if_new) = ((node, rand::random()), context.config.restore_if_new);
         let record = Mutex::new(LeaseRecord { holder: Some(holder.clone()), holder_restores_if_new, ..record });
         let (replicator, clock) = (context.replicator.clone(), context.store.clock());

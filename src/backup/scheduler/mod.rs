@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::change_feed::BackupFeed;
-pub(crate) use self::context::{BackupHealth, SchedulerParts};
-pub(crate) use self::initial_restore::give_up_fill;
+pub(crate) use self::context::{BackupHealth, SchedulerContext};
+pub(crate) use self::initial_restore::give_up_initial_restore;
 use self::lease::{BackupLease, InitialRestore, LEASE, LeaseError, LeaseRecord, RENEW_EVERY, RUNNING_TIME_UNKNOWN};
 use self::term::Term;
 use super::ancestry::BackupKind;
@@ -56,7 +56,7 @@ pub(crate) struct BackupScheduler {
 }
 
 struct SchedulerState {
-    context: SchedulerParts,
+    context: SchedulerContext,
     /// Receives the changes that are committed on this node.
     change_feed: Arc<BackupFeed>,
     /// The first stage of a shutdown: cancelled when the node starts waiting for its last changes to be shipped.
@@ -73,7 +73,7 @@ struct SchedulerState {
 
 impl BackupScheduler {
     /// Call this before clients are admitted: after a write, a new cluster would no longer count as new.
-    pub(crate) async fn start(context: SchedulerParts) -> Self {
+    pub(crate) async fn start(context: SchedulerContext) -> Self {
         let change_feed = Arc::new(BackupFeed::of(&context.store));
         context.replicator.subscribe(change_feed.clone());
         let may_be_new = context.config.restore_if_new && !initial_restore::has_shards(&context).await.unwrap_or(false);
@@ -107,7 +107,7 @@ impl BackupScheduler {
         if is_idle && self.state.is_flushed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let notes: String = self.state.context.news.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
+        let notes: String = self.state.context.health.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
         let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIPPED_WITHIN:?}{notes}"))?;
         shipped.map_err(|error| error.to_string())
     }
@@ -118,7 +118,7 @@ impl BackupScheduler {
         let SchedulerState { context, change_feed, .. } = state;
         state.stopping.cancel();
         // A cluster whose initial restore is not over has accepted no client's write.
-        if context.news.check_filled().is_err() {
+        if context.health.check_initial_restore_is_over().is_err() {
             return Ok(());
         }
         // A node that has just started gets a moment to find a majority.
@@ -201,13 +201,13 @@ async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
         }
         match LeaseRecord::read(&context.store).await {
             Ok((record, _)) => publish_status(context, &record, may_be_new),
-            Err(error) => *context.news.notes.lock() = vec![format!("backups: {error}")],
+            Err(error) => *context.health.notes.lock() = vec![format!("backups: {error}")],
         }
     }
 }
 
 /// Publishes the lease record's state: sets the metrics and the status notes, and whether clients are admitted.
-fn publish_status(context: &SchedulerParts, record: &LeaseRecord, may_be_new: bool) {
+fn publish_status(context: &SchedulerContext, record: &LeaseRecord, may_be_new: bool) {
     // The lease record's dates are in milliseconds, and the gauges' in seconds.
     gauge!(telemetry::BACKUP_LAST).set(record.backed_up as f64 / 1000.0);
     gauge!(telemetry::BACKUP_SHIPPED).set(record.shipped as f64 / 1000.0);
@@ -220,7 +220,7 @@ fn publish_status(context: &SchedulerParts, record: &LeaseRecord, may_be_new: bo
         ("verifying backups", &record.verifying_failure),
     ];
     let note = |(what, why): (&str, &Option<String>)| Some(format!("{what}: {}", why.as_ref()?));
-    *context.news.notes.lock() = failures.into_iter().filter_map(note).collect();
+    *context.health.notes.lock() = failures.into_iter().filter_map(note).collect();
     let (from, percent) = (&context.config.to, record.restored_percent);
     // Clients are refused during the initial restore, and while one may be needed.
     let not_ready_reason = match record.initial_restore {
@@ -232,9 +232,9 @@ fn publish_status(context: &SchedulerParts, record: &LeaseRecord, may_be_new: bo
         }
         InitialRestore::Undecided | InitialRestore::Over => None,
     };
-    context.service.set_filling(not_ready_reason.is_some());
+    context.service.set_restoring(not_ready_reason.is_some());
     let failure = initial_restore::failure_and_advice(context, record).unwrap_or_default();
-    context.news.obstacle.send_replace(not_ready_reason.map(|reason| reason + &failure));
+    context.health.not_ready_reason.send_replace(not_ready_reason.map(|reason| reason + &failure));
 }
 
 /// Takes the lease whenever it is free, until the node stops.
@@ -264,7 +264,7 @@ async fn contend_for_lease(state: &SchedulerState) {
 }
 
 /// Waits until the lease is free and this node is a ready voter, and takes it.
-async fn take_lease(context: &SchedulerParts, stopping: &CancellationToken) -> BackupLease {
+async fn take_lease(context: &SchedulerContext, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
     let me = context.observe.cluster().node.to_string();
     // The lease record's last version, and when it was first seen.
@@ -328,12 +328,12 @@ async fn work_as_holder(state: &SchedulerState, lease: &BackupLease) -> Result<(
         };
         // If the lease record names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
         let run = resumed.last_backup.map(|last| last.run);
-        if run < at_start.run {
+        if run < at_start.last_run {
             repository.objects.check_present().await?;
             tracing::warn!(to = %context.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
         }
         let mut record = lease.record.lock();
-        (record.history, record.run) = (Some(history), run);
+        (record.history, record.last_run) = (Some(history), run);
         Ok::<_, BackupError>((repository, Mutex::new(template), history))
     };
     let Some(prepared) = resign.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };

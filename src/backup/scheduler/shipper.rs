@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::change_feed::{BackupFeed, TakenChanges};
-use super::context::{FAILING_MAX, SchedulerParts, millis};
+use super::context::{FAILING_MAX, SchedulerContext, millis};
 use super::dates::TermDates;
 use super::lease::{BackupLease, RENEW_EVERY};
 use crate::backup::error::BackupError;
@@ -34,7 +34,7 @@ const SLICES_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
 const BEHIND_MILLIS: i64 = 2_000;
 
 pub(super) struct Shipper<'a> {
-    context: &'a SchedulerParts,
+    context: &'a SchedulerContext,
     repository: &'a Repository,
     lease: &'a BackupLease,
     change_feed: &'a BackupFeed,
@@ -96,7 +96,7 @@ enum CutReason {
 impl<'a> Shipper<'a> {
     /// Begins a term.
     pub(super) fn new(
-        context: &'a SchedulerParts,
+        context: &'a SchedulerContext,
         repository: &'a Repository,
         lease: &'a BackupLease,
         change_feed: &'a BackupFeed,
@@ -104,7 +104,7 @@ impl<'a> Shipper<'a> {
     ) -> Self {
         change_feed.open();
         let mut dates = TermDates::default();
-        let now = dates.at(context.date(), millis(context.monotonic()));
+        let now = dates.date_at(context.date(), millis(context.monotonic()));
         let term = BackupId::new(lease.update_running_time(), rand::random());
         let queue = SliceQueue {
             slices: Vec::new(),
@@ -130,7 +130,7 @@ impl<'a> Shipper<'a> {
 
     /// The current date. If the system clocks are set during the term, this date does not jump with them.
     pub(super) fn date(&self) -> i64 {
-        self.dates.lock().at(self.context.date(), millis(self.context.monotonic()))
+        self.dates.lock().date_at(self.context.date(), millis(self.context.monotonic()))
     }
 
     pub(super) fn were_clocks_set(&self) -> bool {
@@ -217,7 +217,7 @@ impl<'a> Shipper<'a> {
         // The date is read after the changes were taken, and rounded up: a restore must never include changes from after its target time.
         let slice_end = (self.date() + 1).max(queue.last_slice_at + 1);
         let behind = queue.shards_behind(slice_end);
-        queue.slices.push(ChangeSlice { unchanged_until: slice_start, millis: slice_end, shards, behind });
+        queue.slices.push(ChangeSlice { after_ms: slice_start, until_ms: slice_end, shards, behind });
         queue.last_slice_at = slice_end;
         queue.bytes += bytes;
     }
@@ -225,7 +225,7 @@ impl<'a> Shipper<'a> {
     /// Takes the changes of the ready shards from the feed, and asks for copies of those that this node lacks. `None` if the feed is
     /// closed.
     fn take_ready_changes(&self) -> Option<TakenChanges> {
-        let SchedulerParts { store, replicator, .. } = self.context;
+        let SchedulerContext { store, replicator, .. } = self.context;
         let holds_every_shard = replicator.holds_every_shard();
         let mut complete_copies = HashSet::new();
         if !holds_every_shard {
@@ -252,7 +252,7 @@ impl<'a> Shipper<'a> {
                 complete_until = Some(queue.complete_until());
                 queue.bytes = 0;
                 (
-                    SegmentName { place: queue.next_segment, millis: queue.last_slice_at },
+                    SegmentName { id: queue.next_segment, date_ms: queue.last_slice_at },
                     std::mem::take(&mut queue.slices),
                 )
             };
@@ -262,7 +262,7 @@ impl<'a> Shipper<'a> {
             let format = slices.iter().map(ChangeSlice::format).fold(FORMAT, u8::max);
             self.repository.write(name.object_name(self.history), slices, format).await?;
             *unconfirmed = None;
-            self.queue.lock().next_segment = name.place.next();
+            self.queue.lock().next_segment = name.id.next();
         }
         if let Some(until) = complete_until {
             self.queue.lock().shipped_until = until;

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::change_feed::BackupFeed;
-use super::context::SchedulerParts;
+use super::context::SchedulerContext;
 use crate::api::command::Consistency;
 use crate::backup::ancestry::Maker;
 use crate::backup::error::{BackupError, run_blocking};
@@ -37,7 +37,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct ShardSaver<'a> {
     pub(super) run: BackupRun,
     pub(super) shards: Vec<ShardId>,
-    context: &'a SchedulerParts,
+    context: &'a SchedulerContext,
     change_feed: &'a Arc<BackupFeed>,
     consistency: Consistency,
     /// The id of the repository's encryption key.
@@ -53,16 +53,16 @@ impl<'a> ShardSaver<'a> {
     /// Starts a backup, and lists the shards to save. `template` describes this cluster. With [`Consistency::Local`] no other node is
     /// asked.
     pub(super) async fn begin(
-        context: &'a SchedulerParts,
+        context: &'a SchedulerContext,
         change_feed: &'a Arc<BackupFeed>,
         repository: &Arc<Repository>,
         template: Maker,
         consistency: Consistency,
         now: i64,
     ) -> Result<Self, BackupError> {
-        let run = BackupRun::begin(Arc::clone(repository), template, context.scratch(), now).await?;
+        let run = BackupRun::begin(Arc::clone(repository), template, context.scratch_dir(), now).await?;
         let shards = context.service.shards_to_copy(None, consistency).await.map_err(BackupError::failed)?;
-        let (store, position, key_id) = (Arc::clone(&context.store), change_feed.position(), repository.keys.id());
+        let (store, position, key_id) = (Arc::clone(&context.store), change_feed.position(), repository.keyring.id());
         let summaries = run_blocking(move || store.summaries().map_err(BackupError::failed)).await?;
         Ok(Self {
             run,
@@ -92,13 +92,13 @@ impl<'a> ShardSaver<'a> {
 
     /// Adds one shard to the backup: reuses its chunks if it is unchanged, and otherwise reads and uploads it.
     pub(super) async fn save(&self, id: ShardId) -> Result<(), BackupError> {
-        let (SchedulerParts { store, replicator, .. }, run) = (self.context, &self.run);
+        let (SchedulerContext { store, replicator, .. }, run) = (self.context, &self.run);
         let shard_error = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
         let asks_others = self.consistency == Consistency::Quorum;
         if asks_others && !replicator.has_copy(&id) {
             replicator.fetch_copy(&id).await.map_err(|why| shard_error(&why))?;
         }
-        if store.is_lacking(&id) {
+        if store.is_missing_rows(&id) {
             return Err(shard_error(&"its file failed on this node, which has not got all rows back yet"));
         }
         let clock_offset = store.clock_offset();
@@ -144,7 +144,7 @@ fn pack(
     let mut on_snapshot = || position = change_feed.position();
     let mut sum = Sum::default();
     let mut pack_error = None;
-    let walk = shard.walk_all_as_of(&mut on_snapshot, |item| {
+    let walk = shard.walk_all_with_hook(&mut on_snapshot, |item| {
         let is_live = true;
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, is_live));
         pack_error = if cancel.is_cancelled() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::change_feed::BackupFeed;
-use super::context::SchedulerParts;
+use super::context::SchedulerContext;
 use super::lease::{self, LeaseRecord, RUNNING_TIME_UNKNOWN};
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use crate::api::command::Consistency;
@@ -29,7 +29,7 @@ const QUIET_WAITED_FOR_MAX: Duration = Duration::from_millis(2_500);
 const SKEW_MILLIS_MAX: i64 = 1_000;
 
 /// Returns once the holder has shipped all that this node has acknowledged. Requires a majority.
-pub(super) async fn await_shipping(context: &SchedulerParts, change_feed: &BackupFeed) {
+pub(super) async fn await_shipping(context: &SchedulerContext, change_feed: &BackupFeed) {
     // Wait until no request is under way, and then until all local writes have been agreed on (the outbox is empty).
     context.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
@@ -68,7 +68,7 @@ pub(super) async fn await_shipping(context: &SchedulerParts, change_feed: &Backu
 /// Backs up this node's copy without a majority, unless that could hide newer data. `record` is the latest that this node knows.
 /// `had_all_rows` is whether it had all rows when it last had a majority, or `None` if it never had one.
 pub(super) async fn make_final_backup(
-    context: &SchedulerParts,
+    context: &SchedulerContext,
     change_feed: &Arc<BackupFeed>,
     record: &LeaseRecord,
     had_all_rows: Option<bool>,
@@ -90,7 +90,7 @@ pub(super) async fn make_final_backup(
     let saver =
         ShardSaver::begin(context, change_feed, &repository, template, Consistency::Local, context.date()).await?;
     // The repository's latest backup must be the one that the lease record names. Otherwise this node's copy may be older than that backup.
-    let knows_latest = saver.run.latest.map(|latest| latest.run) == record.run;
+    let knows_latest = saver.run.latest.map(|latest| latest.run) == record.last_run;
     if !knows_latest {
         return if saver.is_unchanged() {
             Ok(())
@@ -112,7 +112,7 @@ pub(super) async fn make_final_backup(
 
 /// The time for the id of a final backup. Ids order the backups, and this one must sort before any that a holder may still make.
 fn final_backup_time(record: &LeaseRecord) -> Option<i64> {
-    if record.run.is_some() {
+    if record.last_run.is_some() {
         // `BackupRun::begin` raises a time that is too low to just after the last backup's id.
         Some(0)
     } else if record.running_time > RUNNING_TIME_UNKNOWN {

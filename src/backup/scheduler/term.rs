@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::change_feed::BackupFeed;
-use super::context::{FAILING_MAX, SchedulerParts, millis, with_progress};
+use super::context::{FAILING_MAX, SchedulerContext, millis, with_progress};
 use super::lease::{BackupLease, InitialRestore};
 use super::shipper::Shipper;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
@@ -42,7 +42,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
-    context: &'a SchedulerParts,
+    context: &'a SchedulerContext,
     /// This handle retries while the object store is unavailable, unlike the shipper's.
     repository: Arc<Repository>,
     lease: &'a BackupLease,
@@ -82,7 +82,7 @@ enum NextStep {
 
 impl<'a> Term<'a> {
     pub(super) fn begin(
-        context: &'a SchedulerParts,
+        context: &'a SchedulerContext,
         repository: &'a Repository,
         lease: &'a BackupLease,
         change_feed: &'a Arc<BackupFeed>,
@@ -169,7 +169,7 @@ impl<'a> Term<'a> {
 
     /// Catches up on every shard, and so fetches all that any node has acknowledged.
     async fn catch_up_all(&self) -> Result<(), BackupError> {
-        let SchedulerParts { service, replicator, .. } = self.context;
+        let SchedulerContext { service, replicator, .. } = self.context;
         let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
         let caught_up = stream::iter(shards).map(|shard| async move {
             if !replicator.has_copy(&shard) {
@@ -188,7 +188,7 @@ impl<'a> Term<'a> {
         let mut failing_since = None;
         loop {
             let report_progress = || {
-                if let Some(why) = self.repository.waits_for() {
+                if let Some(why) = self.repository.retry_reason() {
                     self.lease.record.lock().failure = Some(why);
                 }
             };
@@ -365,7 +365,7 @@ impl<'a> Term<'a> {
         }
         let mut record = self.lease.record.lock();
         record.backed_up = name.ended;
-        record.run = Some(name.run);
+        record.last_run = Some(name.run);
         record.failure = None;
         if has_keys {
             // The cluster is not new, and must never restore itself. A node that is given `restore_if_new` later may have no shard from
@@ -384,7 +384,7 @@ impl<'a> Term<'a> {
     async fn free_up_space(&self) {
         let last_if_failing = || {
             let record = self.lease.record.lock();
-            record.failure.as_ref().and(record.history.zip(record.run))
+            record.failure.as_ref().and(record.history.zip(record.last_run))
         };
         loop {
             tokio::time::sleep(CHECK_EVERY).await;

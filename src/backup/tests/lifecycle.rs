@@ -384,9 +384,9 @@ async fn a_restore_warns_if_the_last_manifest_or_its_changes_are_lost() {
             lifecycle.restart().await;
         }
         let repository = &lifecycle.repo.repository;
-        assert!(repository.choose(RestoreTarget::default()).await.unwrap().passed_over.is_empty());
+        assert!(repository.choose(RestoreTarget::default()).await.unwrap().warnings.is_empty());
         repository.objects.delete(lifecycle.repo.object_names(folder).await.pop().unwrap()).await.unwrap();
-        let warnings = repository.choose(RestoreTarget::default()).await.unwrap().passed_over;
+        let warnings = repository.choose(RestoreTarget::default()).await.unwrap().warnings;
         assert!(warnings.concat().contains(expected_warning), "{folder}: {warnings:?}");
     }
 }

@@ -128,8 +128,8 @@ impl TestRepository {
     async fn write_segment(&self, history: BackupId, id: SegmentId, change: LoggedChange) {
         let LoggedChange { shard, position, row, dates } = change;
         let shards = vec![(shard, vec![(position, row)])];
-        let slices = vec![ChangeSlice { unchanged_until: dates.start, millis: dates.end, shards, behind: Vec::new() }];
-        let name = SegmentName { place: id, millis: dates.end }.object_name(history);
+        let slices = vec![ChangeSlice { after_ms: dates.start, until_ms: dates.end, shards, behind: Vec::new() }];
+        let name = SegmentName { id, date_ms: dates.end }.object_name(history);
         self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
 

@@ -60,7 +60,7 @@ pub(super) struct Load {
     pub(super) keys: u32,
     pub(super) seed: u64,
     /// How long an answer may take.
-    pub(super) within: Duration,
+    pub(super) timeout: Duration,
     pub(super) clock: Arc<dyn Clock>,
     /// No request begins once this is cancelled.
     pub(super) stop: CancellationToken,
@@ -168,11 +168,11 @@ impl Load {
                 Op::Write(key, value) => connection.put(&key, value).await.map(|()| true),
             }
         };
-        let answered = tokio::time::timeout(self.within, exchange).await;
+        let answered = tokio::time::timeout(self.timeout, exchange).await;
         answered.unwrap_or_else(|_| {
             // A late reply would be mistaken for the reply to the next request.
             connection.close();
-            let within = humantime::format_duration(self.within);
+            let within = humantime::format_duration(self.timeout);
             Err(Failed { kind: FailureKind::Timeout, reason: format!("no answer in {within}") })
         })
     }

@@ -153,7 +153,7 @@ impl Bench {
             reads: self.reads,
             keys: wanted,
             seed,
-            within,
+            timeout: within,
             clock: OsClock::shared(),
             stop: CancellationToken::new(),
         };
@@ -172,7 +172,7 @@ impl Bench {
             None => cleaned,
             Some(failure) => {
                 if let Err(Failure::Unavailable(why) | Failure::Other(why)) = cleaned {
-                    output::complain(&why);
+                    output::print_error(&why);
                 }
                 Err(failure)
             }
@@ -229,7 +229,7 @@ impl Keys {
             builder = builder.timeout(timeout);
         }
         let fit = u32::try_from(BATCH_BYTES_SOFT_MAX / load.values.size()).unwrap_or(BATCH_KEYS_MAX);
-        let client = builder.answer_within(load.within).build();
+        let client = builder.answer_within(load.timeout).build();
         Ok(Self { client, count: load.keys, per_batch: fit.clamp(1, BATCH_KEYS_MAX), done: AtomicU64::new(0) })
     }
 

@@ -78,7 +78,7 @@ impl Dev {
         }
         for paths in &layout.nodes {
             if let Some(how_to_stop) = stop_hint_if_running(paths).await {
-                output::complain(&format!("{} was started by hand and still runs{how_to_stop}", paths.name));
+                output::print_error(&format!("{} was started by hand and still runs{how_to_stop}", paths.name));
             }
         }
         outcome

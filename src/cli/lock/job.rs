@@ -43,7 +43,7 @@ impl LockedCommand {
         die_with_this_process(&mut command);
         watchdog.watch(command.as_std_mut(), time).map_err(Failure::other)?;
         let child = command.spawn().map_err(|error| {
-            output::complain(&format!("cannot run {}: {error}", program.to_string_lossy()));
+            output::print_error(&format!("cannot run {}: {error}", program.to_string_lossy()));
             // The exit statuses of a shell for a command that is missing, or cannot be run.
             Failure::Command(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
         })?;

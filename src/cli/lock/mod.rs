@@ -70,10 +70,10 @@ impl Lock {
             format!("{host} pid {}", std::process::id())
         });
         let mut watchdog = Watchdog::start();
-        // Wait for the lock. As process 1 of a container, SIGTERM and SIGINT have no default action, so `end_of_init` waits for them.
+        // Wait for the lock. As process 1 of a container, SIGTERM and SIGINT have no default action, so `termination_signal_as_pid1` waits for them.
         let taken = tokio::select! {
             taken = client.lock(&self.name, &holder, self.ttl, self.wait) => taken?,
-            Some(signal) = signals::end_of_init() => return Err(Failure::Command(shell_status(ExitStatus::from_raw(signal.as_raw())))),
+            Some(signal) = signals::termination_signal_as_pid1() => return Err(Failure::Command(shell_status(ExitStatus::from_raw(signal.as_raw())))),
         };
         let Some(mut held) = taken else {
             let holder = client.get(&format!("lock/{}", self.name)).await.ok().flatten();
@@ -85,9 +85,9 @@ impl Lock {
         watchdog.dismiss();
         match held.release().await {
             Ok(()) => {}
-            Err(lost) if lost.is_lock_lost() => output::complain(&format!("{:?}: {lost}", self.name)),
+            Err(lost) if lost.is_lock_lost() => output::print_error(&format!("{:?}: {lost}", self.name)),
             Err(error) => {
-                output::complain(&format!("the lock {:?} is free only once it has expired: {error}", self.name));
+                output::print_error(&format!("the lock {:?} is free only once it has expired: {error}", self.name));
             }
         }
         match shell_status(ended?) {
@@ -108,7 +108,7 @@ impl Lock {
         let allowed = |held: &Held| held.time_left().saturating_sub(KILL_BEFORE);
         let start = || LockedCommand::start(&self.command, held.token(), watchdog, allowed(held));
         // Signals are caught from before the command starts, so that none ends this process and leaves the command running.
-        let (mut job, mut signals) = Signals::around(start)?;
+        let (mut job, mut signals) = Signals::catch_around_spawn(start)?;
         // The command gets SIGTERM once only this much of the lock's time is left. The loop wakes more often, to report renewals to the
         // watchdog.
         let time_to_stop = held.time_left() / 4;
@@ -121,7 +121,7 @@ impl Lock {
                 () = held.lost_in(time_to_stop) => break,
             }
         }
-        output::complain(&format!("the lock {:?} could not be renewed in time: ending the command", self.name));
+        output::print_error(&format!("the lock {:?} could not be renewed in time: ending the command", self.name));
         job.end(allowed(held)).await
     }
 }

@@ -37,7 +37,7 @@ impl Watchdog {
             Ok((command.spawn()?, input))
         };
         let complain = |error| {
-            output::complain(&format!("no watchdog ({error}): the command runs on if this process stands still"));
+            output::print_error(&format!("no watchdog ({error}): the command runs on if this process stands still"));
         };
         Self(start().map_err(complain).ok())
     }
@@ -88,7 +88,7 @@ pub(crate) fn is_this_process() -> bool {
 /// The main function of the watchdog process.
 pub(crate) fn run() {
     // Survive termination signals, because service managers send them to all processes of a unit at once.
-    signals::withstand();
+    signals::ignore_all();
     let _ = std::fs::write("/proc/self/comm", NAME);
     let (sender, lines) = mpsc::sync_channel(1);
     std::thread::spawn(move || {

@@ -82,10 +82,10 @@ pub(super) struct Restore {
     #[command(flatten)]
     repository: RepositoryOptions,
     /// Restore the state at this time, such as 2027-01-31T12:00:00Z [default: the latest]
-    #[arg(long, value_name = "TIME", value_parser = repository::moment)]
+    #[arg(long, value_name = "TIME", value_parser = repository::parse_time)]
     at: Option<i64>,
     /// Which history to use, as --list shows it, if several clusters have backups in the repository
-    #[arg(long, value_parser = repository::history)]
+    #[arg(long, value_parser = repository::parse_history)]
     history: Option<BackupId>,
     /// List the backups, and restore nothing. Needs no node
     #[arg(long, conflicts_with_all = ["at", "yes", "if_absent"])]
@@ -167,7 +167,7 @@ impl Counts {
             return Ok(());
         }
         for SkippedRow { shard, key, why } in named.iter() {
-            output::tell(&format!("left out: shard {shard}, key {key:?}: {why}\n"));
+            output::print_stderr(&format!("left out: shard {shard}, key {key:?}: {why}\n"));
         }
         let more = if count > named.len() as u64 {
             format!("; the first {} are named above", named.len())
@@ -210,11 +210,11 @@ impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         // The clock's monotonic time starts at its creation, so it measures how long the restore takes.
         let stopwatch = &*OsClock::shared();
-        if let Some(location) = repository::found(&self.dir)? {
+        if let Some(location) = repository::detect_source(&self.dir)? {
             return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
         }
         // The backup is a plain directory, so the options for repositories are usage errors.
-        self.repository.refuse()?;
+        self.repository.reject_for_plain_directory()?;
         if self.at.is_some() || self.history.is_some() || self.list || self.verify || self.skip_damaged {
             let dir = self.dir.display();
             return Err(Failure::Usage(format!(
@@ -237,7 +237,7 @@ impl Restore {
             shards: chosen.len(),
             rows: chosen.iter().map(|entry| entry.keys).sum(),
             read: move |chunks: &_, counts: &_| {
-                chosen.iter().try_for_each(|entry| rows::of_file(&dir, entry, chunks, counts))
+                chosen.iter().try_for_each(|entry| rows::send_file(&dir, entry, chunks, counts))
             },
         };
         self.restore(global, source, stopwatch).await
@@ -260,10 +260,13 @@ impl Restore {
             only: selection.name(),
             skips_damaged: self.skip_damaged,
         };
-        let plan =
-            repository::show(&repository, || "restore: looking for the backup".to_owned(), repository.choose(target))
-                .await?;
-        plan.passed_over.iter().for_each(|note| super::failure::complain(note));
+        let plan = repository::with_progress(
+            &repository,
+            || "restore: looking for the backup".to_owned(),
+            repository.choose(target),
+        )
+        .await?;
+        plan.warnings.iter().for_each(|note| super::failure::print_error(note));
         if !self.verify {
             // Check that the node answers before everything is downloaded.
             global.client()?.build().cluster().await?;
@@ -284,7 +287,7 @@ impl Restore {
             moment: Some(moment),
             shards: staged.shards.len(),
             rows: staged.shards.iter().map(|(_, keys)| keys).sum(),
-            read: move |chunks: &_, counts: &_| rows::of_staged(&staged, chunks, counts),
+            read: move |chunks: &_, counts: &_| rows::send_staged(&staged, chunks, counts),
         };
         self.restore(global, source, stopwatch).await
     }
@@ -361,8 +364,8 @@ impl Restore {
             output::count(source.shards as u64, "shard"),
             output::count(source.rows, "row"),
         );
-        output::tell(&text);
-        source.lacks.iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
+        output::print_stderr(&text);
+        source.lacks.iter().for_each(|lack| super::failure::print_error(&format!("in this backup, {lack}")));
     }
 
     /// Runs the reader and the jobs, joined by a bounded channel, until all rows are done or one of them fails.

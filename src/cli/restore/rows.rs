@@ -27,11 +27,16 @@ const CHUNK_ROWS_MAX: usize = 128;
 const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
 /// Sends the rows of one shard's file. Stops early if the jobs have ended.
-pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+pub(super) fn send_file(
+    dir: &Path,
+    entry: &Entry,
+    chunks: &mpsc::Sender<Chunk>,
+    counts: &Counts,
+) -> Result<(), Failure> {
     let path = entry.path(dir);
     let failed = |why: rusqlite::Error| cannot("read", &path, why);
     let file = manifest::open(&path).map_err(failed)?;
-    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
+    let mut statement = manifest::select_rows_sql(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
     let mut stored = statement.query([]).map_err(failed)?;
     // A separate connection, as jobs read pages while this scan continues.
     let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(failed)?));
@@ -73,9 +78,9 @@ fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
     statement.query_row([key.as_str()], |row| Ok(manifest::value(row.get_ref(0)?).into())).optional()
 }
 
-/// Like `of_file`, for the rows that were read from a repository of scheduled backups. `staged.page` returns the next rows after a key,
+/// Like `send_file`, for the rows that were read from a repository of scheduled backups. `staged.page` returns the next rows after a key,
 /// and has nothing to do with the pages of collections.
-pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+pub(super) fn send_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
         let tree = |head| staged.tree(shard, head);
         let (mut chunker, mut page) = (Chunker::new(shard.clone(), &tree, chunks, counts), staged.page(shard, None)?);

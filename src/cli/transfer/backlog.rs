@@ -32,7 +32,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Queues a changed key, unless it is queued already.
-    pub(super) fn note(&mut self, database: u64, key: Vec<u8>, now: Duration) {
+    pub(super) fn enqueue(&mut self, database: u64, key: Vec<u8>, now: Duration) {
         let (bytes, key) = (KEY_OVERHEAD_BYTES + key.len(), Rc::new((database, key)));
         if self.waiting.insert(Rc::clone(&key)) {
             self.queue.push_back((key, now));
@@ -79,7 +79,7 @@ impl Backlog {
             if is_free {
                 self.claimed.insert(key, None);
             } else {
-                self.note(database, key.1, now);
+                self.enqueue(database, key.1, now);
             }
             is_free
         });
@@ -116,7 +116,7 @@ mod tests {
         let mut scanned = vec![b"a".to_vec()];
         backlog.claim(0, &mut scanned, at(1));
         for (key, time) in [("a", 2), ("b", 3), ("a", 4)] {
-            backlog.note(0, key.into(), at(time));
+            backlog.enqueue(0, key.into(), at(time));
         }
         // "a" is still claimed by the scan, so only "b" is handed out. Both count as not copied yet.
         assert_eq!(backlog.take(9, ALL), [(0, vec![b"b".to_vec()])].into());
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn an_overflowing_queue_is_dropped_and_leaves_a_gap() {
         let mut backlog = Backlog::default();
-        (1..=4).for_each(|n| backlog.note(n, vec![0; WAITING_BYTES_MAX / 4], at(n)));
+        (1..=4).for_each(|n| backlog.enqueue(n, vec![0; WAITING_BYTES_MAX / 4], at(n)));
         assert_eq!((backlog.len(), backlog.gap.map(|(since, _)| since)), (0, Some(at(1))));
     }
 }

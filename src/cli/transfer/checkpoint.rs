@@ -78,7 +78,7 @@ impl<'a> Checkpoints<'a> {
             }
         }
         if !earlier.is_empty() {
-            to.tally.remark("going on from where an earlier run stopped; use --restart if keys have changed since");
+            to.tally.warn_once("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
         let (written, in_flight) = (RefCell::new(written), RefCell::default());
         Ok(Self { to, source, earlier, databases_with_foreign_keys, is_target_empty, written, in_flight })
@@ -113,7 +113,7 @@ impl<'a> Checkpoints<'a> {
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
         link.database = database;
         if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", TTL_SECONDS]).await?.error() {
-            self.to.tally.remark(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+            self.to.tally.warn_once(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
         } else {
             self.written.borrow_mut().insert(database);
         }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::backlog::Backlog;
 use super::link::{Backoff, Link, StepFailure, within};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
-use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
+use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, decimal_arg};
 use super::worker::Endpoints;
-use crate::cli::failure::{Failure, complain};
+use crate::cli::failure::{Failure, print_error};
 
 const SETTING: &[u8] = b"notify-keyspace-events";
 /// The reply to a `PING` shows that the notifications of all earlier changes have been received.
@@ -78,7 +78,7 @@ impl NotifySetting {
         if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
             return Err(notifications_off_error(source));
         }
-        complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
+        print_error(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
         *self.former.borrow_mut() = Some(flags.to_vec());
         Ok(true)
     }
@@ -89,7 +89,7 @@ impl NotifySetting {
         let command = Pipeline::of(&[b"CONFIG", b"SET", SETTING, &flags]);
         if !matches!(Box::pin(source.link().exchange(&command, 0)).await.as_deref(), Ok([Frame::Text(_)])) {
             let flags = flags.escape_ascii();
-            complain(&format!("notify-keyspace-events could not be set back to \"{flags}\" on {}", source.name()));
+            print_error(&format!("notify-keyspace-events could not be set back to \"{flags}\" on {}", source.name()));
         }
     }
 }
@@ -127,7 +127,7 @@ impl<'a> Subscription<'a> {
         let mut link = source.link();
         link.database = self.endpoints.database.unwrap_or(0);
         if link.transact(&commands).await.is_err() {
-            complain(&format!(
+            print_error(&format!(
                 "{} allows neither CONFIG nor a write, so it is unknown whether notify-keyspace-events has EA. \
                  Without that, changes arrive only with the comparison at the end",
                 source.name()
@@ -156,7 +156,7 @@ impl<'a> Subscription<'a> {
             let Wire { replies, commands } = &mut self.wire;
             let Err(why) =
                 tokio::try_join!(keep_pinging(endpoints, commands), note_changes(endpoints, replies, backlog));
-            complain(&format!("the subscription to {} was lost: {why}", endpoints.source.name()));
+            print_error(&format!("the subscription to {} was lost: {why}", endpoints.source.name()));
             let mut backoff = Backoff::default();
             self.wire = loop {
                 match subscribe(endpoints).await {
@@ -206,7 +206,7 @@ async fn subscribe(endpoints: &Endpoints) -> Result<Wire, StepFailure> {
 
 /// A `PING` that carries its sending time, which the reply echoes.
 fn ping(now: Duration) -> Pipeline {
-    Pipeline::of(&[b"PING", &word(&now.as_nanos())])
+    Pipeline::of(&[b"PING", &decimal_arg(&now.as_nanos())])
 }
 
 async fn keep_pinging(endpoints: &Endpoints, commands: &mut PipelineWriter) -> io::Result<Infallible> {
@@ -225,7 +225,7 @@ async fn note_changes(
         let (heard, now) = (next_event(replies).await?, endpoints.clock.monotonic());
         match heard {
             SourceEvent::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
-            SourceEvent::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
+            SourceEvent::Change { database, key, .. } => backlog.borrow_mut().enqueue(database, key, now),
             SourceEvent::Pong(asked) => backlog.borrow_mut().notified_until = asked,
             SourceEvent::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
         }

@@ -110,7 +110,7 @@ impl RdbFile {
             let Some(RecordBatch { database, start, end, mut records, warning, .. }) = next else { return Ok(()) };
             self.offset.set(end);
             if let Some(warning) = warning {
-                target.tally.remark(warning);
+                target.tally.warn_once(warning);
             }
             // Skip a batch that an earlier run has imported, according to its checkpoint.
             if records.is_empty() || end <= checkpoints.position(database) {
@@ -175,7 +175,7 @@ fn read_entries(
                 let record = Record::new(key, expires_at, decode_value, value_location)?;
                 batch.database = database;
                 batch.end = reader.offset();
-                batch.bytes += record.weight();
+                batch.bytes += record.approximate_bytes();
                 batch.records.push(record);
             }
             FileEntry::Functions => {

@@ -23,7 +23,7 @@ use super::pass::{self, Task};
 use super::server::Info;
 use super::worker::{Endpoints, Worker};
 use super::writer::BATCH_KEYS_MAX;
-use crate::cli::failure::{Failure, complain};
+use crate::cli::failure::{Failure, print_error};
 use crate::cli::output::count;
 use crate::cli::signals::Signals;
 
@@ -111,7 +111,7 @@ impl<'a> Follow<'a> {
 
     /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
-        let (backlog, compared) = (self.backlog.borrow(), count(self.endpoints.to.tally.compared.get(), "key"));
+        let (backlog, compared) = (self.backlog.borrow(), count(self.endpoints.target.tally.compared.get(), "key"));
         // The target is current up to the last confirmed notification, unless an uncopied change or a gap is older.
         let mut current_until = backlog.notified_until;
         if let Some(oldest_change) = backlog.oldest() {
@@ -151,7 +151,7 @@ impl<'a> Follow<'a> {
     async fn handle_signals(&self, mut signals: Signals) -> Result<Infallible, Failure> {
         signals.next().await;
         self.is_stop_requested.set(true);
-        complain("ending: what is left is copied, then both sides are compared. Another signal stops at once");
+        print_error("ending: what is left is copied, then both sides are compared. Another signal stops at once");
         signals.next().await;
         Err(Failure::Other("stopped before both sides were compared".to_owned()))
     }
@@ -166,7 +166,7 @@ impl<'a> Follow<'a> {
         // A comparison counts only if it leaves no gap: a time in which notifications may have been missed.
         for _ in 0..LAST_COMPARISONS_MAX {
             self.backlog.borrow_mut().gap = None;
-            self.endpoints.to.tally.begin_comparison();
+            self.endpoints.target.tally.begin_comparison();
             // Copy the keys that differ, and report those that still differ. Then look for keys that only the target has.
             pass::run(self.endpoints, Task::Verify, None).await?;
             self.sweep(UndeletedKeys::ReportAsProblems).await?;
@@ -211,15 +211,15 @@ impl<'a> Follow<'a> {
         }
         self.checkpoints.remove().await?;
         self.phase.set(Phase::Following);
-        complain(&format!("all keys are copied; {}", self.status(String::new)));
-        complain("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
+        print_error(&format!("all keys are copied; {}", self.status(String::new)));
+        print_error("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
         while !self.is_stop_requested.get() {
             self.detect_gap(link, fingerprint).await?;
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
-                complain(&format!("{why}; comparing all keys"));
+                print_error(&format!("{why}; comparing all keys"));
                 self.phase.set(Phase::Reconciling(since));
-                self.endpoints.to.tally.begin_comparison();
+                self.endpoints.target.tally.begin_comparison();
                 pass::run(self.endpoints, Task::Reconcile, None).await?;
                 self.sweep(UndeletedKeys::Ignore).await?;
             }
@@ -290,10 +290,11 @@ impl<'a> Follow<'a> {
             for (database, keys) in taken {
                 worker.select(database);
                 for key in worker.differing(keys).await? {
-                    if !self.endpoints.to.tally.has_problem(database, &key) {
-                        worker
-                            .writer
-                            .problem(&key, "it was written during the comparison; stop the source's writers first");
+                    if !self.endpoints.target.tally.has_problem(database, &key) {
+                        worker.writer.report_problem(
+                            &key,
+                            "it was written during the comparison; stop the source's writers first",
+                        );
                     }
                 }
             }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::address::Address;
-use super::wire::{Frame, Pipeline, Wire, word};
-use crate::cli::failure::{Failure, complain};
+use super::wire::{Frame, Pipeline, Wire, decimal_arg};
+use crate::cli::failure::{Failure, print_error};
 
 /// The limit on all replies to a pipeline of many keys.
 pub(super) const BATCH_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -71,7 +71,7 @@ impl Backoff {
         let pause = self.paused.clamp(PAUSE_MIN, PAUSE_MAX);
         // Warn once, when the outage is no longer brief.
         if self.paused < PAUSE_MAX && self.paused + pause >= PAUSE_MAX {
-            complain(&format!("{why}; trying again for {} s", OUTAGE_MAX.as_secs()));
+            print_error(&format!("{why}; trying again for {} s", OUTAGE_MAX.as_secs()));
         }
         self.paused += pause;
         sleep(pause).await;
@@ -89,13 +89,13 @@ pub(super) struct Link<'a> {
     /// other nodes have acknowledged.
     pub(super) reads_quorum: bool,
     /// How many connections it has made. A `WATCH` is lost when its connection breaks.
-    pub(super) connections: u64,
+    pub(super) connection_count: u64,
 }
 
 impl<'a> Link<'a> {
     /// A link that is not connected yet. It connects with its first command.
     pub(super) fn new(address: &'a Address) -> Self {
-        Self { address, wire: None, database: 0, reads_quorum: false, connections: 0 }
+        Self { address, wire: None, database: 0, reads_quorum: false, connection_count: 0 }
     }
 
     /// Classifies an error reply.
@@ -155,13 +155,13 @@ impl<'a> Link<'a> {
         let (mut wire, selected) = match self.wire.take() {
             Some(connected) => connected,
             None => {
-                self.connections += 1;
+                self.connection_count += 1;
                 (self.dial().await?, 0)
             }
         };
         // `SELECT` is not pipelined: if it were refused, the commands after it would go to the previous database.
         if selected != self.database {
-            let select = Pipeline::of(&[b"SELECT", &word(&self.database)]);
+            let select = Pipeline::of(&[b"SELECT", &decimal_arg(&self.database)]);
             let replies = within(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
             if let Some(line) = replies.iter().find_map(Frame::error) {
                 return Err(self.step_failure(&format!("{line} (SELECT {})", self.database)));

@@ -171,13 +171,13 @@ impl TransferOptions {
             return Err(Failure::Other(format!("{} is part of a Redis Cluster; want a single server", server.name())));
         }
         if self.check && server.element_bytes_max.is_none() {
-            tally.remark(&format!(
+            tally.warn_once(&format!(
                 "{} does not allow CONFIG GET, so the sizes of values are not checked",
                 server.name()
             ));
         }
         if server.evicts().await? {
-            tally.remark(&format!("{} evicts keys when it is full, those that were copied too", server.name()));
+            tally.warn_once(&format!("{} evicts keys when it is full, those that were copied too", server.name()));
         }
         Ok(Destination { server, tally, is_check: self.check })
     }
@@ -186,14 +186,20 @@ impl TransferOptions {
     async fn between(&self, source: Address, target: Address, global: &Global) -> Result<(), Failure> {
         let database = source.database.or(target.database);
         let (source, to) = (Server::open(source).await?, self.destination(target, global).await?);
-        let endpoints =
-            &Endpoints { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
+        let endpoints = &Endpoints {
+            source,
+            target: to,
+            database,
+            backlog: self.follow.then(RefCell::default),
+            clock: OsClock::shared(),
+        };
         let keys = self.preflight(endpoints).await?;
         // `--follow` does not resume: it has missed the changes since the earlier run, so it compares all keys.
         let (source, resumes) = (endpoints.source.identity.clone(), !self.restart && !self.follow);
         let checkpoints =
-            &Checkpoints::load(&endpoints.to, source, |database| endpoints.moves(database), resumes).await?;
-        let line = || format!("{}; the source has {keys}", done(&endpoints.to, endpoints.clock.monotonic()));
+            &Checkpoints::load(&endpoints.target, source, |database| endpoints.includes_database(database), resumes)
+                .await?;
+        let line = || format!("{}; the source has {keys}", done(&endpoints.target, endpoints.clock.monotonic()));
         if let Some(backlog) = &endpoints.backlog {
             let follow = Follow::new(endpoints, backlog, checkpoints, self.delete);
             progress::show(|| follow.status(line), Box::pin(follow.run())).await?;
@@ -207,43 +213,43 @@ impl TransferOptions {
                     reports_undeleted: false,
                     deletes_after_restart: false,
                 };
-                let line = || format!("{} deleted", count(endpoints.to.tally.deleted.get(), "key"));
+                let line = || format!("{} deleted", count(endpoints.target.tally.deleted.get(), "key"));
                 progress::show(line, Box::pin(pass::run(endpoints, sweep, None))).await?;
             }
             checkpoints.remove().await?;
             Box::pin(fail_if_restarted(endpoints)).await?;
         }
-        self.report_outcome(&endpoints.to, checkpoints, endpoints.clock.monotonic(), global)
+        self.report_outcome(&endpoints.target, checkpoints, endpoints.clock.monotonic(), global)
     }
 
     /// Warns of what will not be copied as it is. Returns how many keys there are to move.
     async fn preflight(&self, endpoints: &Endpoints) -> Result<u64, Failure> {
-        let Endpoints { source, to: Destination { server: target, tally, .. }, .. } = endpoints;
+        let Endpoints { source, target: Destination { server: target, tally, .. }, .. } = endpoints;
         if source.is_in_cluster {
             let part = format!("{} has only its part of a Redis Cluster's keys", source.name());
             if self.follow || self.delete {
                 return Err(Failure::Other(format!("{part}, so --follow and --delete cannot be used")));
             }
-            tally.remark(&format!("{part}: import from each primary"));
+            tally.warn_once(&format!("{part}: import from each primary"));
         }
         // `clock_offset_millis` is how far a server's clock is ahead of this machine's.
         let apart = source.clock_offset_millis.abs_diff(target.clock_offset_millis);
         if apart > CLOCKS_APART_MILLIS_MAX {
             let seconds = apart / 1000;
-            tally.remark(&format!(
+            tally.warn_once(&format!(
                 "the two clocks are {seconds} s apart, so keys will live that much longer or shorter"
             ));
         }
         if !source.link().ask(&[b"FUNCTION", b"LIST"]).await?.items().is_empty() {
-            tally.remark(FUNCTIONS_WARNING);
+            tally.warn_once(FUNCTIONS_WARNING);
         }
         let mut moved = 0;
         for (database, keys) in source.key_counts().await? {
-            if endpoints.moves(database) {
+            if endpoints.includes_database(database) {
                 moved += keys;
             } else {
                 let keys = count(keys, "key");
-                tally.remark(&format!("database {database} stays behind with {keys}, as the URL names another"));
+                tally.warn_once(&format!("database {database} stays behind with {keys}, as the URL names another"));
             }
         }
         Ok(moved)
@@ -304,7 +310,7 @@ impl TransferOptions {
 /// Fails if either server has restarted during the run. A `SCAN` cursor is valid only in the Redis process that issued it, so keys of
 /// the source may have been skipped. A target may have lost what was written.
 async fn fail_if_restarted(endpoints: &Endpoints) -> Result<(), Failure> {
-    for server in [&endpoints.source, &endpoints.to.server] {
+    for server in [&endpoints.source, &endpoints.target.server] {
         let mut link = server.link();
         if server.has_restarted(&mut link).await? {
             return Err(Failure::Other(format!(

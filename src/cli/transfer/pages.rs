@@ -3,13 +3,13 @@
 //! The key is under `WATCH` meanwhile, so a final `EXEC` shows whether it changed. A *page* here is the reply to one such command.
 //! Its elements are passed on as one *chunk*, a list of `ValuePart`s.
 
-use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
+use outrigger::collections::rdb::file::{EntryId, Omission, ValuePart};
 use tokio::sync::mpsc::Sender;
 
 use super::fetch::{KeyExpiry, ask_expiry, expiry};
 use super::link::{Link, StepFailure};
 use super::server::Server;
-use super::wire::{Frame, Pipeline, word};
+use super::wire::{Frame, Pipeline, decimal_arg};
 
 /// The limits of one chunk.
 pub(super) const CHUNK_PARTS_MAX: usize = 1024;
@@ -42,7 +42,7 @@ pub(super) async fn read(
     link.ask(&[b"UNWATCH"]).await?;
     let mut pager = Pager { server, link, key, chunks, count: FIRST_PAGE_ELEMENTS, omission: None };
     pager.ask(&[b"WATCH", key]).await?;
-    let connections_at_watch = pager.link.connections;
+    let connections_at_watch = pager.link.connection_count;
     let read_result = pager.value().await;
     let Pager { link, omission, .. } = pager;
 
@@ -51,7 +51,7 @@ pub(super) async fn read(
     let expiry_replies = link.ask_all(&expiry_query, NO_LONG_STRINGS).await?;
     let was_written = end_watch(server, link, key).await?;
     // A reconnect loses the `WATCH`, so it counts as a change.
-    let has_changed = was_written || link.connections != connections_at_watch;
+    let has_changed = was_written || link.connection_count != connections_at_watch;
     match read_result {
         // The change may have caused the error, for example by giving the key another type.
         Err(StepFailure::KeyError(why)) if has_changed => return Err(StepFailure::Transient(why)),
@@ -152,7 +152,7 @@ impl Pager<'_, '_> {
         if let Some(omission) = parts.iter().filter_map(ValuePart::exceeded_limit).max() {
             self.note_omission(omission);
         }
-        let bytes: usize = parts.iter().map(ValuePart::weight).sum();
+        let bytes: usize = parts.iter().map(ValuePart::approximate_bytes).sum();
         let elements_that_fit = CHUNK_BYTES_SOFT_MAX * parts.len() / bytes.max(1);
         self.count = elements_that_fit.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
         self.chunks.send(parts).await.map_err(|_| StepFailure::KeyError("its chunks were not taken".to_owned()))
@@ -178,7 +178,9 @@ impl Pager<'_, '_> {
         let (key, mut start) = (self.key, 0);
         let length = self.ask(&[b"LLEN", key]).await?.number().unwrap_or(0_usize);
         while start < length {
-            let page = self.page(|count| vec![b"LRANGE".into(), key.into(), word(&start), word(&(start + count - 1))]);
+            let page = self.page(|count| {
+                vec![b"LRANGE".into(), key.into(), decimal_arg(&start), decimal_arg(&(start + count - 1))]
+            });
             let page = page.await?;
             let items = self.require_parsed("LRANGE", texts(page))?;
             start = if items.is_empty() { length } else { start + items.len() };
@@ -195,8 +197,8 @@ impl Pager<'_, '_> {
     ) -> Result<(), StepFailure> {
         let (key, mut cursor) = (self.key, b"0".to_vec());
         loop {
-            let page =
-                self.page(|count| vec![command.into(), key.into(), cursor.clone(), b"COUNT".into(), word(&count)]);
+            let page = self
+                .page(|count| vec![command.into(), key.into(), cursor.clone(), b"COUNT".into(), decimal_arg(&count)]);
             let page = page.await?;
             let (next, mut items) = self.require_parsed(command, cursor_and_texts(page))?;
             let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
@@ -218,7 +220,7 @@ impl Pager<'_, '_> {
         if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
             return Ok(false);
         }
-        let count = word(&parts.len());
+        let count = decimal_arg(&parts.len());
         let mut arguments: Vec<&[u8]> = vec![b"HPTTL", self.key, b"FIELDS", &count];
         arguments.extend(parts.iter().filter_map(|part| part.strings().next()));
         Ok(self.ask(&arguments).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
@@ -237,10 +239,10 @@ impl Pager<'_, '_> {
         if info.field("pids-tracked").and_then(Frame::number::<u64>) > Some(0) {
             self.note_omission(Omission::ProducerIds);
         }
-        let mut from = Some(PartId::default());
+        let mut from = Some(EntryId::default());
         while let Some(start) = from.filter(|start| *start <= last_id) {
-            let range = [b"XRANGE".into(), key.into(), word(&start), word(&last_id), b"COUNT".into()];
-            let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
+            let range = [b"XRANGE".into(), key.into(), decimal_arg(&start), decimal_arg(&last_id), b"COUNT".into()];
+            let page = self.page(|count| [&range[..], &[decimal_arg(&count)]].concat()).await?;
             let entries = page.into_items().and_then(|entries| entries.into_iter().map(entry).collect());
             let entries: Vec<_> = self.require_parsed("XRANGE", entries)?;
             from = entries.last().and_then(next_id);
@@ -259,12 +261,12 @@ impl Pager<'_, '_> {
             let consumers = consumers.iter().map(|info| name_in(info).map(ValuePart::Consumer)).collect();
             self.send(self.require_parsed("XINFO", consumers)?).await?;
         }
-        let mut from = Some(PartId::default());
+        let mut from = Some(EntryId::default());
         while let Some(start) = from {
             let now = self.ask(&[b"TIME"]).await?.millis();
             let now = self.require_parsed("TIME", now)?;
-            let range = [b"XPENDING".into(), key.into(), name.clone(), word(&start), b"+".into()];
-            let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
+            let range = [b"XPENDING".into(), key.into(), name.clone(), decimal_arg(&start), b"+".into()];
+            let page = self.page(|count| [&range[..], &[decimal_arg(&count)]].concat()).await?;
             // An idle time of -1 marks an entry that has no consumer.
             if page.items().iter().any(|entry| entry.items().get(2) == Some(&Frame::Integer(-1))) {
                 self.omission = Some(Omission::UnownedPending);
@@ -288,20 +290,20 @@ pub(super) fn cursor_and_texts(reply: Frame) -> Option<(Vec<u8>, Vec<Vec<u8>>)> 
     cursor.into_text().zip(texts(items))
 }
 
-fn id_in(info: &Frame, name: &str) -> Option<PartId> {
-    PartId::parse(info.field(name)?.text()?)
+fn id_in(info: &Frame, name: &str) -> Option<EntryId> {
+    EntryId::parse(info.field(name)?.text()?)
 }
 
 fn entry(reply: Frame) -> Option<ValuePart> {
     let (id, fields) = cursor_and_texts(reply)?;
-    Some(ValuePart::Entry(PartId::parse(&id)?, fields))
+    Some(ValuePart::Entry(EntryId::parse(&id)?, fields))
 }
 
 /// Parses one entry of the reply to `XPENDING`. `now` is the server's time in milliseconds, which turns the idle time into a date.
 fn pending(reply: &Frame, now: i64) -> Option<ValuePart> {
     let [id, consumer, idle, deliveries, ..] = reply.items() else { return None };
     Some(ValuePart::Pending {
-        id: PartId::parse(id.text()?)?,
+        id: EntryId::parse(id.text()?)?,
         consumer: consumer.text()?.to_vec(),
         delivered_at: now.saturating_sub(idle.number()?),
         deliveries: deliveries.number()?,
@@ -309,11 +311,11 @@ fn pending(reply: &Frame, now: i64) -> Option<ValuePart> {
 }
 
 /// The id that follows that of an entry.
-fn next_id(part: &ValuePart) -> Option<PartId> {
+fn next_id(part: &ValuePart) -> Option<EntryId> {
     let (ValuePart::Entry(id, _) | ValuePart::Pending { id, .. }) = part else { return None };
-    let PartId(millis, sequence) = *id;
+    let EntryId(millis, sequence) = *id;
     match sequence.checked_add(1) {
-        Some(next_sequence) => Some(PartId(millis, next_sequence)),
-        None => Some(PartId(millis.checked_add(1)?, 0)),
+        Some(next_sequence) => Some(EntryId(millis, next_sequence)),
+        None => Some(EntryId(millis.checked_add(1)?, 0)),
     }
 }

@@ -9,7 +9,7 @@ use super::checkpoint::Checkpoints;
 use super::link::Link;
 use super::pages::cursor_and_texts;
 use super::server::OWN_PREFIX;
-use super::wire::{Frame, word};
+use super::wire::{Frame, decimal_arg};
 use super::worker::{Endpoints, Worker};
 use super::writer::{BATCH_KEYS_MAX, WORKERS};
 use crate::cli::failure::Failure;
@@ -58,7 +58,7 @@ impl Scanner<'_> {
         while self.page.keys.is_empty() {
             let Some((database, position)) = self.databases.pop_front() else { return Ok(None) };
             self.link.database = database;
-            let reply = self.link.ask(&[b"SCAN", &word(&position), b"COUNT", &word(&SCAN_COUNT)]).await?;
+            let reply = self.link.ask(&[b"SCAN", &decimal_arg(&position), b"COUNT", &decimal_arg(&SCAN_COUNT)]).await?;
             if let Some(line) = reply.error() {
                 return Err(self.link.step_failure(line).into_failure());
             }
@@ -77,19 +77,19 @@ impl Scanner<'_> {
     }
 }
 
-/// Does `task` for every key. `endpoints` holds the two servers: `source`, and `to`, the target. A sweep scans the target, and other tasks
+/// Does `task` for every key. `endpoints` holds the two servers: `source`, and `target`, the target. A sweep scans the target, and other tasks
 /// the source. With `checkpoints`, the pass resumes from the saved cursors and records its progress.
 pub(super) async fn run(
     endpoints: &Endpoints,
     task: Task<'_>,
     checkpoints: Option<&Checkpoints<'_>>,
 ) -> Result<(), Failure> {
-    let server = if matches!(task, Task::Sweep { .. }) { &endpoints.to.server } else { &endpoints.source };
+    let server = if matches!(task, Task::Sweep { .. }) { &endpoints.target.server } else { &endpoints.source };
     let mut databases = VecDeque::new();
     for database in server.key_counts().await?.into_keys() {
         // There is no need to scan a database in which keys would be neither deleted nor listed.
         let is_idle = matches!(task, Task::Sweep { spared_databases, reports_undeleted: false, .. } if spared_databases.contains(&database));
-        if endpoints.moves(database) && !is_idle && endpoints.source.has_database(database) {
+        if endpoints.includes_database(database) && !is_idle && endpoints.source.has_database(database) {
             databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
         }
     }
@@ -126,7 +126,7 @@ async fn carry_out(
     database: u64,
     keys: Vec<Vec<u8>>,
 ) -> Result<(), Failure> {
-    let (tally, count) = (&endpoints.to.tally, keys.len());
+    let (tally, count) = (&endpoints.target.tally, keys.len());
     match task {
         Task::Copy => worker.copy(keys).await?,
         Task::Reconcile => {

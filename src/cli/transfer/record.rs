@@ -77,7 +77,7 @@ impl Record {
     }
 
     /// An estimate of the memory that it takes.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         self.key.len()
             + match &self.payload {
                 Payload::Text(text) => text.len(),
@@ -99,7 +99,7 @@ impl Encoded {
     fn send(&self, chunks: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
         let (mut chunk, mut weight) = (Vec::new(), 0);
         let mut add = |part: ValuePart| {
-            weight += part.weight();
+            weight += part.approximate_bytes();
             chunk.push(part);
             if weight < CHUNK_BYTES_SOFT_MAX && chunk.len() < CHUNK_PARTS_MAX {
                 return ControlFlow::Continue(());

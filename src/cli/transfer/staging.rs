@@ -3,11 +3,11 @@
 //! It is built under a temporary key and then renamed, so no client sees a partial value. The temporary key expires soon after
 //! the last chunk, so a transfer that is killed leaves nothing for long.
 
-use outrigger::collections::rdb::file::{PartId, ValuePart};
+use outrigger::collections::rdb::file::{EntryId, ValuePart};
 
 use super::link::{Link, StepFailure};
 use super::server::{OWN_PREFIX, Server};
-use super::wire::{Frame, Pipeline, word};
+use super::wire::{Frame, Pipeline, decimal_arg};
 use crate::cli::failure::Failure;
 
 /// The temporary key's time to live, ten minutes. Every chunk renews it.
@@ -87,7 +87,7 @@ impl Staging {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"RENAME", &self.name, key]);
         match expires_at {
-            Some(millis) => commands.push(&[b"PEXPIREAT", key, &word(&millis)]),
+            Some(millis) => commands.push(&[b"PEXPIREAT", key, &decimal_arg(&millis)]),
             None => commands.push(&[b"PERSIST", key]),
         }
         commands.push(&[b"EXEC"]);
@@ -118,7 +118,7 @@ struct StreamBuilder {
     has_placeholder: bool,
     entries: u64,
     /// The groups created so far: the name, the last delivered id, and how many entries the group has read.
-    groups: Vec<(Vec<u8>, PartId, Option<u64>)>,
+    groups: Vec<(Vec<u8>, EntryId, Option<u64>)>,
 }
 
 impl StreamBuilder {
@@ -132,18 +132,18 @@ impl StreamBuilder {
         }
         match part {
             ValuePart::Group { name, last_id, entries_read } => {
-                out.push(&[b"XGROUP", b"CREATE", key, name, &word(last_id)]);
+                out.push(&[b"XGROUP", b"CREATE", key, name, &decimal_arg(last_id)]);
                 self.groups.push((name.clone(), *last_id, *entries_read));
             }
             ValuePart::Consumer(name) => out.push(&[b"XGROUP", b"CREATECONSUMER", key, self.group(), name]),
             ValuePart::Pending { id, consumer, delivered_at, deliveries } => {
-                let (id, time, count) = (word(id), word(delivered_at), word(deliveries));
+                let (id, time, count) = (decimal_arg(id), decimal_arg(delivered_at), decimal_arg(deliveries));
                 self.placeholder(key, &id, out);
                 let options: [&[u8]; 6] = [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
                 out.push(&[[b"XCLAIM", key, self.group(), consumer, b"0", &id], options].concat());
             }
             ValuePart::Entry(id, _) => {
-                let id = word(id);
+                let id = decimal_arg(id);
                 out.push(&[&b"XADD"[..], key, &id].into_iter().chain(part.strings()).collect::<Vec<_>>());
                 self.entries += 1;
             }
@@ -162,18 +162,26 @@ impl StreamBuilder {
         self.has_placeholder = true;
     }
 
-    fn end(&self, key: &[u8], last_id: PartId, counters: Option<(u64, PartId)>, out: &mut Pipeline) {
+    fn end(&self, key: &[u8], last_id: EntryId, counters: Option<(u64, EntryId)>, out: &mut Pipeline) {
         if !self.has_counters {
-            return out.push(&[b"XSETID", key, &word(&last_id)]);
+            return out.push(&[b"XSETID", key, &decimal_arg(&last_id)]);
         }
-        let (added, deleted) = counters.unwrap_or((self.entries, PartId::default()));
+        let (added, deleted) = counters.unwrap_or((self.entries, EntryId::default()));
         // A stream that was written while it was read may have more entries than it had counted.
-        let added = word(&added.max(self.entries));
-        out.push(&[b"XSETID", key, &word(&last_id), b"ENTRIESADDED", &added, b"MAXDELETEDID", &word(&deleted)]);
+        let added = decimal_arg(&added.max(self.entries));
+        out.push(&[
+            b"XSETID",
+            key,
+            &decimal_arg(&last_id),
+            b"ENTRIESADDED",
+            &added,
+            b"MAXDELETEDID",
+            &decimal_arg(&deleted),
+        ]);
         // This comes after `XSETID`, as newer servers cap a group's entries-read at the stream's entries-added.
         for (name, last_id, entries_read) in &self.groups {
             if let Some(read) = entries_read {
-                out.push(&[b"XGROUP", b"SETID", key, name, &word(last_id), b"ENTRIESREAD", &word(read)]);
+                out.push(&[b"XGROUP", b"SETID", key, name, &decimal_arg(last_id), b"ENTRIESREAD", &decimal_arg(read)]);
             }
         }
     }

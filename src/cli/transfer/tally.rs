@@ -8,7 +8,7 @@ use outrigger::collections::rdb::file::Omission;
 use serde_json::json;
 
 use crate::cli::escape::json_line;
-use crate::cli::failure::complain;
+use crate::cli::failure::print_error;
 use crate::cli::output;
 
 /// This many problems are remembered. Further ones may be listed and counted twice.
@@ -81,9 +81,9 @@ impl Tally {
     }
 
     /// Prints a warning once. It does not make the transfer fail.
-    pub(super) fn remark(&self, text: &str) {
+    pub(super) fn warn_once(&self, text: &str) {
         if is_new(&self.shown, text) {
-            complain(text);
+            print_error(text);
         }
     }
 
@@ -96,7 +96,7 @@ impl Tally {
             Some(Omission::KeyMetadata) => "what modules have attached to it",
             Some(omission) => return Err(reason(omission)),
         };
-        self.remark(&format!("{} goes without {lost}", describe_key(database, key)));
+        self.warn_once(&format!("{} goes without {lost}", describe_key(database, key)));
         Ok(())
     }
 

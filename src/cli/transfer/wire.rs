@@ -61,7 +61,7 @@ impl Pipeline {
 }
 
 /// A number as an argument.
-pub(super) fn word(number: &impl ToString) -> Vec<u8> {
+pub(super) fn decimal_arg(number: &impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 

@@ -25,7 +25,7 @@ const LARGE_READS_MAX: usize = 3;
 /// A transfer between two servers.
 pub(super) struct Endpoints {
     pub(super) source: Server,
-    pub(super) to: Destination,
+    pub(super) target: Destination,
     /// The one database that is moved, if not all are.
     pub(super) database: Option<u64>,
     /// Only with `--follow`.
@@ -34,7 +34,7 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    pub(super) fn moves(&self, database: u64) -> bool {
+    pub(super) fn includes_database(&self, database: u64) -> bool {
         self.database.is_none_or(|only| only == database)
     }
 }
@@ -47,7 +47,7 @@ pub(super) struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     pub(super) fn new(endpoints: &'a Endpoints) -> Self {
-        Self { endpoints, source: endpoints.source.link(), writer: Writer::new(&endpoints.to) }
+        Self { endpoints, source: endpoints.source.link(), writer: Writer::new(&endpoints.target) }
     }
 
     pub(super) fn select(&mut self, database: u64) {
@@ -94,13 +94,13 @@ impl<'a> Worker<'a> {
                 match found {
                     Fetched::Absent => absent.push(key),
                     Fetched::Large => large.push(key.to_vec()),
-                    Fetched::Refused(why) => self.writer.problem(key, &why),
+                    Fetched::Refused(why) => self.writer.report_problem(key, &why),
                     Fetched::Dump { dump, expires_at } => {
                         let dump = Arc::new(dump);
                         let read = |bytes_max, sink: PartSink<'_>| read_dump(&dump, bytes_max, sink);
                         match Record::new(key.to_vec(), expires_at, read, Encoded::Dump(Arc::clone(&dump))) {
                             Ok(record) => {
-                                weight += record.weight();
+                                weight += record.approximate_bytes();
                                 records.push(record);
                             }
                             // The encoding is newer than this program. Reading in chunks uses ordinary commands, so it still works.
@@ -121,17 +121,17 @@ impl<'a> Worker<'a> {
         for _ in 0..LARGE_READS_MAX {
             let read = async |chunks| pages::read(&endpoints.source, source, key, chunks).await;
             let has_changed = writer.write_chunks(key, read).await?;
-            if !has_changed || endpoints.backlog.is_some() || endpoints.to.is_check {
+            if !has_changed || endpoints.backlog.is_some() || endpoints.target.is_check {
                 return Ok(());
             }
         }
-        writer.problem(key, "it kept changing while it was read, so its copy is of no one moment; use --follow");
+        writer.report_problem(key, "it kept changing while it was read, so its copy is of no one moment; use --follow");
         Ok(())
     }
 
     /// Those of the keys that are not the same on both ends.
     pub(super) async fn differing(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Failure> {
-        let (source, target) = (&self.endpoints.source, &self.endpoints.to.server);
+        let (source, target) = (&self.endpoints.source, &self.endpoints.target.server);
         if !target.has_database(self.source.database) {
             return Ok(keys);
         }

@@ -16,7 +16,7 @@ use super::record::{Encoded, Payload, Record};
 use super::server::Server;
 use super::staging::Staging;
 use super::tally::Tally;
-use super::wire::{Frame, Pipeline, word};
+use super::wire::{Frame, Pipeline, decimal_arg};
 use crate::cli::failure::Failure;
 
 /// The number of workers, each with a connection to either end. A node runs 256 commands of one connection at once, and 2,048 of one org.
@@ -46,7 +46,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Reports that `key`, in the selected database, could not be copied.
-    pub(super) fn problem(&self, key: &[u8], why: &str) {
+    pub(super) fn report_problem(&self, key: &[u8], why: &str) {
         self.to.tally.problem(self.link.database, key, why);
     }
 
@@ -74,7 +74,7 @@ impl<'a> Writer<'a> {
         records.retain(|record| {
             let fits = to.tally.check_omission(database, &record.key, record.omission.as_ref());
             fits.and_then(|()| self.check_limits(record.longest))
-                .inspect_err(|why| self.problem(&record.key, why))
+                .inspect_err(|why| self.report_problem(&record.key, why))
                 .is_ok()
         });
         let mut commands = Pipeline::default();
@@ -98,7 +98,7 @@ impl<'a> Writer<'a> {
                 (Payload::Whole(dump), Some(_)) if !to.is_check => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, Encoded::Dump(dump))).await?;
                 }
-                (_, Some(why)) => self.problem(&record.key, &why),
+                (_, Some(why)) => self.report_problem(&record.key, &why),
                 (_, None) => self.count(record.bytes, &reply),
             }
         }
@@ -115,7 +115,7 @@ impl<'a> Writer<'a> {
     /// Adds the command that writes a record. For `--check` and large values it is `TYPE`, which shows whether the target accepts the key.
     fn command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
         // For `RESTORE`, 0 means no expiry.
-        let at = expires_at.map(|millis| word(&millis.max(1)));
+        let at = expires_at.map(|millis| decimal_arg(&millis.max(1)));
         match (payload, at.as_deref()) {
             _ if self.to.is_check => out.push(&[b"TYPE", key]),
             (Payload::Large(_), _) => out.push(&[b"TYPE", key]),
@@ -142,7 +142,7 @@ impl<'a> Writer<'a> {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
             match reply.error().map(|line| self.link.step_failure(line)) {
                 None => self.to.tally.deleted.add(reply.number().unwrap_or(0)),
-                Some(StepFailure::KeyError(why)) => self.problem(key, &why),
+                Some(StepFailure::KeyError(why)) => self.report_problem(key, &why),
                 Some(other) => return Err(other.into_failure()),
             }
         }
@@ -166,7 +166,7 @@ impl<'a> Writer<'a> {
         mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<bool, Failure> {
         if let Err(why) = self.check_limits(0) {
-            self.problem(key, &why);
+            self.report_problem(key, &why);
             return Ok(false);
         }
         let mut backoff = Backoff::default();
@@ -189,7 +189,7 @@ impl<'a> Writer<'a> {
             match ended {
                 Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
                 Err(StepFailure::KeyError(why)) => {
-                    self.problem(key, &why);
+                    self.report_problem(key, &why);
                     return Ok(false);
                 }
                 ended => return ended.map_err(StepFailure::into_failure),

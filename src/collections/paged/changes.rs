@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::collections::cells::{Cells, CellsBuilder, partition, read, to_u32};
+use crate::collections::cells::{Cells, CellsBuilder, from_be_u32, partition, to_u32};
 
 const SPLICE_BYTES: usize = 12;
 /// Greater than every index.
@@ -132,7 +132,7 @@ impl Changes {
 
 /// The three big-endian numbers of a splice.
 fn decode_counts([a, b, c, d, e, f, g, h, i, j, k, l]: [u8; SPLICE_BYTES]) -> [usize; 3] {
-    [read([a, b, c, d]), read([e, f, g, h]), read([i, j, k, l])]
+    [from_be_u32([a, b, c, d]), from_be_u32([e, f, g, h]), from_be_u32([i, j, k, l])]
 }
 
 /// Reads the result of changes as runs of cells. It only moves forward.

@@ -135,7 +135,7 @@ impl Paged {
     }
 
     /// The approximate size of the elements, each counted once.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn approximate_bytes(&self) -> usize {
         approximate_bytes_of(&self.tree)
     }
 
@@ -213,8 +213,8 @@ impl Paged {
     }
 
     /// A copy of a hash or a set with these values. A name without a value is removed.
-    pub(super) fn with_named<'a>(&self, entries: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
-        self.with_tree(self.tree.with_named(entries))
+    pub(super) fn with_entries<'a>(&self, entries: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
+        self.with_tree(self.tree.with_entries(entries))
     }
 
     /// A copy of a list without the elements in the ranges `removed`, which are in order. `elements` are inserted where the last range

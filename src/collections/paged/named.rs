@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use super::changes::ChangesBuilder;
 use super::tree::Tree;
-use crate::collections::cells::{read, to_u32};
+use crate::collections::cells::{from_be_u32, to_u32};
 
 pub(super) fn named_cell(name: &[u8], value: &[u8]) -> Vec<u8> {
     [&crc32c::crc32c(name).to_be_bytes(), &to_u32(name.len()).to_be_bytes(), name, value].concat()
@@ -19,7 +19,7 @@ pub(super) fn named_cell(name: &[u8], value: &[u8]) -> Vec<u8> {
 
 pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
     let &[_, _, _, _, a, b, c, d, ref rest @ ..] = cell else { return (&[], &[]) };
-    rest.split_at_checked(read([a, b, c, d])).unwrap_or_default()
+    rest.split_at_checked(from_be_u32([a, b, c, d])).unwrap_or_default()
 }
 
 impl Tree {
@@ -35,7 +35,7 @@ impl Tree {
     }
 
     /// A copy with these values. A name without a value is removed. If a name appears twice, the last one counts.
-    pub(super) fn with_named<'a, V: AsRef<[u8]>>(
+    pub(super) fn with_entries<'a, V: AsRef<[u8]>>(
         &self,
         named: impl IntoIterator<Item = (&'a [u8], Option<V>)>,
     ) -> Self {

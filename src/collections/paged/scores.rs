@@ -68,7 +68,7 @@ impl Paged {
             }
         }
         let entries_by_name = scores.iter().map(|&(member, score)| (member, score.map(sortable)));
-        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(entries_by_name));
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_entries(entries_by_name));
         Self { by_name, ..self.with_tree(self.tree.changed(&changes.finish())) }
     }
 
@@ -80,7 +80,7 @@ impl Paged {
             let (_score, member) = score_and_member(cell);
             (member, None::<&[u8]>)
         });
-        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(entries_by_name));
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_entries(entries_by_name));
         let (removed, inserted) = ([ranks], []);
         Self { by_name, ..self.spliced(removed, inserted) }
     }

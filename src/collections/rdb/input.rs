@@ -61,14 +61,14 @@ impl<'a> RdbInput<'a> {
     }
 
     /// A length-prefixed string.
-    pub(super) fn plain(&mut self) -> Result<&'a [u8], Unreadable> {
+    pub(super) fn length_prefixed(&mut self) -> Result<&'a [u8], Unreadable> {
         self.length().and_then(|length| self.take(length))
     }
 
     /// A string that is plain, encoded as an integer, or compressed. A compressed one may expand to at most `bytes_max`.
     pub(super) fn string(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
         // 0xc0 to 0xc2 mark an integer of 1, 2 or 4 bytes, and 0xc3 a compressed string.
-        let [tag @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
+        let [tag @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.length_prefixed().map(Cow::Borrowed) };
         self.0 = rest;
         if *tag < 0xc3 {
             return Ok(self.integer(1 << (tag & 3))?.to_string().into_bytes().into());

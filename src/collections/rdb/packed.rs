@@ -154,7 +154,7 @@ impl Unpacked {
                 _ => {}
             }
             if let [..0xc0, ..] = input.0 {
-                self.push(input.plain()?)?;
+                self.push(input.length_prefixed()?)?;
                 continue;
             }
             self.push_integer(match input.array()? {

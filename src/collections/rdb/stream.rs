@@ -19,7 +19,7 @@ use super::packed::Unpacked;
 use crate::collections::Collection as _;
 use crate::collections::stream::{
     ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
-    known,
+    unless_minus_one,
 };
 use crate::types::ValueType;
 
@@ -42,7 +42,7 @@ const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     let (header, mut listpacks, mut bytes) = (stream.header(), Vec::<Vec<StreamEntry<'_>>>::new(), 0);
     for entry in stream.entries().map(|index| stream.entry(index)) {
-        let more: usize = entry.words().map(<[u8]>::len).sum();
+        let more: usize = entry.fields_and_values().map(<[u8]>::len).sum();
         bytes += more;
         match listpacks.last_mut().filter(|last| last.len() < LISTPACK_ENTRIES_MAX && bytes < LISTPACK_BYTES_SOFT_MAX) {
             Some(last) => last.push(entry),
@@ -68,20 +68,20 @@ fn write_id(id: StreamId, out: &mut Vec<u8>) {
 
 fn write_listpack(entries: &[StreamEntry<'_>], out: &mut Vec<u8>) {
     let (first, mut items) = (entries.first().copied().unwrap_or_default(), ListpackWriter::default());
-    let fields = first.words().step_by(2);
+    let fields = first.fields_and_values().step_by(2);
     [entries.len(), 0, fields.clone().count()].into_iter().for_each(|count| items.integer(count as i64));
     fields.clone().for_each(|field| items.string(field));
     items.integer(0);
     for entry in entries {
-        let (before, has_same_fields) = (items.len(), entry.words().step_by(2).eq(fields.clone()));
+        let (before, has_same_fields) = (items.len(), entry.fields_and_values().step_by(2).eq(fields.clone()));
         items.integer(if has_same_fields { HAS_SAME_FIELDS } else { 0 });
         items.integer(entry.id.millis.wrapping_sub(first.id.millis).cast_signed());
         items.integer(entry.id.sequence.wrapping_sub(first.id.sequence).cast_signed());
         if has_same_fields {
-            entry.words().skip(1).step_by(2).for_each(|value| items.string(value));
+            entry.fields_and_values().skip(1).step_by(2).for_each(|value| items.string(value));
         } else {
-            items.integer(entry.words().count() as i64 / 2);
-            entry.words().for_each(|word| items.string(word));
+            items.integer(entry.fields_and_values().count() as i64 / 2);
+            entry.fields_and_values().for_each(|word| items.string(word));
         }
         items.integer((items.len() - before) as i64);
     }
@@ -216,7 +216,7 @@ impl StreamReader<'_, '_> {
         let (group, last_delivered_id) = (self.name()?, self.id()?);
         let entries_read = match self.type_byte {
             STREAM => entries.added_up_to(last_delivered_id),
-            _ => known(self.number()?.cast_signed()),
+            _ => unless_minus_one(self.number()?.cast_signed()),
         };
         let mut unowned = BTreeMap::new();
         for _ in 0..self.input.length()? {
@@ -225,7 +225,8 @@ impl StreamReader<'_, '_> {
         }
         for _ in 0..self.input.length()? {
             let (name, seen_at) = (self.name()?, self.input.integer(8)?);
-            let active_at = if self.type_byte >= STREAM_ACTIVE { known(self.input.integer(8)?) } else { Some(seen_at) };
+            let active_at =
+                if self.type_byte >= STREAM_ACTIVE { unless_minus_one(self.input.integer(8)?) } else { Some(seen_at) };
             for _ in 0..self.input.length()? {
                 let id = StreamId::from_bytes(self.input.array()?);
                 let (delivered_at, deliveries) = unowned.remove(&id).ok_or(Unreadable::Malformed)?;

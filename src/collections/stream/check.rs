@@ -26,7 +26,7 @@ impl Stream {
                         StreamId::ZERO < entry.id && entry.id <= header.last_id,
                         "an id is 0-0, or above the last",
                     )?;
-                    require(entry.is_whole(), "an entry has no fields or too many, or a field has no value")?;
+                    require(entry.has_valid_fields(), "an entry has no fields or too many, or a field has no value")?;
                     entries += 1;
                 }
                 StreamRecord::Consumer(group, _) => require(self.group(&group).is_some(), "a consumer has no group")?,
@@ -44,7 +44,7 @@ impl Stream {
     }
 
     /// The size of the stream's largest entry: the bytes of its fields and values together.
-    pub(in crate::collections) fn longest(&self) -> usize {
-        self.entries().map(|index| self.entry(index).words().map(<[u8]>::len).sum()).max().unwrap_or(0)
+    pub(in crate::collections) fn largest_entry_bytes(&self) -> usize {
+        self.entries().map(|index| self.entry(index).fields_and_values().map(<[u8]>::len).sum()).max().unwrap_or(0)
     }
 }

@@ -80,9 +80,9 @@ impl StreamEdit<'_> {
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8]) {
-        // `PendingByConsumer` is the index of pending entries by consumer. `below` gives the range of the cells whose keys have a prefix.
+        // `PendingByConsumer` is the index of pending entries by consumer. `with_prefix` gives the range of the cells whose keys have a prefix.
         let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::PendingByConsumer];
-        self.removed.extend(sections.map(|section| self.before.below(CellKey::of(section).name(name))));
+        self.removed.extend(sections.map(|section| self.before.with_prefix(CellKey::of(section).name(name))));
     }
 
     pub fn set_consumer(&mut self, group: &[u8], consumer: StreamConsumer) -> bool {

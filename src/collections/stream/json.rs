@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::id::StreamId;
 use super::read::Stream;
 use super::records::{ConsumerGroup, PendingEntry, StreamConsumer};
-use crate::collections::json_bytes::{JsonBytes, JsonText};
+use crate::collections::json_bytes::{JsonByteBuf, JsonBytes};
 
 /// A parsed stream may have twice the size of its JSON, plus this many bytes. It can grow so much because the JSON names a group only once,
 /// while the stored form repeats the name for each pending entry.
@@ -88,7 +88,7 @@ struct JsonEntries<'a>(&'a Stream);
 impl Serialize for JsonEntries<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.entries().map(|index| self.0.entry(index)).map(|entry| {
-            let mut words = entry.words().map(JsonBytes);
+            let mut words = entry.fields_and_values().map(JsonBytes);
             JsonEntry {
                 id: JsonId(entry.id),
                 fields: std::iter::from_fn(|| Some([words.next()?, words.next()?])).collect(),
@@ -112,7 +112,7 @@ impl Serialize for Stream {
 }
 
 impl Stream {
-    fn json_group(&self, group: ConsumerGroup) -> JsonGroup<JsonText> {
+    fn json_group(&self, group: ConsumerGroup) -> JsonGroup<JsonByteBuf> {
         let pending = |index| {
             let PendingEntry { id, delivered_at, deliveries, .. } = self.pending_at(index);
             JsonPending { id: JsonId(id), delivered_at, deliveries }
@@ -120,11 +120,11 @@ impl Stream {
         let consumer = |index| {
             let StreamConsumer { name, seen_at, active_at } = self.consumer_at(index);
             let pending = self.pending(&group.name, Some(&name)).map(pending).collect();
-            JsonConsumer { name: JsonText(name), seen_at, active_at, pending }
+            JsonConsumer { name: JsonByteBuf(name), seen_at, active_at, pending }
         };
         JsonGroup {
             consumers: self.consumers(&group.name).map(consumer).collect(),
-            name: JsonText(group.name),
+            name: JsonByteBuf(group.name),
             last_delivered_id: JsonId(group.last_delivered_id),
             entries_read: group.entries_read,
         }
@@ -132,23 +132,23 @@ impl Stream {
 
     /// Parses a stream. Refuses duplicate ids or names, and excessive growth. Any other validation is up to the caller.
     pub(in crate::collections) fn from_json(json: &[u8]) -> serde_json::Result<Self> {
-        let stream: JsonStream<JsonText, Vec<JsonEntry<JsonText>>> = serde_json::from_slice(json)?;
+        let stream: JsonStream<JsonByteBuf, Vec<JsonEntry<JsonByteBuf>>> = serde_json::from_slice(json)?;
         let (empty, bytes_max) = (Self::default(), 2 * json.len() + EXPANSION_BYTES_MAX);
         // Build the stream as an edit of an empty one. Each setter returns false if its item was set before.
         let (mut edit, mut is_distinct) = (empty.edit(), true);
         (edit.header.last_id, edit.header.max_deleted_id) = (stream.last_id.0, stream.max_deleted_id.0);
         edit.header.entries_added = stream.entries_added;
         for JsonEntry { id, fields } in stream.entries {
-            is_distinct &= edit.set_entry(id.0, fields.as_flattened().iter().map(JsonText::bytes));
+            is_distinct &= edit.set_entry(id.0, fields.as_flattened().iter().map(JsonByteBuf::bytes));
         }
-        for JsonGroup { name: JsonText(group), last_delivered_id, entries_read, consumers } in stream.groups {
+        for JsonGroup { name: JsonByteBuf(group), last_delivered_id, entries_read, consumers } in stream.groups {
             let check_size = |bytes| match bytes > bytes_max {
                 true => {
                     Err(serde_json::Error::custom("it has too many consumers or pending entries for names so long"))
                 }
                 false => Ok(()),
             };
-            for JsonConsumer { name: JsonText(name), seen_at, active_at, pending } in consumers {
+            for JsonConsumer { name: JsonByteBuf(name), seen_at, active_at, pending } in consumers {
                 for JsonPending { id, delivered_at, deliveries } in pending {
                     let pending = PendingEntry { id: id.0, consumer: name.clone(), delivered_at, deliveries };
                     is_distinct &= edit.set_pending(&group, pending);

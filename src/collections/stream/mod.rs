@@ -20,7 +20,7 @@ mod tests;
 pub use self::edit::StreamEdit;
 pub use self::id::StreamId;
 pub use self::read::Stream;
-pub(super) use self::records::known;
+pub(super) use self::records::unless_minus_one;
 pub use self::records::{
     ConsumerGroup, PendingEntry, STREAM_FIELDS_MAX, STREAM_NAME_BYTES_MAX, StreamConsumer, StreamEntry, StreamHeader,
 };

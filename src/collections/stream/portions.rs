@@ -14,7 +14,7 @@ use crate::collections::Collection as _;
 impl Stream {
     /// A chunk with the cells from the index `start` on, until they take more than `bytes`. Also returns the index after the chunk. If
     /// a cell is unreadable, the chunk has no cells, and so fails every check.
-    pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
+    pub(in crate::collections) fn chunk(&self, start: usize, bytes: usize) -> (Self, usize) {
         // Stop before the last section, `PendingByConsumer`. It indexes the pending entries by consumer, and copying those rebuilds it.
         let (empty, end) = (Self::default(), self.rank(&CellKey::of(Section::PendingByConsumer)));
         let (mut chunk, mut next_index, mut is_all_readable) = (empty.edit(), start, true);
@@ -59,7 +59,7 @@ impl Stream {
 /// Adds a record to an edit. The edit derives the header and the `PendingByConsumer` index itself.
 fn set(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
     match record {
-        StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.words()),
+        StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.fields_and_values()),
         StreamRecord::Group(group) => _ = to.set_group(group),
         StreamRecord::Consumer(group, consumer) => _ = to.set_consumer(&group, consumer),
         StreamRecord::Pending(group, pending) => _ = to.set_pending(&group, pending),

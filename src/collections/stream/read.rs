@@ -65,14 +65,14 @@ impl Stream {
     }
 
     /// The indexes of the keys that begin with `prefix`.
-    pub(super) fn below(&self, prefix: CellKey) -> Range<usize> {
+    pub(super) fn with_prefix(&self, prefix: CellKey) -> Range<usize> {
         self.between(&prefix.clone(), prefix)
     }
 
     /// The indexes from the key `first` up to and including the keys that begin with `last`.
     fn between(&self, first: &CellKey, last: CellKey) -> Range<usize> {
         let start = self.rank(first);
-        start..self.rank(&last.end()).max(start)
+        start..self.rank(&last.prefix_end()).max(start)
     }
 
     /// The indexes of the keys that consist of `prefix` and an id in `ids`.
@@ -156,7 +156,7 @@ impl Stream {
 impl Stream {
     /// The indexes of the groups, sorted by name.
     pub fn groups(&self) -> Range<usize> {
-        self.below(CellKey::of(Section::Groups))
+        self.with_prefix(CellKey::of(Section::Groups))
     }
 
     pub fn group_at(&self, index: usize) -> ConsumerGroup {
@@ -169,7 +169,7 @@ impl Stream {
 
     /// The indexes of a group's consumers, sorted by name.
     pub fn consumers(&self, group: &[u8]) -> Range<usize> {
-        self.below(CellKey::of(Section::Consumers).name(group))
+        self.with_prefix(CellKey::of(Section::Consumers).name(group))
     }
 
     pub fn consumer_at(&self, index: usize) -> StreamConsumer {

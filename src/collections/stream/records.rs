@@ -70,7 +70,7 @@ impl CellKey {
     }
 
     /// The smallest byte string that is greater than all keys with this prefix.
-    pub(super) fn end(mut self) -> Self {
+    pub(super) fn prefix_end(mut self) -> Self {
         while self.0.pop_if(|last| *last == u8::MAX).is_some() {}
         self.0.last_mut().into_iter().for_each(|last| *last += 1);
         self
@@ -91,13 +91,13 @@ pub struct StreamHeader {
 pub struct StreamEntry<'a> {
     pub id: StreamId,
     /// The fields and values, in their stored form.
-    words: &'a [u8],
+    fields_and_values: &'a [u8],
 }
 
 impl<'a> StreamEntry<'a> {
     /// The fields and values, alternating.
-    pub fn words(&self) -> impl Iterator<Item = &'a [u8]> + Clone + use<'a> {
-        let mut rest = CellInput(self.words);
+    pub fn fields_and_values(&self) -> impl Iterator<Item = &'a [u8]> + Clone + use<'a> {
+        let mut rest = CellInput(self.fields_and_values);
         std::iter::from_fn(move || rest.word())
     }
 
@@ -110,10 +110,10 @@ impl<'a> StreamEntry<'a> {
     }
 
     /// Whether the entry consists of complete pairs, not too many, and nothing else.
-    pub(super) fn is_whole(&self) -> bool {
-        let (count, mut stored) = (self.words().count(), Vec::with_capacity(self.words.len()));
-        write_words(self.words(), &mut stored);
-        (1..=2 * STREAM_FIELDS_MAX).contains(&count) && count.is_multiple_of(2) && stored == self.words
+    pub(super) fn has_valid_fields(&self) -> bool {
+        let (count, mut stored) = (self.fields_and_values().count(), Vec::with_capacity(self.fields_and_values.len()));
+        write_words(self.fields_and_values(), &mut stored);
+        (1..=2 * STREAM_FIELDS_MAX).contains(&count) && count.is_multiple_of(2) && stored == self.fields_and_values
     }
 }
 
@@ -178,15 +178,19 @@ impl<'a> StreamRecord<'a> {
                 entries_added: input.number()?,
                 length: input.number()?.try_into().ok()?,
             }),
-            Section::Entries => Self::Entry(StreamEntry { id: input.id()?, words: input.rest() }),
+            Section::Entries => Self::Entry(StreamEntry { id: input.id()?, fields_and_values: input.rest() }),
             Section::Groups => Self::Group(ConsumerGroup {
                 name: input.name()?,
                 last_delivered_id: input.id()?,
-                entries_read: known(input.number()?),
+                entries_read: unless_minus_one(input.number()?),
             }),
             Section::Consumers => Self::Consumer(
                 input.name()?,
-                StreamConsumer { name: input.name()?, seen_at: input.number()?, active_at: known(input.number()?) },
+                StreamConsumer {
+                    name: input.name()?,
+                    seen_at: input.number()?,
+                    active_at: unless_minus_one(input.number()?),
+                },
             ),
             Section::Pending => Self::Pending(
                 input.name()?,
@@ -223,7 +227,7 @@ impl<'a> StreamRecord<'a> {
                 let ids = [last_id.to_bytes(), max_deleted_id.to_bytes()];
                 [ids.as_flattened(), &number(*entries_added), &(*length as u64).to_be_bytes()].concat()
             }
-            Self::Entry(entry) => entry.words.to_vec(),
+            Self::Entry(entry) => entry.fields_and_values.to_vec(),
             Self::Group(group) => [&group.last_delivered_id.to_bytes()[..], &optional(&group.entries_read)].concat(),
             Self::Consumer(_, consumer) => [number(consumer.seen_at), optional(&consumer.active_at)].concat(),
             Self::Pending(_, pending) => {
@@ -235,7 +239,7 @@ impl<'a> StreamRecord<'a> {
 }
 
 /// Decodes an optional number, for which -1 stands for none.
-pub(in crate::collections) fn known(number: i64) -> Option<i64> {
+pub(in crate::collections) fn unless_minus_one(number: i64) -> Option<i64> {
     (number != -1).then_some(number)
 }
 

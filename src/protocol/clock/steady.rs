@@ -48,7 +48,7 @@ impl ClockOffset {
     }
 
     /// An expiry converted to a date, as clients see it.
-    pub fn shown(self, expires: Expiry) -> Expiry {
+    pub fn to_date(self, expires: Expiry) -> Expiry {
         Expiry(self.date_at(expires.0))
     }
 }

@@ -213,7 +213,7 @@ impl Membership {
         if self.is_joint() {
             return Err(Refused::UnderWay(self.epoch));
         }
-        let mut target = self.now.clone();
+        let mut target = self.current.clone();
         match change {
             VoterChange::Add(node) => {
                 if self.voter_slot(node).is_some() {
@@ -243,7 +243,7 @@ impl Membership {
             VoterChange::Factor(factor) => target.replication_factor = *factor,
             VoterChange::Move { shard, to } => self.pin(&mut target, shard, to)?,
         }
-        Ok((target != self.now).then(|| Self { epoch: self.epoch + 1, next: Some(target), ..self.clone() }))
+        Ok((target != self.current).then(|| Self { epoch: self.epoch + 1, next: Some(target), ..self.clone() }))
     }
 
     /// The configuration after an observer's removal.
@@ -279,7 +279,7 @@ impl Membership {
     #[must_use]
     pub fn finish(&self) -> Option<Self> {
         let placement = self.next.clone()?;
-        let mut finished = Self { epoch: self.epoch + 1, now: placement, next: None, ..self.clone() };
+        let mut finished = Self { epoch: self.epoch + 1, current: placement, next: None, ..self.clone() };
         let is_newest_disk =
             |member: &Member| member.storage_id.is_none() || self.newest_disk(&member.node) == member.storage_id;
         finished.members.retain(|member| is_newest_disk(member) || self.will_vote(member.replica()));
@@ -302,8 +302,8 @@ impl Membership {
         alone.epoch += EPOCHS_FORCED;
         alone.members.retain(|member| member.replica() == slot);
         alone.members.edit(|members| members.iter_mut().for_each(|member| member.storage_id = Some(disk)));
-        let replication_factor = alone.now.replication_factor;
-        alone.now = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
+        let replication_factor = alone.current.replication_factor;
+        alone.current = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
         alone.next = None;
         Some(alone)
     }

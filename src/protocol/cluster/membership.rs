@@ -82,7 +82,7 @@ pub struct Membership {
     pub(super) epoch: u64,
     pub(super) members: MemberList,
     /// The voters and their shards.
-    pub(super) now: Placement,
+    pub(super) current: Placement,
     /// While it is joint, the voters to come.
     pub(super) next: Option<Placement>,
     /// Where the search for a free slot begins, so that slots are reused as late as possible.
@@ -111,7 +111,7 @@ impl TryFrom<Unchecked> for Membership {
         Self {
             epoch,
             members: members.into(),
-            now,
+            current: now,
             next,
             next_slot,
             protocol_level: protocol_level.unwrap_or_default(),
@@ -122,7 +122,7 @@ impl TryFrom<Unchecked> for Membership {
 
 impl From<Membership> for Unchecked {
     fn from(membership: Membership) -> Self {
-        let Membership { epoch, members, now, next, next_slot, protocol_level } = membership;
+        let Membership { epoch, members, current: now, next, next_slot, protocol_level } = membership;
         Self { epoch, members: members.to_vec(), now, next, next_slot, protocol_level: protocol_level.if_raised() }
     }
 }
@@ -134,7 +134,7 @@ impl Membership {
         Self {
             epoch: NO_EPOCH,
             members: MemberList::default(),
-            now: Placement::default(),
+            current: Placement::default(),
             next: None,
             next_slot: 0,
             protocol_level: ProtocolLevel::BASE,
@@ -153,7 +153,7 @@ impl Membership {
             return Err(InvalidMembership::Twice(twice.node.to_string()));
         }
         let now = Placement { voters: (0..members.len()).collect(), ..Placement::default() };
-        Self { epoch: FIRST_EPOCH, members: members.into(), now, next_slot, ..Self::unknown() }.checked()
+        Self { epoch: FIRST_EPOCH, members: members.into(), current: now, next_slot, ..Self::unknown() }.checked()
     }
 
     /// This configuration if it is valid, or else the first fault found.
@@ -175,7 +175,7 @@ impl Membership {
         if let Some(unusable) = self.members.iter().find(|member| Slot::new(member.slot.number()).is_none()) {
             return Err(InvalidMembership::Unreadable(format!("slot {}", unusable.replica())));
         }
-        std::iter::once(&self.now).chain(&self.next).try_for_each(|placement| self.check(placement))?;
+        std::iter::once(&self.current).chain(&self.next).try_for_each(|placement| self.check(placement))?;
         Ok(self)
     }
 
@@ -209,7 +209,7 @@ impl Membership {
 
     /// This configuration with this many replicas of each shard. `None` means all voters.
     pub fn with_replication_factor(mut self, factor: Option<usize>) -> Result<Self, InvalidMembership> {
-        self.now.replication_factor = factor;
+        self.current.replication_factor = factor;
         self.checked()
     }
 
@@ -305,7 +305,7 @@ impl Membership {
     /// The names of the members that voted before a change that is under way, sorted.
     #[must_use]
     pub fn old_voter_names(&self) -> Vec<NodeId> {
-        self.names_of(&self.now.voters)
+        self.names_of(&self.current.voters)
     }
 
     /// The names of the members with these slots, sorted, each once.
@@ -318,19 +318,19 @@ impl Membership {
     /// The slots of the members that voted before a change that is under way.
     #[must_use]
     pub fn old_voters(&self) -> &BTreeSet<usize> {
-        &self.now.voters
+        &self.current.voters
     }
 
     /// The voters and their shards, until a change that is under way is done.
     #[must_use]
     pub fn placement(&self) -> &Placement {
-        &self.now
+        &self.current
     }
 
     /// The voters and their shards once the change that is under way is done, or the current ones if there is no change.
     #[must_use]
     pub fn next_placement(&self) -> &Placement {
-        self.next.as_ref().unwrap_or(&self.now)
+        self.next.as_ref().unwrap_or(&self.current)
     }
 
     /// The slots of the members that vote from now on, or will once the change that is under way is done.
@@ -348,7 +348,7 @@ impl Membership {
     /// Whether this slot has a vote now.
     #[must_use]
     pub fn is_voter(&self, slot: usize) -> bool {
-        self.now.voters.contains(&slot) || self.next.as_ref().is_some_and(|next| next.voters.contains(&slot))
+        self.current.voters.contains(&slot) || self.next.as_ref().is_some_and(|next| next.voters.contains(&slot))
     }
 
     /// The slot under which `node` proposes from this disk. `None` if that disk is not a member, or if the node has come back
@@ -366,7 +366,7 @@ impl Membership {
 
     /// The node's newest member. A node has at most one disk that votes, and one that may replace it.
     fn newest(&self, node: &NodeId) -> Option<&Member> {
-        let votes_already = |member: &&Member| self.now.voters.contains(&member.replica());
+        let votes_already = |member: &&Member| self.current.voters.contains(&member.replica());
         let has_vote = |member: &&Member| self.is_voter(member.replica());
         // `false` sorts first: a disk without a vote is newer than one that is gaining its vote, and that is newer than an old voter.
         self.members.named(node).iter().min_by_key(|member| (has_vote(member), votes_already(member)))
@@ -375,17 +375,17 @@ impl Membership {
     /// The quorums of the voters, by their slots.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
-        self.deciding(|placement| placement.voters.clone())
+        self.quorums_among(|placement| placement.voters.clone())
     }
 
     /// Whether the slots for which `has` holds include a majority of the replicas of every shard.
     pub fn is_enough(&self, has: impl Fn(usize) -> bool) -> bool {
-        self.now.is_enough(&has) && self.next.as_ref().is_none_or(|next| next.is_enough(&has))
+        self.current.is_enough(&has) && self.next.as_ref().is_none_or(|next| next.is_enough(&has))
     }
 
     /// The quorums of the voters that `of` selects: a majority in the current placement and, if the configuration is joint, in the next.
-    pub(super) fn deciding(&self, of: impl Fn(&Placement) -> BTreeSet<usize>) -> Quorums {
-        let quorums = Quorums::majority_of(of(&self.now));
+    pub(super) fn quorums_among(&self, of: impl Fn(&Placement) -> BTreeSet<usize>) -> Quorums {
+        let quorums = Quorums::majority_of(of(&self.current));
         match &self.next {
             Some(next) => quorums.and(Quorums::majority_of(of(next))),
             None => quorums,

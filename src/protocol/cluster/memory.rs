@@ -179,7 +179,7 @@ impl PeerMemory {
     }
 
     /// Notes the protocol version in a hello of `node` from this disk. Returns true if the version is new, and must be made durable.
-    pub fn spoke(&mut self, node: &NodeId, disk: StorageId, seen: SeenVersion) -> bool {
+    pub fn record_version(&mut self, node: &NodeId, disk: StorageId, seen: SeenVersion) -> bool {
         let Some(record) = self.peers.get_mut(node).filter(|record| record.storage_id == disk) else { return false };
         let previous = record.version.replace(seen);
         previous.map(SeenVersion::version) != Some(seen.version())
@@ -192,7 +192,7 @@ impl PeerMemory {
     }
 
     /// The disk of `node`, and the protocol version that its last hello showed.
-    pub fn spoken(&self, node: &NodeId) -> Option<(StorageId, SeenVersion)> {
+    pub fn version_of(&self, node: &NodeId) -> Option<(StorageId, SeenVersion)> {
         self.peers.get(node).and_then(|record| Some((record.storage_id, record.version?)))
     }
 

@@ -74,7 +74,7 @@ impl VersionSurvey {
     }
 
     /// Why this member keeps the cluster below `level`, if it does.
-    pub fn obstacle(&self, node: &NodeId, level: ProtocolLevel) -> Option<String> {
+    pub fn blocker(&self, node: &NodeId, level: ProtocolLevel) -> Option<String> {
         match self.0.get(node) {
             Some(seen) if seen.knows(level) => None,
             Some(seen) => Some(format!("{node} speaks version {}", seen.version())),
@@ -95,7 +95,7 @@ mod tests {
             for seen in reports {
                 survey.add(c.clone(), *seen);
             }
-            survey.obstacle(&c, ProtocolLevel(4))
+            survey.blocker(&c, ProtocolLevel(4))
         };
         // Three starts of node c, as (boot counter, version): with version 1, upgraded to 4, and rolled back to 3.
         let (old, upgraded, rolled_back) = (SeenVersion(1, 1), SeenVersion(2, 4), SeenVersion(3, 3));

@@ -18,7 +18,7 @@ impl Membership {
     /// The joint configuration that takes the vote from the `lost` disks. `None` if that is already done or under way. A node
     /// that is connected with another disk keeps its vote on that disk. If a change is under way, this replaces its new voters.
     /// That is safe because the old voters stay, and a majority of them has accepted everything that was chosen meanwhile.
-    pub fn without(&self, lost: &BTreeSet<usize>, is_connected: impl Fn(usize) -> bool) -> Option<Self> {
+    pub fn begin_recovery(&self, lost: &BTreeSet<usize>, is_connected: impl Fn(usize) -> bool) -> Option<Self> {
         let mut next = self.next_placement().clone();
         for voter in self.new_voters().intersection(lost).filter_map(|slot| self.member(*slot)) {
             match self.observer_of(&voter.node).filter(|disk| is_connected(*disk)) {
@@ -90,9 +90,9 @@ mod tests {
         // The disks of d and e are lost. Recover from a stable configuration, and from a replacement of d that has begun but not finished.
         let stuck = five.begin(&VoterChange::Replace { node: node("d"), with: None }).unwrap().unwrap();
         for before in [five, stuck] {
-            let joint = before.without(&lost, |_| true).unwrap();
+            let joint = before.begin_recovery(&lost, |_| true).unwrap();
             assert_eq!((joint.epoch(), joint.placement()), (before.epoch() + 1, before.placement()));
-            assert_eq!(joint.without(&lost, |_| true), None, "a second order changes nothing");
+            assert_eq!(joint.begin_recovery(&lost, |_| true), None, "a second order changes nothing");
             let done = Membership::decode(&joint.finish_without(&lost).unwrap().encode()).unwrap();
             assert_eq!((done.new_voters(), done.members().len()), (&BTreeSet::from([0, 1, 2, 5]), 4));
             for shard in (0..100).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()) {
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn no_comparison_among_the_survivors_may_be_missing() {
         let lost = BTreeSet::from([3, 4]);
-        let joint = five().without(&lost, |_| true).unwrap();
+        let joint = five().begin_recovery(&lost, |_| true).unwrap();
         // Each new voter (slots 0, 1, 2 and 5) must compare with each surviving old one (0, 1 and 2). Any missing pair is reported.
         assert!(joint.not_compared(&lost, |_, old| old < 3).is_empty());
         for missing in [0, 1, 2, 5].into_iter().flat_map(|new| (0..3).map(move |old| (new, old))) {

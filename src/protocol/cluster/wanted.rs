@@ -28,7 +28,7 @@ pub struct WantedVoters<'a> {
     /// The name of the `StatefulSet`.
     pub set: &'a str,
     /// How many pods it should have: its `spec.replicas`.
-    pub replicas: usize,
+    pub pod_count: usize,
     pub membership: &'a Membership,
     /// The slots of the connected members, this node included.
     pub connected: &'a BTreeSet<usize>,
@@ -65,7 +65,7 @@ impl WantedVoters<'_> {
 
     /// Describes how the voters differ from the pods, and what the operator can do if the nodes cannot fix that themselves.
     pub fn mismatch(&self) -> Option<String> {
-        let Self { set, replicas, .. } = self;
+        let Self { set, pod_count: replicas, .. } = self;
         let (missing, surplus) = (self.missing().join(", "), names(self.surplus().map(|voter| &voter.node)));
         if missing.is_empty() && surplus.is_empty() {
             return None;
@@ -108,18 +108,18 @@ impl WantedVoters<'_> {
 
     /// The voters that are not wanted.
     fn surplus(&self) -> impl Iterator<Item = &Member> {
-        self.membership.voters().filter(|voter| self.replicas > 0 && !self.wants(&voter.node))
+        self.membership.voters().filter(|voter| self.pod_count > 0 && !self.wants(&voter.node))
     }
 
     /// The names of the wanted pods that have no vote.
     fn missing(&self) -> Vec<String> {
         let voters: BTreeSet<_> = self.membership.voters().map(|voter| voter.node.as_str()).collect();
-        let pods = (0..self.replicas.min(VOTERS_MAX)).map(|number| format!("{}-{number}", self.set));
+        let pods = (0..self.pod_count.min(VOTERS_MAX)).map(|number| format!("{}-{number}", self.set));
         pods.filter(|pod| !voters.contains(pod.as_str())).collect()
     }
 
     fn wants(&self, node: &NodeId) -> bool {
-        ordinal(self.set, node.as_str()).is_some_and(|number| number < self.replicas)
+        ordinal(self.set, node.as_str()).is_some_and(|number| number < self.pod_count)
     }
 
     fn is_voter(&self, member: &Member) -> bool {
@@ -149,13 +149,13 @@ mod tests {
 
     fn with_voters(voters: &Slots) -> Membership {
         let mut all = Membership::epoch_one(NODES.map(|name| NodeId::parse(name).unwrap()).to_vec()).unwrap();
-        all.now.voters.clone_from(voters);
+        all.current.voters.clone_from(voters);
         all
     }
 
     /// Which of the `running` members are left once each surplus pod that need not stay has stopped.
     fn still_running(membership: &Membership, running: &Slots, pods: usize) -> Slots {
-        let wanted = WantedVoters { set: "app", replicas: pods, membership, connected: running };
+        let wanted = WantedVoters { set: "app", pod_count: pods, membership, connected: running };
         let is_told_to_stop = |slot: usize| (pods..PODS_MAX).contains(&slot);
         let stays = |slot: &usize| !is_told_to_stop(*slot) || wanted.must_stay(membership.member(*slot).unwrap());
         running.iter().copied().filter(stays).collect()
@@ -163,7 +163,7 @@ mod tests {
 
     /// The voters after each change that some node would request first. Checks that each can finish, and gets closer to the wanted voters.
     fn checked_next_voters(membership: &Membership, connected: &Slots, pods: usize) -> Vec<Slots> {
-        let wanted = WantedVoters { set: "app", replicas: pods, membership, connected };
+        let wanted = WantedVoters { set: "app", pod_count: pods, membership, connected };
         let goal: Slots = (0..pods).collect();
         let distance = |voters: &Slots| voters.symmetric_difference(&goal).count();
         assert_eq!(wanted.mismatch().is_none(), *membership.old_voters() == goal);
@@ -212,7 +212,7 @@ mod tests {
     fn a_parked_cluster_keeps_its_voters_and_holds_no_pod_back() {
         for voters in subsets() {
             let membership = &with_voters(&voters);
-            let wanted = WantedVoters { set: "app", replicas: 0, membership, connected: &(0..6).collect() };
+            let wanted = WantedVoters { set: "app", pod_count: 0, membership, connected: &(0..6).collect() };
             assert!(membership.members().iter().all(|me| wanted.next_change(me).is_none() && !wanted.must_stay(me)));
         }
     }
@@ -223,7 +223,8 @@ mod tests {
         let joint = three.begin(&VoterChange::Remove(NodeId::parse("app-2").unwrap())).unwrap().unwrap();
         // Whether app-0, a wanted pod, has to stay if the set should have `replicas` pods, and the first `running` pods are connected.
         let stays = |membership: &Membership, replicas, running| {
-            let wanted = WantedVoters { set: "app", replicas, membership, connected: &(0..running).collect() };
+            let wanted =
+                WantedVoters { set: "app", pod_count: replicas, membership, connected: &(0..running).collect() };
             wanted.must_stay(membership.member(0).unwrap())
         };
         // It stays for a scale-down to one pod, both before and during a removal.
@@ -235,7 +236,7 @@ mod tests {
     #[test]
     fn without_a_quorum_the_mismatch_names_the_way_out() {
         let membership = &with_voters(&(0..5).collect());
-        let wanted = WantedVoters { set: "app", replicas: 2, membership, connected: &(0..2).collect() };
+        let wanted = WantedVoters { set: "app", pod_count: 2, membership, connected: &(0..2).collect() };
         let text = wanted.mismatch().unwrap();
         assert!(text.contains("still voting: app-2, app-3, app-4") && text.ends_with("scale to 5 replicas first"));
     }

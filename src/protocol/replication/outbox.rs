@@ -321,7 +321,7 @@ impl Outbox {
 
     /// Hashes the state that decides future behaviour, without times. The model checker uses this to compare states.
     #[cfg(test)]
-    pub(super) fn print(&self, into: &mut impl std::hash::Hasher) {
+    pub(super) fn hash_state(&self, into: &mut impl std::hash::Hasher) {
         use std::hash::Hash;
         let mut all: Vec<_> = self.waiting.iter().collect();
         all.sort_by_key(|(_, waiting)| waiting.write.upd);

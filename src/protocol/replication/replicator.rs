@@ -45,9 +45,9 @@ pub trait Replicator: Send + Sync + 'static {
     /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
     async fn propose(&self, proposal: Proposal) -> Decision;
 
-    /// Like [`Replicator::propose`], but rejected as busy once it keeps losing to other nodes; see [`Replicator::transact_or_return`].
+    /// Like [`Replicator::propose`], but rejected as busy once it keeps losing to other nodes; see [`Replicator::transact_unless_contended`].
     #[doc(hidden)]
-    async fn propose_or_return(&self, proposal: Proposal) -> Decision {
+    async fn propose_unless_contended(&self, proposal: Proposal) -> Decision {
         self.propose(proposal).await
     }
 
@@ -64,7 +64,7 @@ pub trait Replicator: Send + Sync + 'static {
     /// Like [`Replicator::transact`], but rejected as busy once it keeps losing to the rounds of other nodes. It is for a caller that
     /// handles contention itself, by forwarding the work to a single node.
     #[doc(hidden)]
-    async fn transact_or_return(
+    async fn transact_unless_contended(
         &self,
         shard: &ShardId,
         transaction: Transaction,
@@ -115,7 +115,7 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Whether this node has a copy of `shard` to read, or is fetching one. This does not count as a use of the copy.
     #[doc(hidden)]
-    fn holds(&self, shard: &ShardId) -> bool {
+    fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
         self.has_copy(shard)
     }
 

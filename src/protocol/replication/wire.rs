@@ -42,18 +42,18 @@ pub struct Batch {
 impl Batch {
     /// Gives the same bytes as [`encode`], faster.
     pub fn encode(&self, estimated_bytes: usize) -> Result<Bytes, Malformed> {
-        self.encode_behind(Vec::with_capacity(estimated_bytes))
+        self.append_to(Vec::with_capacity(estimated_bytes))
     }
 
     /// Encodes the batch for its receiver to pass on to other observers. The result is two values, one after the other: an empty batch,
     /// and then this one. A receiver handles the first value as usual, and looks for a second only if the first is empty.
     pub fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
         let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
-        self.encode_behind(empty.encode(0)?.into())
+        self.append_to(empty.encode(0)?.into())
     }
 
     /// Appends the encoded batch to the bytes in `encoded`.
-    pub fn encode_behind(&self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
+    pub fn append_to(&self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
         self.pack(&mut PackedWriter(&mut encoded)).map_err(Malformed::because)?;
         Ok(encoded.into())
     }
@@ -62,11 +62,11 @@ impl Batch {
         let Self { epoch, wall, correction, messages, bundles } = self;
         // Four fields, and a fifth if there are bundles.
         writer.fields(4 + u8::from(!bundles.is_empty()));
-        writer.text("e")?.any(epoch)?;
-        writer.text("w")?.any(wall)?;
-        writer.text("k")?.any(correction)?;
+        writer.text("e")?.via_serde(epoch)?;
+        writer.text("w")?.via_serde(wall)?;
+        writer.text("k")?.via_serde(correction)?;
         writer.text("m")?.messages(messages)?;
-        if bundles.is_empty() { Ok(()) } else { writer.text("b")?.any(bundles) }
+        if bundles.is_empty() { Ok(()) } else { writer.text("b")?.via_serde(bundles) }
     }
 
     /// Gives the same result as [`decode`], and is faster if this release wrote the bytes.
@@ -77,9 +77,9 @@ impl Batch {
     /// The fast path of decoding. `None` if the bytes are not laid out exactly as `pack` writes them.
     fn unpack(reader: &mut PackedReader<'_>) -> Option<Self> {
         let fields = reader.fields()?;
-        let epoch = reader.field("e")?.any()?;
-        let wall = reader.field("w")?.any()?;
-        let correction = reader.field("k")?.any()?;
+        let epoch = reader.field("e")?.via_serde()?;
+        let wall = reader.field("w")?.via_serde()?;
+        let correction = reader.field("k")?.via_serde()?;
         let messages = reader.field("m")?.messages(BATCH_MESSAGES_MAX)?;
         let bundles = match fields {
             4 => Vec::new(),

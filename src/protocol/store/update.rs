@@ -169,7 +169,7 @@ impl Change {
 
     /// Whether the value that the change carries is a collection.
     #[doc(hidden)]
-    pub fn brings_collection(&self) -> bool {
+    pub fn carries_collection(&self) -> bool {
         self.value().is_some_and(Value::is_collection)
     }
 

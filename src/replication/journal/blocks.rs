@@ -15,14 +15,14 @@ use crate::disk::BLOCK_BYTES;
 pub(super) struct LastBlock {
     /// The bytes in it so far.
     contents: Vec<u8>,
-    /// The memory that `with` returns a part of, reused for each write.
+    /// The memory that `padded_write` returns a part of, reused for each write.
     buffer: Vec<u8>,
 }
 
 impl LastBlock {
     /// The bytes to write at the start of this block: its contents so far, `batch`, and at least this many `zeros`, up to a block boundary.
     /// The slice is aligned in memory.
-    pub(super) fn with(&mut self, batch: &[u8], zeros: usize) -> &[u8] {
+    pub(super) fn padded_write(&mut self, batch: &[u8], zeros: usize) -> &[u8] {
         let length = (self.contents.len() + batch.len() + zeros).next_multiple_of(BLOCK_BYTES);
         self.buffer.clear();
         // Reserve first, so that the buffer does not move after it is aligned.
@@ -37,7 +37,7 @@ impl LastBlock {
     }
 
     /// Advances past a batch that was written, whether through the page cache or not.
-    pub(super) fn pass(&mut self, batch: &[u8]) {
+    pub(super) fn advance(&mut self, batch: &[u8]) {
         // The bytes in the new last block. The earlier ones stay only if the batch did not fill their block.
         let tail_len = (self.contents.len() + batch.len()) % BLOCK_BYTES;
         if tail_len <= batch.len() {

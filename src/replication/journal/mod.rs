@@ -194,7 +194,7 @@ impl Journal {
         }
         // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
         let mut replay = Replay::default();
-        found.iter().flat_map(|scanned| &scanned.batches).for_each(|entries| replay.take(entries));
+        found.iter().flat_map(|scanned| &scanned.batches).for_each(|entries| replay.apply(entries));
         if let Some(why) = damage.take_if(|_| config.may_start_over) {
             drop(found);
             return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);

@@ -115,7 +115,7 @@ impl Segment {
             self.file.sync().map_err(io("sync", &self.path))?;
         }
         self.end += batch.len() as u64;
-        self.last_block.iter_mut().for_each(|last| last.pass(batch));
+        self.last_block.iter_mut().for_each(|last| last.advance(batch));
         Ok(())
     }
 
@@ -132,7 +132,7 @@ impl Segment {
             self.zeroed = (end + 1).next_multiple_of(ZEROED_BYTES).min(end_max);
             zeros = usize::try_from(self.zeroed - end).unwrap_or_default();
         }
-        let is_written = self.file.write_blocks(last.with(batch, zeros), block_start(self.end))?;
+        let is_written = self.file.write_blocks(last.padded_write(batch, zeros), block_start(self.end))?;
         // The file does not support such writes: do not try again.
         self.last_block.take_if(|_| !is_written);
         Ok(is_written)

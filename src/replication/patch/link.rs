@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AnyMessage, Enclosure, MARKER, PatchedMessage};
+use super::{AnyMessage, MARKER, PatchPrefix, PatchedMessage};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
 /// The limit on the messages kept for a peer. If it asks for an older one, that message is lost, as if a queue had been full.
@@ -37,17 +37,17 @@ pub(in crate::replication) struct PatchLink {
     /// The number of the next patch to be sent.
     next_number: u64,
     /// The numbers of the peer's patches that this node could not restore and has yet to report.
-    lacked: Vec<u64>,
+    unrestored: Vec<u64>,
     /// One above the number of the latest dropped patch that announced a settled bundle. If the peer lacks any patch below this, it may
     /// have missed such a bundle, and has to compare rows.
     settled_dropped_below: u64,
     /// The peer may have missed a settled bundle, and has yet to be told to compare rows.
-    has_missed: bool,
+    peer_must_compare_rows: bool,
 }
 
 impl PatchLink {
     /// Sets whether the peer's version of the protocol has patches.
-    pub(in crate::replication) fn agree(&mut self, peer_supports_patches: bool) {
+    pub(in crate::replication) fn set_peer_supports_patches(&mut self, peer_supports_patches: bool) {
         self.peer_supports_patches = peer_supports_patches;
     }
 
@@ -62,39 +62,44 @@ impl PatchLink {
     }
 
     /// Queues these numbers of unrestorable patches, to be reported with the next batch.
-    pub(in crate::replication) fn lack(&mut self, numbers: Vec<u64>) {
-        self.lacked.extend(numbers);
-        self.lacked.truncate(BATCH_MESSAGES_MAX);
+    pub(in crate::replication) fn report_unrestored(&mut self, numbers: Vec<u64>) {
+        self.unrestored.extend(numbers);
+        self.unrestored.truncate(BATCH_MESSAGES_MAX);
     }
 
     /// Records that the peer may have missed a settled bundle. The next batch tells it to compare rows, if its version has patches.
     pub(in crate::replication) fn note_missed(&mut self) {
-        self.has_missed |= self.peer_supports_patches;
+        self.peer_must_compare_rows |= self.peer_supports_patches;
     }
 
     /// Whether there is something to report to the peer, even without messages to send.
-    pub(in crate::replication) fn has_to_tell(&self) -> bool {
-        !self.lacked.is_empty() || self.has_missed
+    pub(in crate::replication) fn has_pending_report(&self) -> bool {
+        !self.unrestored.is_empty() || self.peer_must_compare_rows
     }
 
     /// Handles the peer's report of patches that it could not restore. Pauses patching, and returns the messages to send again in full.
-    pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
+    pub(in crate::replication) fn on_unrestored(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
         self.paused_until = self.tick + PAUSE_TICKS;
         let first = self.first_kept();
         let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
-        self.has_missed |= numbers.iter().any(|number| *number < self.settled_dropped_below);
+        self.peer_must_compare_rows |= numbers.iter().any(|number| *number < self.settled_dropped_below);
         let numbers: BTreeSet<_> = numbers.iter().collect();
         numbers.into_iter().filter_map(|number| Some(kept(number)?.1.full.clone())).collect()
     }
 
     /// Encodes the next batch. `batch` has all its messages in full, in about this many `bytes`. Also returns how many go as patches.
     pub(in crate::replication) fn encode(&mut self, batch: &Batch, bytes: usize) -> Result<(Bytes, usize), Malformed> {
-        if self.queued.is_empty() && !self.has_to_tell() {
+        if self.queued.is_empty() && !self.has_pending_report() {
             return Ok((batch.encode(bytes)?, 0));
         }
         // The result is a marker byte, a prefix with the patches and reports, and then the batch without the patched messages.
-        let Self { next_number: first_number, has_missed, .. } = *self;
-        let mut prefix = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
+        let Self { next_number: first_number, peer_must_compare_rows: has_missed, .. } = *self;
+        let mut prefix = PatchPrefix {
+            first_number,
+            patches: Vec::new(),
+            unrestored: self.unrestored.clone(),
+            must_compare_rows: has_missed,
+        };
         // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
         let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
         for (position, patched) in std::mem::take(&mut self.queued) {
@@ -107,12 +112,12 @@ impl PatchLink {
         let (messages, bundles) = (without(&batch.messages, &of_keys), without(&batch.bundles, &of_bundles));
         let mut encoded = vec![MARKER];
         rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
-        Ok((Batch { messages, bundles, ..*batch }.encode_behind(encoded)?, prefix.patches.len()))
+        Ok((Batch { messages, bundles, ..*batch }.append_to(encoded)?, prefix.patches.len()))
     }
 
     /// The transport has taken the batch that was encoded last.
     pub(in crate::replication) fn on_sent(&mut self) {
-        (self.lacked, self.has_missed) = (Vec::new(), false);
+        (self.unrestored, self.peer_must_compare_rows) = (Vec::new(), false);
     }
 
     /// Gives a patch the next number, and keeps its message in case the peer asks for it in full.
@@ -148,7 +153,7 @@ impl PatchLink {
     }
 
     /// Handles a new epoch: queued messages go in full, and no vote of the old epoch is sent again.
-    pub(in crate::replication) fn forget_votes(&mut self) {
+    pub(in crate::replication) fn drop_votes(&mut self) {
         self.queued.clear();
         self.evict_while(|_, _| true);
     }

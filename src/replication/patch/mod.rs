@@ -132,7 +132,7 @@ struct Patch {
 
 /// The prefix of a batch that contains patches, or that reports patches which could not be restored.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Enclosure {
+pub(super) struct PatchPrefix {
     /// The number of the first of `patches`. The others follow consecutively.
     first_number: u64,
     /// The patches in the order in which they were queued, each with the number of full messages of its kind before it.
@@ -141,14 +141,14 @@ pub(super) struct Enclosure {
     /// The numbers of the receiver's patches that the sender could not restore.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     #[serde(rename = "lacked")]
-    pub(super) lacked: Vec<u64>,
+    pub(super) unrestored: Vec<u64>,
     /// The receiver may have missed a settled bundle (a finished transaction) that will not come again, and should compare rows.
     #[serde(rename = "has_missed")]
-    pub(super) has_missed: bool,
+    pub(super) must_compare_rows: bool,
 }
 
 /// Decodes a batch from a peer, and the prefix before it if there is one.
-pub(super) fn open(bytes: &[u8]) -> Result<(Option<Enclosure>, Batch), Malformed> {
+pub(super) fn decode_batch(bytes: &[u8]) -> Result<(Option<PatchPrefix>, Batch), Malformed> {
     let [MARKER, rest @ ..] = bytes else { return Ok((None, Batch::decode(bytes)?)) };
     let mut rest = rest;
     Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), Batch::decode(rest)?))
@@ -201,7 +201,7 @@ impl Patcher {
     /// reported only if `is_awaited` says that its round still waits.
     pub(super) fn restore(
         &mut self,
-        prefix: &Enclosure,
+        prefix: &PatchPrefix,
         batch: &mut Batch,
         find_base: impl Fn(&Address, Ballot) -> Option<Value>,
         is_awaited: impl Fn(Ballot) -> bool,

@@ -52,7 +52,7 @@ fn patch_on(base: &Record, message: &AnyMessage) -> Option<Arc<PatchedMessage>> 
 /// A link to a peer whose protocol version has patches.
 fn link() -> PatchLink {
     let mut link = PatchLink::default();
-    link.agree(true);
+    link.set_peer_supports_patches(true);
     link
 }
 
@@ -113,7 +113,7 @@ fn receive(bytes: &[u8], stored: &Record) -> Option<ReceivedBatch> {
 
 /// Like `receive`, on a node where only the round with the ballot `awaited_round` waits for answers.
 fn receive_while_awaiting(bytes: &[u8], stored: &Record, awaited_round: Ballot) -> Option<ReceivedBatch> {
-    let (prefix, mut batch) = open(bytes).ok()?;
+    let (prefix, mut batch) = decode_batch(bytes).ok()?;
     let find_base = |_: &Address, upd| stored.op.value().filter(|_| upd == stored.upd).cloned();
     let unrestored = match prefix {
         Some(prefix) => Patcher::default().restore(&prefix, &mut batch, find_base, |round| round == awaited_round),
@@ -192,9 +192,9 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
         assert_eq!((batch.messages, unrestored), (vec![], vec![1]));
 
         // A number that is reported twice is sent again once.
-        let resent = link.on_lacked(&[1, 1]);
+        let resent = link.on_unrestored(&[1, 1]);
         assert_eq!(resent, [patched_accept(600).message]);
-        assert!(!link.has_to_tell());
+        assert!(!link.has_pending_report());
 
         // The link then sends no patches for a few slow ticks.
         let third = send(&mut link, &[patched_accept(600)]);
@@ -213,7 +213,7 @@ fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
     // The three ways in which a link drops the messages that it keeps.
     let by_age = |link: &mut PatchLink| (0..KEPT_TICKS).for_each(|_| link.on_slow_tick());
     let by_size = |link: &mut PatchLink| (0..=KEPT_BYTES_MAX / LARGE_BYTES).for_each(|_| drop(send(link, &large)));
-    let by_new_epoch = |link: &mut PatchLink| link.forget_votes();
+    let by_new_epoch = |link: &mut PatchLink| link.drop_votes();
     let ways_to_drop: [&dyn Fn(&mut PatchLink); 3] = [&by_age, &by_size, &by_new_epoch];
     for drop_kept_messages in ways_to_drop {
         // Patch 0 announces a settled bundle, and patch 1 is an `Accept`.
@@ -224,18 +224,18 @@ fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
         drop_kept_messages(&mut link);
 
         // The peer reports the `Accept`, and a number that was never sent.
-        let resent = link.on_lacked(&[1, u64::MAX]);
+        let resent = link.on_unrestored(&[1, u64::MAX]);
         assert!(resent.is_empty());
-        assert!(!link.has_to_tell(), "a lost Accept must not start a comparison");
+        assert!(!link.has_pending_report(), "a lost Accept must not start a comparison");
 
-        let resent = link.on_lacked(&[0]);
+        let resent = link.on_unrestored(&[0]);
         assert!(resent.is_empty());
-        assert!(link.has_to_tell(), "a lost settled bundle must start a comparison");
+        assert!(link.has_pending_report(), "a lost settled bundle must start a comparison");
 
         // The next batch tells the peer, even if it has no messages.
-        let (prefix, _) = open(&send(&mut link, &[]).bytes).unwrap();
-        assert!(prefix.unwrap().has_missed);
-        assert!(!link.has_to_tell());
+        let (prefix, _) = decode_batch(&send(&mut link, &[]).bytes).unwrap();
+        assert!(prefix.unwrap().must_compare_rows);
+        assert!(!link.has_pending_report());
     }
 }
 

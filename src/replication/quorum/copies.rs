@@ -48,7 +48,7 @@ pub(super) struct Copies {
     pub(super) used: RwLock<KeyMap<ShardId, UsedCopy>>,
     followed: RwLock<BTreeMap<NodeId, Followed>>,
     /// The upcoming configuration, which says what this node is about to replicate.
-    pub(super) expected: RwLock<Option<Membership>>,
+    pub(super) expected_membership: RwLock<Option<Membership>>,
     /// This node replicates every shard.
     replicates_all: AtomicBool,
     /// This node is caught up now: it has compared rows with enough peers that none of the shards it replicates lacks anything.
@@ -62,7 +62,7 @@ pub(super) struct Copies {
 
 impl Copies {
     /// Whether the copy is complete, so that local reads may use it. Counts as a use of the shard.
-    pub(super) fn is_complete(&self, shard: &ShardId) -> bool {
+    pub(super) fn use_and_check_complete(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             // Read first, so that a shard that many threads read is not written each time.
             if !copy.recently_used.load(Ordering::Relaxed) {
@@ -82,12 +82,12 @@ impl Copies {
 
     /// Whether this node replicates every shard, or its application uses this one. Does not count as a use.
     pub(super) fn holds(&self, shard: &ShardId) -> bool {
-        self.replicates_all.load(Ordering::Relaxed) || self.is_used(shard)
+        self.replicates_all.load(Ordering::Relaxed) || self.is_in_use(shard)
     }
 
     /// Whether this node replicates every shard and has caught up on all of them.
     pub(super) fn holds_every_shard(&self) -> bool {
-        self.replicates_all.load(Ordering::Relaxed) && !self.awaits_catch_up()
+        self.replicates_all.load(Ordering::Relaxed) && !self.has_incomplete_shards()
     }
 
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
@@ -109,12 +109,12 @@ impl Copies {
     }
 
     /// Records that this node has become a replica of more shards. Their rows are complete only once it has caught up.
-    pub(super) fn has_gained(&self) {
+    pub(super) fn mark_new_shards_incomplete(&self) {
         self.lacks_new_shards.store(true, Ordering::Relaxed);
     }
 
     /// True from the time at which this node becomes a replica of more shards until it has caught up.
-    pub(super) fn awaits_catch_up(&self) -> bool {
+    pub(super) fn has_incomplete_shards(&self) -> bool {
         self.lacks_new_shards.load(Ordering::Relaxed)
     }
 
@@ -127,7 +127,7 @@ impl Copies {
     /// Counts as a use of the shard. Returns true if a copy has to be fetched, which is at the first use. At the limit on used shards it
     /// records nothing, and returns false.
     pub(super) fn use_and_check_first(&self, shard: &ShardId) -> bool {
-        if self.is_complete(shard) || self.is_used(shard) {
+        if self.use_and_check_complete(shard) || self.is_in_use(shard) {
             return false;
         }
         self.use_from_now_on(shard)
@@ -144,7 +144,7 @@ impl Copies {
     }
 
     /// Whether the shard is among those that the application uses. Does not count as a use.
-    pub(super) fn is_used(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_in_use(&self, shard: &ShardId) -> bool {
         self.used.read().contains_key(shard)
     }
 
@@ -155,7 +155,7 @@ impl Copies {
     }
 
     /// Records that a peer follows these shards. With `replace`, they replace the shards that it followed before.
-    pub(super) fn follow(&self, node: &NodeId, shards: Vec<ShardId>, replace: bool) {
+    pub(super) fn set_followed(&self, node: &NodeId, shards: Vec<ShardId>, replace: bool) {
         let mut followed = self.followed.write();
         let by_node = followed.entry(node.clone()).or_default();
         if replace {
@@ -179,8 +179,8 @@ impl Copies {
 
     /// Records a configuration that is about to be decided, because the shards that it assigns to this node are being
     /// fetched.
-    pub(super) fn expect(&self, next: Membership) {
-        *self.expected.write() = Some(next);
+    pub(super) fn expect_membership(&self, next: Membership) {
+        *self.expected_membership.write() = Some(next);
     }
 
     /// Drops the followed shards of nodes that are no longer members. On a new epoch it also drops the expected configuration:
@@ -194,7 +194,7 @@ impl Copies {
         // A connected non-member is about to become a member.
         self.followed.write().retain(|node, _| !current.members_named(node).is_empty() || is_connected(node));
         if current.epoch() != before.epoch() {
-            *self.expected.write() = None;
+            *self.expected_membership.write() = None;
         }
     }
 
@@ -214,12 +214,12 @@ pub(super) struct ShardHolders<'a> {
 
 impl ShardHolders<'_> {
     /// Whether this node should have all rows of the shard. Every node holds the cluster's own (system) shard.
-    pub(super) fn is_mine(&self, shard: &ShardId) -> bool {
-        shard.is_system() || self.replicates(self.me, shard) || self.copies.is_used(shard)
+    pub(super) fn is_held_here(&self, shard: &ShardId) -> bool {
+        shard.is_system() || self.replicates(self.me, shard) || self.copies.is_in_use(shard)
     }
 
     /// Whether the peer should have all rows of the shard.
-    pub(super) fn is_of(&self, peer: &NodeId, shard: &ShardId) -> bool {
+    pub(super) fn is_held_by(&self, peer: &NodeId, shard: &ShardId) -> bool {
         let mut slots = self.membership.members_named(peer).iter().map(|member| member.replica());
         shard.is_system()
             || slots.any(|slot| self.membership.is_replica(shard, slot))
@@ -227,7 +227,7 @@ impl ShardHolders<'_> {
     }
 
     /// Whether this node and the peer both hold every shard.
-    pub(super) fn is_even(&self, peer: &NodeId) -> bool {
+    pub(super) fn both_hold_all_shards(&self, peer: &NodeId) -> bool {
         let membership = &self.membership;
         let votes = |slot: usize| membership.old_voters().contains(&slot) && membership.will_vote(slot);
         membership.is_everywhere()
@@ -251,33 +251,36 @@ mod tests {
     #[test]
     fn a_copy_that_is_unused_between_two_checks_is_released() {
         let copies = Copies::default();
-        assert!(!copies.is_complete(&shard("a")) && !copies.is_used(&shard("a")));
+        assert!(!copies.use_and_check_complete(&shard("a")) && !copies.is_in_use(&shard("a")));
         copies.use_from_now_on(&shard("a"));
-        assert!(copies.is_used(&shard("a")) && !copies.is_complete(&shard("a")), "a new copy must be incomplete");
+        assert!(
+            copies.is_in_use(&shard("a")) && !copies.use_and_check_complete(&shard("a")),
+            "a new copy must be incomplete"
+        );
         copies.set_complete(&shard("a"));
-        assert!(copies.is_complete(&shard("a")));
+        assert!(copies.use_and_check_complete(&shard("a")));
         // Each `release_unused` is one check, whose closure says whether the shard is watched.
         // Asking whether a copy is complete counts as a use.
         copies.release_unused(|_| false);
-        assert!(copies.is_complete(&shard("a")), "a copy that was used must outlast a check");
+        assert!(copies.use_and_check_complete(&shard("a")), "a copy that was used must outlast a check");
         copies.release_unused(|_| false);
         copies.release_unused(|_| true);
-        assert!(copies.is_used(&shard("a")), "a watched copy must outlast any check");
+        assert!(copies.is_in_use(&shard("a")), "a watched copy must outlast any check");
         copies.release_unused(|_| false);
-        assert!(!copies.is_used(&shard("a")));
+        assert!(!copies.is_in_use(&shard("a")));
         // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);
-        assert!(copies.is_complete(&shard("b")) && copies.is_used(&shard("b")));
+        assert!(copies.use_and_check_complete(&shard("b")) && copies.is_in_use(&shard("b")));
     }
 
     #[test]
     fn a_peer_that_follows_too_many_shards_gets_all_commits() {
         let (copies, b) = (Copies::default(), NodeId::parse("b").unwrap());
-        copies.follow(&b, vec![shard("z")], false);
-        copies.follow(&b, vec![shard("a")], true);
+        copies.set_followed(&b, vec![shard("z")], false);
+        copies.set_followed(&b, vec![shard("a")], true);
         assert!(!copies.is_followed_by(&b, &shard("z")));
         assert!(copies.is_followed_by(&b, &shard("a")) && !copies.is_followed_by(&b, &shard("c")));
-        copies.follow(&b, (0..FOLLOWED_MAX).map(|n| shard(&format!("n{n}"))).collect(), false);
+        copies.set_followed(&b, (0..FOLLOWED_MAX).map(|n| shard(&format!("n{n}"))).collect(), false);
         assert!(copies.is_followed_by(&b, &shard("c")));
     }
 }

@@ -84,7 +84,7 @@ impl Driver {
                     let now = self.core.now();
                     self.core.on_tick(now);
                 }
-                () = &mut pace, if self.core.has_paced() => {
+                () = &mut pace, if self.core.has_paced_announcements() => {
                     let now = self.core.now();
                     pace.set(tokio::time::sleep(self.core.flush_paced(now)));
                 }
@@ -98,7 +98,7 @@ impl Driver {
             }
             self.drain_ready();
             for _ in 0..YIELDS_MAX {
-                if self.core.under_way() < BUSY_UPDATES_MIN || self.batch_is_full_enough() {
+                if self.core.in_flight() < BUSY_UPDATES_MIN || self.batch_is_full_enough() {
                     break;
                 }
                 // Let other tasks submit their inputs first, so that they share the batches: a batch costs more than
@@ -111,11 +111,11 @@ impl Driver {
             let now = self.core.now();
             self.core.pump(now);
             // True if the node's readiness may have changed.
-            let has_news = self.core.take_news();
+            let has_news = self.core.take_readiness_changed();
             if has_news {
                 self.publish_status();
             }
-            if has_news || self.core.under_way() > 0 {
+            if has_news || self.core.in_flight() > 0 {
                 self.quiet_ticks = 0;
             }
             // An idle node has got work, so end the long pause of its slow tick.
@@ -158,7 +158,7 @@ impl Driver {
 
     fn take_written(&mut self, event: WriterEvent) {
         let now = self.core.now();
-        self.core.on_writer(now, event);
+        self.core.on_journal_event(now, event);
         self.quiet_ticks = 0;
     }
 
@@ -179,7 +179,7 @@ impl Driver {
     /// Whether the next batches hold half of all pending client updates. If one batch held them all, this node and its peers
     /// would be idle in alternation instead of working in parallel.
     fn batch_is_full_enough(&self) -> bool {
-        self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.under_way() + self.inbox.len()
+        self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.in_flight() + self.inbox.len()
     }
 
     /// Handles what has arrived in the meantime, so that it shares the next batches. Returns false if there was

@@ -31,7 +31,7 @@ pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 pub(super) struct Handles {
     pub(super) clock: Arc<SteadyClock>,
     pub(super) handshake: Arc<NodeHandshake>,
-    pub(super) manager: Arc<Store>,
+    pub(super) store: Arc<Store>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) subscribers: Subscribers,
@@ -44,11 +44,11 @@ pub(super) struct Handles {
     /// The status of the change of voters that this node drives.
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows, so that comparisons with different peers do not fetch the same rows.
-    pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
+    pub(super) fetch_lock: Arc<tokio::sync::Mutex<()>>,
     /// Limits how many comparisons with observers run at once.
     pub(super) observer_comparisons: Arc<Semaphore>,
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
-    pub(super) fetches: watch::Sender<Vec<ShardId>>,
+    pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong.
@@ -71,7 +71,7 @@ impl Handles {
         Self {
             clock,
             handshake,
-            manager,
+            store: manager,
             transport,
             inputs,
             subscribers: Arc::default(),
@@ -80,8 +80,8 @@ impl Handles {
             caught_up_with: Arc::default(),
             progress: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
-            fetching: Arc::default(),
-            fetches: watch::Sender::default(),
+            fetch_lock: Arc::default(),
+            shards_being_fetched: watch::Sender::default(),
             lost: watch::Sender::default(),
             suspects: Arc::default(),
             reassembly: Arc::default(),
@@ -101,7 +101,7 @@ impl Handles {
 
     /// Asks the driver to report when previously accepted records are settled. Fails with `if_dropped` if the driver drops the
     /// request.
-    pub(super) async fn settled(
+    pub(super) async fn wait_settled(
         &self,
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
         if_dropped: HelperError,
@@ -114,23 +114,23 @@ impl Handles {
 
     /// A clone with its own fetch lock, so that a fetch that a reader waits for does not queue behind full comparisons.
     pub(super) fn with_own_fetch_lock(&self) -> Self {
-        Self { fetching: Arc::default(), ..self.clone() }
+        Self { fetch_lock: Arc::default(), ..self.clone() }
     }
 
     /// This node's own slot, if it has one.
-    pub(super) fn me(&self) -> Option<usize> {
+    pub(super) fn own_slot(&self) -> Option<usize> {
         self.handshake.slot().map(Slot::replica)
     }
 
     /// Which node holds which shard, under the current configuration.
-    pub(super) fn holding(&self) -> ShardHolders<'_> {
-        ShardHolders { membership: self.membership.borrow().clone(), me: self.me(), copies: &self.copies }
+    pub(super) fn holders(&self) -> ShardHolders<'_> {
+        ShardHolders { membership: self.membership.borrow().clone(), me: self.own_slot(), copies: &self.copies }
     }
 
     /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce
     /// their commits.
-    pub(super) fn followed(&self) -> Vec<ShardId> {
-        let holding = self.holding();
+    pub(super) fn followed_shards(&self) -> Vec<ShardId> {
+        let holding = self.holders();
         let used = self.copies.used.read();
         used.keys().filter(|shard| !holding.replicates(holding.me, shard)).cloned().collect()
     }
@@ -142,7 +142,7 @@ pub(super) struct CaughtUpWith {
     /// In this joint epoch.
     pub(super) epoch: u64,
     /// The slots of those voters.
-    pub(super) with: BTreeSet<usize>,
+    pub(super) old_voters: BTreeSet<usize>,
 }
 
 /// Maximum number of rows that a replica reports for a chunk that differs in a *scrub*, a background check of the replicas' rows.
@@ -211,5 +211,5 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// The slots of the nodes that are connected, this one included.
 pub(super) async fn connected(handles: &Handles) -> BTreeSet<usize> {
-    handles.ask(|reply| Input::Connected { reply }).await.ok().flatten().unwrap_or_default()
+    handles.ask(|reply| Input::GetConnected { reply }).await.ok().flatten().unwrap_or_default()
 }

@@ -39,7 +39,7 @@ pub(super) enum Input {
         reply: oneshot::Sender<Decision<Transacted>>,
     },
     /// A local write: journalled and answered here, and proposed later.
-    Accept { proposal: Proposal, reply: oneshot::Sender<Decision> },
+    WriteLocally { proposal: Proposal, reply: oneshot::Sender<Decision> },
     /// One of the three above, for a request that is traced.
     Traced(Box<(Input, TracedUpdate)>),
     /// A shard's file was read for tasks that waited for it.
@@ -51,39 +51,39 @@ pub(super) enum Input {
     /// First report of the comparison `task`: this node now has all that `peer` had. `rows` is how many rows it fetched.
     CaughtUp { peer: usize, task: tokio::task::Id, rows: u64 },
     /// Second and last report of the comparison `task`. `same` is true if the peer has missed nothing either.
-    Compared { peer: usize, task: tokio::task::Id, same: bool },
+    ComparisonEnded { peer: usize, task: tokio::task::Id, same: bool },
     /// This node's and one peer's root digests of the shards that both hold, for nodes that hold different sets of shards.
-    CompareRoot { peer: NodeId, mine: Root, theirs: Root },
+    CommonRoots { peer: NodeId, mine: Root, theirs: Root },
     /// Asks for each peer's last known epoch, by slot.
-    Epochs { reply: oneshot::Sender<BTreeMap<usize, u64>> },
+    GetPeerEpochs { reply: oneshot::Sender<BTreeMap<usize, u64>> },
     /// The gossiped root digests of this node and its peers, each over all shards of its node. `None` if unknown.
-    CompareRoots { mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)> },
+    GossipedRoots { mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)> },
     /// Replies once the driver knows of the peer's connection, and all records chosen so far are visible.
-    AwaitPeer { peer: NodeId, met: oneshot::Sender<()> },
+    AwaitPeer { peer: NodeId, done: oneshot::Sender<()> },
     /// Replies once this node's undecided votes on the shard are committed.
     Settle { shard: ShardId, done: oneshot::Sender<()> },
     /// During a change of voters: replies once the votes that this node cast before the joint `epoch` are decided. `slot` must be its own.
-    Inherited { epoch: u64, slot: usize, done: oneshot::Sender<()> },
+    AwaitOldEpochVotes { epoch: u64, slot: usize, done: oneshot::Sender<()> },
     /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
     PromiseAbove { ballot: Ballot, done: oneshot::Sender<()> },
     /// Raises the protocol level if this node has never had a peer, and replies whether it did.
-    RaiseIfLone(ProtocolLevel, oneshot::Sender<bool>),
+    RaiseIfSingleNode(ProtocolLevel, oneshot::Sender<bool>),
     /// Asks for the slots of the connected members, this node included.
-    Connected { reply: oneshot::Sender<BTreeSet<usize>> },
+    GetConnected { reply: oneshot::Sender<BTreeSet<usize>> },
     /// Adds their lineages to these rows, which are about to be sent to a peer.
-    Records { shard: ShardId, rows: Vec<(Key, store::StoredRow)>, reply: oneshot::Sender<Vec<(Key, Record)>> },
+    AddLineages { shard: ShardId, rows: Vec<(Key, store::StoredRow)>, reply: oneshot::Sender<Vec<(Key, Record)>> },
     /// A report from the task that repairs this shard's inconsistent copy.
     RepairProgress(ShardId, RepairProgress),
     /// A step of the garbage collection of tombstones.
-    Floors(Floors),
+    Gc(GcRequest),
     /// A step of the recovery from a lost file or disk.
-    Lost(Lost),
+    Recovery(RecoveryRequest),
     /// Asks which voters can vote now.
-    Voters { reply: oneshot::Sender<Voters> },
+    GetVoters { reply: oneshot::Sender<Voters> },
     /// The shard files were synced, so that the journal before this batch can be dropped, or the sync failed.
-    Synced { before: u64, result: Result<(), store::Error> },
+    ShardFilesSynced { before: u64, result: Result<(), store::Error> },
     /// Stops forwarding updates to these peers, which are leaving.
-    Avoid(Vec<NodeId>),
+    StopForwardingTo(Vec<NodeId>),
     /// Sends the messages that are queued for this peer now.
     FlushTo(NodeId),
     /// Stops taking updates, and replies once those in flight have ended.
@@ -105,33 +105,33 @@ pub(super) enum RepairProgress {
 /// Before a shard's GC floor is raised, each replica promises to refuse all ballots up to the new floor. The driver keeps that promise,
 /// a *refusal*, in the journal until it learns that the floor in the shard's file is as high.
 #[derive(Debug)]
-pub(super) enum Floors {
+pub(super) enum GcRequest {
     /// Lists the shard's replicas. `None` if one is unreachable, or if another node should run the collection.
-    Replicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
+    GetReplicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
     /// Refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided. If an epoch
     /// is given, it must be the current one.
     Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
     /// Replies if all ballots up to the floor are already refused and settled.
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards for which the driver still keeps a refusal.
-    Refusals { reply: oneshot::Sender<Vec<ShardId>> },
+    GetRefusals { reply: oneshot::Sender<Vec<ShardId>> },
     /// Reports that the GC floor in the shard's file has been raised to `floor`.
-    Raised { shard: ShardId, floor: Ballot },
+    FloorRaised { shard: ShardId, floor: Ballot },
 }
 
 /// Requests about lost files and disks.
 #[derive(Debug)]
-pub(super) enum Lost {
+pub(super) enum RecoveryRequest {
     /// Replies once the list of lost files is durable.
-    Noted { done: oneshot::Sender<()> },
+    AwaitLossesDurable { done: oneshot::Sender<()> },
     /// The replicas in `sources` have sent all their rows of the lost shard in this epoch, and the rows are on disk.
-    Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
+    ShardRestored { shard: ShardId, epoch: u64, sources: BTreeSet<usize>, done: oneshot::Sender<()> },
     /// The operator has declared the local rows of the lost shards to be all that is left.
-    TakenAsIs { done: oneshot::Sender<()> },
+    AcceptLosses { done: oneshot::Sender<()> },
     /// The journal's files were deleted or moved away, so the node must stop voting.
-    Journal { why: String },
+    JournalGone { why: String },
     /// The operator has declared these old voters of this joint epoch lost.
-    Voters { epoch: u64, slots: BTreeSet<usize> },
+    VotersLost { epoch: u64, slots: BTreeSet<usize> },
 }
 
 /// The replicas of a shard, other than this node.
@@ -153,7 +153,7 @@ pub(super) struct Voters {
 
 impl Voters {
     /// The voters that cannot vote now.
-    pub(super) fn away(&self) -> BTreeSet<usize> {
+    pub(super) fn unavailable(&self) -> BTreeSet<usize> {
         let can_vote = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
         self.membership.voters().map(|voter| voter.replica()).filter(|slot| !can_vote(*slot)).collect()
     }
@@ -169,7 +169,7 @@ impl Input {
             Self::Transact { shard, transaction, .. } => {
                 ("transact", shard, transaction.keys().into_iter().cloned().collect())
             }
-            Self::Accept { proposal, .. } => ("write locally", &proposal.shard, BTreeSet::new()),
+            Self::WriteLocally { proposal, .. } => ("write locally", &proposal.shard, BTreeSet::new()),
             _ => return (self, None),
         };
         let mut span = parent.child(name);

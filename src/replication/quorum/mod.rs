@@ -148,7 +148,7 @@ impl QuorumReplicator {
     /// instead.
     pub async fn avoid(&self, nodes: Vec<NodeId>) {
         // The send fails only during shutdown.
-        let _ = self.inputs.send(Input::Avoid(nodes)).await;
+        let _ = self.inputs.send(Input::StopForwardingTo(nodes)).await;
     }
 
     /// Marks the shard as used and prefetches a copy: a client that got a result for a row may read the row here later.
@@ -233,7 +233,7 @@ impl QuorumReplicator {
     /// second. If two roots keep differing, those nodes compare their rows again.
     pub(crate) fn compare_root_digests(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
         // If the inbox is full, the next call will do.
-        let _ = self.inputs.try_send(Input::CompareRoots { mine, theirs });
+        let _ = self.inputs.try_send(Input::GossipedRoots { mine, theirs });
     }
 
     /// The released name of `compare_root_digests`.
@@ -257,7 +257,7 @@ impl QuorumReplicator {
     /// Stops voting until the next start: the journal's files are gone.
     pub(crate) async fn lose_journal(&self, why: String) {
         // The send fails only during shutdown.
-        let _ = self.inputs.send(Input::Lost(input::Lost::Journal { why })).await;
+        let _ = self.inputs.send(Input::Recovery(input::RecoveryRequest::JournalGone { why })).await;
     }
 
     /// Continues without the disks and files that are permanently lost. If they make up a majority of the voters, this node decides
@@ -299,7 +299,7 @@ impl Replicator for QuorumReplicator {
         self.submit(Input::Propose { proposal, on_loss: OnLoss::Retry, reply }, decision).await
     }
 
-    async fn propose_or_return(&self, proposal: Proposal) -> Decision {
+    async fn propose_unless_contended(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
         self.submit(Input::Propose { proposal, on_loss: OnLoss::Return, reply }, decision).await
@@ -314,7 +314,7 @@ impl Replicator for QuorumReplicator {
         self.submit_transaction(shard, transaction, timeout, OnLoss::Retry).await
     }
 
-    async fn transact_or_return(
+    async fn transact_unless_contended(
         &self,
         shard: &ShardId,
         transaction: Transaction,
@@ -326,7 +326,7 @@ impl Replicator for QuorumReplicator {
     async fn accept(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Accept { proposal, reply }, decision).await
+        self.submit(Input::WriteLocally { proposal, reply }, decision).await
     }
 
     fn protocol_level(&self) -> ProtocolLevel {
@@ -355,10 +355,10 @@ impl Replicator for QuorumReplicator {
     }
 
     fn has_copy(&self, shard: &ShardId) -> bool {
-        self.copies.is_complete(shard)
+        self.copies.use_and_check_complete(shard)
     }
 
-    fn holds(&self, shard: &ShardId) -> bool {
+    fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
         let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
         self.copies.holds(shard) || self.handshake.slot().is_some_and(is_replica)
     }

@@ -81,7 +81,7 @@ impl<'a> PeerClient<'a> {
     /// The voters with which the peer has compared its rows in a joint epoch.
     pub(super) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
-            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, with }),
+            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, old_voters: with }),
             _ => Err(HelperError::Incomplete),
         }
     }

@@ -84,7 +84,7 @@ async fn answer(
     permits: &CallPermits,
     registrar: &Registrar,
 ) -> Result<(), HelperError> {
-    let store = &handles.manager;
+    let store = &handles.store;
     let request = match wire::decode(&call.request) {
         Ok(request) => request,
         Err(malformed) => return answer_newer_request(call, handles, permits, registrar, malformed).await,
@@ -106,7 +106,7 @@ async fn answer(
         Request::Settle(shard) => settle(handles, shard).await,
         Request::Root => send_part(call, &Answer::Root(roots::common_root(handles, &call.node).await?.0)).await,
         Request::Follow { shards, anew: replace } => {
-            handles.copies.follow(&call.node, shards, replace);
+            handles.copies.set_followed(&call.node, shards, replace);
             wait_until_peer_known(call, handles).await
         }
 
@@ -142,7 +142,7 @@ fn change_failed(why: impl std::fmt::Display) -> HelperError {
 /// Sends the summary, one checksum, of each shard that this node stores.
 async fn send_shard_summaries(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     wait_until_peer_known(call, handles).await?;
-    let store = handles.manager.clone();
+    let store = handles.store.clone();
     let shards: Vec<_> = blocking(move || store.summaries()).await?.into_iter().collect();
     for part in shards.chunks(SHARDS_PER_ANSWER_MAX) {
         send_part(call, &Answer::Shards(part.to_vec())).await?;
@@ -152,7 +152,7 @@ async fn send_shard_summaries(call: &Call, handles: &Handles) -> Result<(), Help
 
 /// Sends the id of the disk with which `node` is connected to this node, if it is connected.
 async fn send_connected_disk(call: &Call, handles: &Handles, node: &NodeId) -> Result<(), HelperError> {
-    send_part(call, &Answer::Disk(handles.handshake.connected(node))).await
+    send_part(call, &Answer::Disk(handles.handshake.connected_disk(node))).await
 }
 
 /// Before a change of voters: fetches the shards that the next configuration, given in encoded form, assigns to this node.
@@ -169,7 +169,7 @@ async fn settle_and_send_ceiling(call: &Call, handles: &Handles, epoch: u64, slo
 
 /// During a change of voters: reports with which old voters this node has compared its rows.
 async fn send_comparison_progress(call: &Call, handles: &Handles) -> Result<(), HelperError> {
-    let CaughtUpWith { epoch, with: old_voters } = handles.caught_up_with.lock().clone();
+    let CaughtUpWith { epoch, old_voters } = handles.caught_up_with.lock().clone();
     send_part(call, &Answer::Scanned(epoch, old_voters)).await
 }
 
@@ -221,7 +221,7 @@ async fn receive_chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> R
 /// to the peer, so none is missed by both the comparison and the announcements.
 async fn wait_until_peer_known(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     tokio::select! {
-        known = handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), met: done }) => known?.ok_or(HelperError::Stopping),
+        known = handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), done: done }) => known?.ok_or(HelperError::Stopping),
         // The peer may never come back, and a waiting call holds a permit.
         () = call.answers.closed() => Err(HelperError::RequestDropped),
     }
@@ -266,7 +266,7 @@ async fn send_raised_ballots(call: &Call, store: &Store, shard: &ShardId) -> Res
 
 /// Sends the rows of these keys, in parts of bounded size.
 async fn send_rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
-    let Some(copy) = handles.manager.find(shard).await? else { return Ok(()) };
+    let Some(copy) = handles.store.find(shard).await? else { return Ok(()) };
     let mut keys = keys.into_iter().take(KEYS_PER_REQUEST_MAX).peekable();
     while keys.peek().is_some() {
         let copy = copy.clone();
@@ -286,7 +286,7 @@ async fn send_rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Ke
         .await?;
         keys = rest;
         // The driver adds each row's lineage, the earlier records that it builds on, so that the caller can detect gaps.
-        let rows = handles.ask(|reply| Input::Records { shard: shard.clone(), rows, reply }).await?;
+        let rows = handles.ask(|reply| Input::AddLineages { shard: shard.clone(), rows, reply }).await?;
         send_part(call, &Answer::Rows(rows.ok_or(HelperError::Stopping)?)).await?;
     }
     Ok(())

@@ -82,12 +82,12 @@ impl QuorumReplicator {
         let system_clock = clock;
         let clock = SteadyClock::new(system_clock.clone(), *clock_offsets.borrow());
         let time = Time::new(system_clock, clock_offset, config.max_skew);
-        store.expire_by(clock.clone());
+        store.use_cluster_clock(clock.clone());
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
         // 2. The files. The roster lists the shard files that should exist, so that a lost one is detected before the first vote.
-        store.keep_roster().await?;
+        store.track_expected_files().await?;
         free_space::reserve_margin(store.clone(), journal.segment_bytes()).await;
         let (writer_events, journal_events) = mpsc::unbounded_channel();
         let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
@@ -98,7 +98,7 @@ impl QuorumReplicator {
         let (lag, lag_watch) = Lag::new(clock.clone());
         let handles = Handles::new(clock, handshake, store, transport, inputs, installed.membership.clone());
         let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
-        handles.manager.with_replicator(replicator.clone());
+        handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;
 
         // 4. What the journal held.
@@ -108,10 +108,10 @@ impl QuorumReplicator {
         let mut core =
             Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Appender::new(writer), time);
         core.recover(chosen, undecided);
-        for shard in inconsistent::inconsistent_at_start(&restored, &handles.manager).await {
+        for shard in inconsistent::inconsistent_at_start(&restored, &handles.store).await {
             core.recover_inconsistent(handles.clock.now(), &shard);
         }
-        restore_local_writes(&mut core, &handles.manager, outbox).await;
+        restore_local_writes(&mut core, &handles.store, outbox).await;
 
         // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
         let helpers = replicator.spawn_helpers(&config, handles, channels, calls, clock_offsets);
@@ -217,9 +217,9 @@ impl QuorumReplicator {
         helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()));
         helpers.spawn(orphans::sweep_orphans(handles.clone()));
         helpers.spawn(lost::restore_lost_shards(handles.clone()));
-        helpers.spawn(clock_offset::save(handles.manager.clone(), clock_offsets));
-        helpers.spawn(free_space::monitor(handles.manager.clone(), handles.idle.clone()));
-        helpers.spawn(free_space::shrink(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(clock_offset::save(handles.store.clone(), clock_offsets));
+        helpers.spawn(free_space::monitor(handles.store.clone(), handles.idle.clone()));
+        helpers.spawn(free_space::shrink(handles.store.clone(), handles.idle.clone()));
         helpers.spawn(collect::collect_early(handles.clone(), self.early_gc_requests.clone()));
         helpers.spawn(collect::collect(handles, config.tombstone_grace));
         helpers
@@ -258,6 +258,6 @@ async fn restore_local_writes(core: &mut Core, store: &Store, outbox: Vec<(Addre
             },
             |row| row.map_or(Ballot::ZERO, |row| row.upd),
         );
-        core.restore(&address, write, version);
+        core.restore_local_write(&address, write, version);
     }
 }

@@ -189,7 +189,7 @@ impl TracedRounds {
     }
 
     /// A question is being sent. Each traced update on its key goes on to that phase, and gets a span for each replica's vote.
-    pub(super) fn on_question(
+    pub(super) fn on_request(
         &mut self,
         now: Duration,
         request: RoundMessage<'_>,

@@ -65,7 +65,7 @@ impl Store {
 
     /// Whether a shard has a key with a value. Blocking.
     pub(crate) fn is_filled(&self, id: &ShardId) -> bool {
-        let has_pending = self.resident(id).is_some_and(|shard| shard.has_pending());
+        let has_pending = self.loaded_shard(id).is_some_and(|shard| shard.has_pending());
         if let Some(summary) = self.context.summaries.get(id)
             && !has_pending
             && !self.context.may_hold_expired(id)
@@ -74,7 +74,7 @@ impl Store {
             return summary.sum.live != 0;
         }
         // An inconsistent copy cannot be listed, so it counts as filled.
-        if self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set()) {
+        if self.loaded_shard(id).is_some_and(|shard| shard.state.inconsistent.is_set()) {
             return self.exists(id);
         }
         let first_key = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
@@ -136,7 +136,7 @@ impl Store {
         self.context.check_open()?;
         let summaries = &self.context.summaries;
         // Whether the file alone holds all of the shard. Only then may its statistics be cached.
-        let is_flushed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && !shard.is_poisoned());
+        let is_flushed = || self.loaded_shard(id).is_none_or(|shard| !shard.has_pending() && !shard.is_poisoned());
         let (was_open, was_flushed) = (self.context.open.has(id), is_flushed());
         // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired since.
         if let Some(cached) = summaries.figures(id)

@@ -87,7 +87,7 @@ impl Store {
     /// that was created after a [`Store::discard`].
     pub fn mark_whole(&self, id: &ShardId, disk_id: StorageId) -> Result<(), Error> {
         self.apply_inline();
-        if let Some(shard) = self.resident(id) {
+        if let Some(shard) = self.loaded_shard(id) {
             shard.wait_for_applier()?;
         }
         self.with_file_writer(id, |writer| writer.mark_complete(disk_id)).map(drop)

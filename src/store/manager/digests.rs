@@ -40,7 +40,7 @@ impl Store {
     /// A shard's summary, as reads see it. Opens the file if the summary is not known yet. Blocking.
     fn summarize(&self, id: &ShardId) -> Result<Summary, Error> {
         // Check the overlay first: a frame that has left it is in the summary by then.
-        let has_unapplied_frames = self.resident(id).is_some_and(|shard| !shard.state.overlay.is_empty());
+        let has_unapplied_frames = self.loaded_shard(id).is_some_and(|shard| !shard.state.overlay.is_empty());
         match self.context.summaries.get(id).filter(|_| !has_unapplied_frames) {
             Some(summary) => Ok(summary),
             None => Ok(self.shard(id).digest()?.summary()),
@@ -84,7 +84,7 @@ impl Store {
     /// If the shard's file is closed, waits until its committed frames are in it. After a start, many shards have such frames. An open file
     /// cannot be closed while frames wait for it, so opening these shards without waiting would soon reach `open_shards_max`.
     fn wait_until_applied(&self, id: &ShardId) {
-        let Some(shard) = self.resident(id).filter(|_| !self.context.open.has(id)) else { return };
+        let Some(shard) = self.loaded_shard(id).filter(|_| !self.context.open.has(id)) else { return };
         let check_can_continue = || shard.check_applies().and_then(|()| self.context.check_open());
         // If the frames cannot be applied, opening the shard reports why.
         let _ = shard.state.overlay.wait_until_applied(shard.state.overlay.last(), check_can_continue);

@@ -73,17 +73,17 @@ impl Store {
     }
 
     /// Whether the shard is stalled, and the backlog is so long that the remaining memory is reserved for other shards.
-    pub(crate) fn is_clogged(&self, id: &ShardId) -> bool {
-        self.context.is_backlog_long() && self.resident(id).is_some_and(|shard| shard.is_stalled())
+    pub(crate) fn is_over_backlog_share(&self, id: &ShardId) -> bool {
+        self.context.is_backlog_long() && self.loaded_shard(id).is_some_and(|shard| shard.is_stalled())
     }
 
-    pub(crate) fn is_any_clogged(&self) -> bool {
+    pub(crate) fn is_any_over_backlog_share(&self) -> bool {
         self.context.is_backlog_long() && !self.stalled().is_empty()
     }
 
     /// What was committed to a shard and is not in its file.
     pub(crate) fn unapplied(&self, id: &ShardId) -> Vec<(Key, StoredRow)> {
-        let Some(shard) = self.resident(id) else { return Vec::new() };
+        let Some(shard) = self.loaded_shard(id) else { return Vec::new() };
         let frames = shard.state.overlay.copy_all_committed().frames;
         frames.into_iter().map(|(key, pending)| (key, pending.to_stored())).collect()
     }

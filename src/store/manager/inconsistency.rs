@@ -38,12 +38,12 @@ impl Store {
     }
 
     pub(crate) fn is_inconsistent(&self, id: &ShardId) -> bool {
-        self.resident(id).is_some_and(|shard| shard.state.inconsistent.is_set())
+        self.loaded_shard(id).is_some_and(|shard| shard.state.inconsistent.is_set())
     }
 
     /// Waits until the copy is consistent, at most for the given time.
     pub(crate) async fn wait_for_repair(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
-        let Some(shard) = self.resident(id) else { return Ok(()) };
+        let Some(shard) = self.loaded_shard(id) else { return Ok(()) };
         tokio::time::timeout(within, shard.state.inconsistent.cleared()).await.map_err(|_| Rejection::inconsistent(id))
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsFingerprint>, u64)>);
 
 impl KeyCounter {
     /// What each org holds. A file that cannot be read keeps its last count. Blocking.
-    pub(crate) fn take(&mut self, store: &Store) -> Result<BTreeMap<Org, StoredTotals>, Error> {
+    pub(crate) fn count(&mut self, store: &Store) -> Result<BTreeMap<Org, StoredTotals>, Error> {
         let (mut counts, mut orgs) = (HashMap::new(), BTreeMap::<Org, StoredTotals>::new());
         for id in store.all_shards()?.into_iter().filter(|id| !id.is_system()) {
             store.context.check_open()?;

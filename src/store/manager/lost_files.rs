@@ -29,7 +29,7 @@ use crate::types::ShardId;
 impl Store {
     /// Starts keeping a record of which shard files should exist. From now on a deleted or emptied file counts as failed,
     /// even if that happened before this start.
-    pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
+    pub(crate) async fn track_expected_files(self: &Arc<Self>) -> Result<(), Error> {
         let this = Arc::clone(self);
         let read = move || {
             let expected_files = &this.context.expected_files;
@@ -67,7 +67,7 @@ impl Store {
 
     /// Ends the restoring state, because all rows of the lost file are back.
     pub fn has_all_again(&self, id: &ShardId) {
-        if let Some(shard) = self.resident(id) {
+        if let Some(shard) = self.loaded_shard(id) {
             shard.set_restoring(false);
         }
     }
@@ -131,13 +131,13 @@ impl Store {
     }
 
     /// [`Store::renew`] after a check of all the file's SQLite pages, because a file that failed before a restart may well open again.
-    pub(crate) fn renew_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
+    pub(crate) fn replace_file_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
         self.poison_if_damaged(id);
         self.renew(id)
     }
 
     /// Reads all pages of all clients' shards, and poisons those whose files are damaged. Blocking.
-    pub(crate) fn give_up_damaged(&self) -> Result<(), Error> {
+    pub(crate) fn poison_damaged_shards(&self) -> Result<(), Error> {
         self.all_shards()?.iter().filter(|id| !id.is_system()).for_each(|id| self.poison_if_damaged(id));
         Ok(())
     }
@@ -151,7 +151,7 @@ impl Store {
     }
 
     /// The shards that are poisoned or restoring.
-    pub(crate) fn lacking(&self) -> Vec<ShardId> {
+    pub(crate) fn shards_missing_rows(&self) -> Vec<ShardId> {
         self.loaded_shards()
             .iter()
             .filter(|shard| is_poisoned_or_restoring(shard))
@@ -160,8 +160,8 @@ impl Store {
     }
 
     /// Whether the shard is poisoned or restoring.
-    pub(crate) fn is_lacking(&self, id: &ShardId) -> bool {
-        self.resident(id).is_some_and(|shard| is_poisoned_or_restoring(&shard))
+    pub(crate) fn is_missing_rows(&self, id: &ShardId) -> bool {
+        self.loaded_shard(id).is_some_and(|shard| is_poisoned_or_restoring(&shard))
     }
 }
 

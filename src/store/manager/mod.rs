@@ -125,14 +125,14 @@ impl Store {
 
     /// The shard, whether it has a file or not. Opens none.
     pub(crate) fn shard(&self, id: &ShardId) -> Shard {
-        self.resident(id).unwrap_or_else(|| {
+        self.loaded_shard(id).unwrap_or_else(|| {
             let new = || Shard::new(id.clone(), Arc::clone(&self.context), self.has_file(id));
             self.shards.write().entry(id.clone()).or_insert_with(new).clone_without_file()
         })
     }
 
     /// The shard, if it is loaded. Opens no file.
-    pub(crate) fn resident(&self, id: &ShardId) -> Option<Shard> {
+    pub(crate) fn loaded_shard(&self, id: &ShardId) -> Option<Shard> {
         self.shards.read().get(id).map(Shard::clone_without_file)
     }
 
@@ -170,7 +170,9 @@ impl Store {
     #[must_use]
     pub fn exists(&self, id: &ShardId) -> bool {
         // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
-        self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.has_unwritten()) || self.has_file(id)
+        self.context.open.has(id)
+            || self.loaded_shard(id).is_some_and(|shard| shard.has_unwritten())
+            || self.has_file(id)
     }
 
     /// Whether the shard has a file, or ought to have one because it had one before.

@@ -17,7 +17,7 @@ impl Store {
         if self.context.is_closed() {
             return Ok(None);
         }
-        let Some(shard) = self.resident(id) else {
+        let Some(shard) = self.loaded_shard(id) else {
             // If in doubt, the file exists: opening it then reports the problem.
             return Ok((!self.has_file(id)).then(Stored::default));
         };
@@ -28,13 +28,16 @@ impl Store {
 
     /// The bytes of the committed value, expired or not; 0 without one. `None` if only a closed or a slow file can tell.
     pub(crate) fn value_bytes(&self, id: &ShardId, key: &Key) -> Option<usize> {
-        self.resident(id).map_or_else(|| (!self.has_file(id)).then_some(0), |shard| shard.value_bytes_at_once(key))
+        self.loaded_shard(id)
+            .map_or_else(|| (!self.has_file(id)).then_some(0), |shard| shard.value_bytes_without_waiting(key))
     }
 
     /// Whether file reads are slow at the moment, and one of the keys would have to be read from the file.
     pub fn has_to_wait(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
         self.context.read_latency.is_slow()
-            && self.resident(id).is_some_and(|shard| keys().iter().any(|key| shard.recall(key).is_none()))
+            && self
+                .loaded_shard(id)
+                .is_some_and(|shard| keys().iter().any(|key| shard.committed_in_memory(key).is_none()))
     }
 
     /// Enlarges the row cache for a while, for a transaction with very many keys.
@@ -60,7 +63,7 @@ impl Store {
 
     /// Lets local reads of a key through again.
     pub fn settle(&self, id: &ShardId, key: &Key) {
-        if let Some(shard) = self.resident(id) {
+        if let Some(shard) = self.loaded_shard(id) {
             shard.settle(key);
         }
     }
@@ -77,7 +80,7 @@ impl Store {
 
     /// Hides a local write that was superseded by something for which this node has no row.
     pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
-        if let Some(shard) = self.resident(id) {
+        if let Some(shard) = self.loaded_shard(id) {
             shard.state.overlay.remove_local_write(key, upd, || self.context.feed.invalidate_key(id, key));
         }
     }

@@ -40,7 +40,7 @@ impl Store {
     }
 
     /// Makes the expiry clock follow the cluster's steady clock instead of the system's.
-    pub(crate) fn expire_by(&self, clock: Arc<SteadyClock>) {
+    pub(crate) fn use_cluster_clock(&self, clock: Arc<SteadyClock>) {
         *self.context.expiry_clock.cluster_clock.write() = Some(clock);
     }
 
@@ -70,7 +70,7 @@ impl Store {
     }
 
     /// Whether a value that expires was committed since the start, or found in a file that was opened.
-    pub(crate) fn has_met_expiring(&self) -> bool {
+    pub(crate) fn has_seen_ttl(&self) -> bool {
         self.context.expiries.has_seen_any.load(Ordering::Relaxed)
     }
 

@@ -39,7 +39,7 @@ impl Shard {
     }
 
     /// Whether a value with a time to live was committed within this period.
-    pub(crate) fn has_got_expiring_within(&self, period: std::time::Duration) -> bool {
+    pub(crate) fn had_ttl_write_within(&self, period: std::time::Duration) -> bool {
         self.state.last_ttl_commit.lock().is_some_and(|at| self.clock().monotonic() < at + period)
     }
 

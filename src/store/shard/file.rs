@@ -172,7 +172,7 @@ impl Shard {
 
     /// Empties the write-ahead log into the file, with everything committed before the call.
     pub async fn checkpoint(&self) -> Result<(), Error> {
-        let shard = self.share();
+        let shard = self.clone_with_file();
         let emptied = blocking::spawn(move || {
             shard.check_usable()?;
             shard.flush()?;

@@ -88,7 +88,7 @@ impl Shard {
     }
 
     /// Another handle on the very file that this one uses.
-    pub(crate) fn share(&self) -> Self {
+    pub(crate) fn clone_with_file(&self) -> Self {
         Self { state: Arc::clone(&self.state), file: self.file.clone() }
     }
 

@@ -242,7 +242,7 @@ impl Shard {
         if self.is_closed() {
             return Ok(());
         }
-        let shard = self.share();
+        let shard = self.clone_with_file();
         let closed = blocking::spawn(move || {
             let flushed = shard.flush();
             let _open_close_lock = shard.state.open_close_lock.lock();

@@ -65,7 +65,7 @@ impl ReplacedRows {
     pub(crate) const BYTES_MAX: usize = 64 * 1024 * 1024;
 
     /// Keeps the replaced pages of this generation from now on.
-    pub(crate) fn cover(&self, generation: Generation) {
+    pub(crate) fn retain_generation(&self, generation: Generation) {
         self.0.lock().generations.insert(generation);
     }
 

@@ -70,7 +70,7 @@ impl Shard {
     }
 
     /// Whether any key has such a local write.
-    pub(crate) fn has_any_own(&self) -> bool {
+    pub(crate) fn has_local_writes(&self) -> bool {
         self.state.overlay.has_local_writes()
     }
 
@@ -118,7 +118,7 @@ impl Shard {
 
     /// [`Shard::known`] without opening the file. Returns `None` if the row is only in a closed file.
     pub(in crate::store) fn known_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
-        if let Some(known) = self.recall(key) {
+        if let Some(known) = self.committed_in_memory(key) {
             return Ok(Some(known));
         }
         let Some(open) = self.if_open() else { return Ok(None) };
@@ -134,7 +134,7 @@ impl Shard {
 
     /// Whether file reads are slow at the moment, and the key would have to be read from the file.
     pub(crate) fn has_to_wait(&self, key: &Key) -> bool {
-        self.context().read_latency.is_slow() && self.recall(key).is_none()
+        self.context().read_latency.is_slow() && self.committed_in_memory(key).is_none()
     }
 
     /// The row of `key`, deletions included.

@@ -93,7 +93,7 @@ impl Shard {
         let Ok(Ok(permit)) = permit else {
             return Err(Rejection::Busy(format!("too many lists of {} run already", self.id())).into());
         };
-        let shard = self.share();
+        let shard = self.clone_with_file();
         Ok(Rows::begin(clock, move |send| {
             let _permit = permit;
             shard.stream(&query, &mut on_snapshot, send)
@@ -201,7 +201,7 @@ impl Shard {
     }
 
     /// [`Shard::walk_with_hook`] through all rows with their values, those of internal keys first.
-    pub(crate) fn walk_all_as_of(
+    pub(crate) fn walk_all_with_hook(
         &self,
         on_snapshot: &mut dyn FnMut(),
         each: impl FnMut(Item) -> ControlFlow<()>,

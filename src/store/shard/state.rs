@@ -206,7 +206,7 @@ impl Shard {
     }
 
     /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.
-    pub(crate) fn recall(&self, key: &Key) -> Option<Stored> {
+    pub(crate) fn committed_in_memory(&self, key: &Key) -> Option<Stored> {
         struct CacheMiss;
         let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
         let file_row = || self.state.overlay.cached_row(file_version, key).or_read(|| Err(CacheMiss));

@@ -15,8 +15,8 @@ const READ_BYTES_MAX: u32 = 4 * 1024;
 
 impl Shard {
     /// [`Shard::value_bytes`] without waiting. `None` if the row is not in memory and the file is closed or slow.
-    pub(crate) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
-        match self.recall(key) {
+    pub(crate) fn value_bytes_without_waiting(&self, key: &Key) -> Option<usize> {
+        match self.committed_in_memory(key) {
             Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
             None if self.context().read_latency.is_slow() => None,
             None => Some(self.if_open()?.value_bytes(key)),

@@ -121,7 +121,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
     // The list reports its first chunk, and then waits until it may go on.
     let (began_tx, began_rx) = std::sync::mpsc::channel();
     let (resume_tx, resume_rx) = std::sync::mpsc::channel();
-    let reader = shard.share();
+    let reader = shard.clone_with_file();
     let list = std::thread::spawn(move || {
         let mut is_first = true;
         let send = &mut |_: Vec<_>| {
@@ -216,7 +216,11 @@ async fn a_locked_file_leaves_memory_to_the_others() {
     locked.flush().unwrap_err();
     assert!(locked.put("more", "v").await.unwrap_err().to_string().contains("wait for this shard's file"));
     // Only this shard has too many waiting frames. The store as a whole is not overloaded.
-    assert!(store.is_clogged(locked.id()) && !store.is_clogged(&id("", "b")) && !store.is_overloaded());
+    assert!(
+        store.is_over_backlog_share(locked.id())
+            && !store.is_over_backlog_share(&id("", "b"))
+            && !store.is_overloaded()
+    );
     // Clean up: replace the large frames with small ones, so that the store has little to write when it is dropped.
     (0..32).for_each(|n| commit(&store, &put(locked.id(), &format!("k{n}"), "small", 2)));
 }
@@ -233,6 +237,6 @@ fn a_file_that_opens_may_be_damaged_all_the_same() {
     let mut bytes = fs::read(&fixture.file).unwrap();
     bytes.chunks_mut(4096).nth(page as usize - 1).unwrap().fill(0x5a);
     fs::write(&fixture.file, bytes).unwrap();
-    assert!(fixture.store.renew_if_damaged(&shard_a()).unwrap());
-    assert!(!fixture.store.renew_if_damaged(&shard_a()).unwrap());
+    assert!(fixture.store.replace_file_if_damaged(&shard_a()).unwrap());
+    assert!(!fixture.store.replace_file_if_damaged(&shard_a()).unwrap());
 }

@@ -165,7 +165,7 @@ async fn a_failed_sync_spoils_the_shard() {
     let store = Store::with_config(config, OsClock::shared()).unwrap();
     let shard = store.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
-    let is_queued = || store.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
+    let is_queued = || store.loaded_shard(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
     eventually("the applier lets go of it", || !is_queued()).await;
     // Moving the org's directory away makes the sync fail. Moving it back must not clear the error.
     let [here, gone] = ["acme", "moved"].map(|name| dir.path().join(name));

@@ -30,7 +30,7 @@ impl Caller {
             }
             None => {
                 self.check(Want::Govern)?;
-                Ok(self.service.govern()?.scrub(None)?)
+                Ok(self.service.cluster_admin()?.scrub(None)?)
             }
         }
     }
@@ -48,7 +48,11 @@ impl Caller {
     }
 
     /// Copies the shard into a temporary file, for a backup.
-    pub(crate) async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
+    pub(crate) async fn back_up_shard(
+        &self,
+        shard: &ShardId,
+        consistency: Consistency,
+    ) -> Result<Option<Copied>, ApiError> {
         self.check(Want::Keep(shard))?;
         self.service.copy(shard, consistency).await
     }
@@ -59,14 +63,14 @@ impl Caller {
         self.service.salvage(shard).await
     }
 
-    pub(crate) async fn change(&self, change: VoterChange) -> Result<(), ApiError> {
+    pub(crate) async fn change_voters(&self, change: VoterChange) -> Result<(), ApiError> {
         self.check(Want::Govern)?;
-        Ok(self.service.govern()?.change(change).await?)
+        Ok(self.service.cluster_admin()?.change(change).await?)
     }
 
     /// Carries out `outrigger cluster recover`.
     pub(crate) async fn recover(&self) -> Result<(), ApiError> {
         self.check(Want::Govern)?;
-        Ok(self.service.govern()?.recover().await?)
+        Ok(self.service.cluster_admin()?.recover().await?)
     }
 }

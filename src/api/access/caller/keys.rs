@@ -9,7 +9,7 @@ use super::Caller;
 use super::quota::QuotaLimit;
 use crate::api::access::limits::growth;
 use crate::api::access::rules::Want;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::batch::Replaced;
 use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, Write};
@@ -20,12 +20,12 @@ use crate::types::{Key, Org, ShardId};
 
 impl Caller {
     /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
-    pub(crate) fn reads_of(&self, shard: &ShardId, requested: Consistency) -> Consistency {
-        self.authorizer.reads(shard, requested)
+    pub(crate) fn read_consistency(&self, shard: &ShardId, requested: Consistency) -> Consistency {
+        self.authorizer.read_consistency(shard, requested)
     }
 
     pub(crate) fn consistency_of(&self, get: &Get) -> Consistency {
-        self.reads_of(&get.at.shard, get.consistency)
+        self.read_consistency(&get.at.shard, get.consistency)
     }
 
     /// Checks rights and rate for a read, and raises its consistency if the settings require that.
@@ -40,7 +40,7 @@ impl Caller {
     }
 
     /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
-    pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
+    pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Reservation), ApiError> {
         self.admit_get(&mut get)?;
         self.read_within_budget(&get, || self.service.get(get.clone())).await
     }
@@ -50,8 +50,8 @@ impl Caller {
         &self,
         get: &Get,
         read: impl Fn() -> F,
-    ) -> Result<(Option<Row>, Share), ApiError> {
-        let (mut reservation, mut deadline) = (self.answer_share(&get.at.shard.org), None);
+    ) -> Result<(Option<Row>, Reservation), ApiError> {
+        let (mut reservation, mut deadline) = (self.reply_reservation(&get.at.shard.org), None);
         loop {
             let row = read().await?;
             let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
@@ -61,26 +61,30 @@ impl Caller {
             drop(row);
             // The timeout starts at the first wait.
             let deadline = deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)));
-            reservation.resize_by(bytes, deadline).await?;
+            reservation.resize_before(bytes, deadline).await?;
         }
     }
 
     pub(crate) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        self.write_weighed(write, None).await
+        self.write_with_known_size(write, None).await
     }
 
     /// A write for a caller that has already looked up the key's [size](Self::value_bytes).
-    pub(crate) async fn write_weighed(&self, write: Write, current_bytes: Option<usize>) -> Result<Outcome, ApiError> {
+    pub(crate) async fn write_with_known_size(
+        &self,
+        write: Write,
+        current_bytes: Option<usize>,
+    ) -> Result<Outcome, ApiError> {
         self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
-        self.service.write_weighed(write, current_bytes).await
+        self.service.write_with_known_size(write, current_bytes).await
     }
 
     /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
-    pub(crate) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+    pub(crate) fn shard_if_readable_now(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Want::Read(shard))?;
-        let is_local =
-            self.reads_of(shard, Consistency::Local) == Consistency::Local && !self.service.replicator.is_behind();
-        Ok(self.service.open_shard(shard).filter(|_| is_local))
+        let is_local = self.read_consistency(shard, Consistency::Local) == Consistency::Local
+            && !self.service.replicator.is_behind();
+        Ok(self.service.shard_if_open(shard).filter(|_| is_local))
     }
 
     /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller without rights on the shard.
@@ -118,7 +122,7 @@ impl Caller {
     }
 
     /// Checks rights, rate and quota for `operations` on `shard` that together add `added_bytes`, if any. Then returns the service.
-    pub(crate) async fn let_through(
+    pub(crate) async fn admit_operations(
         &self,
         want: Want<'_>,
         shard: &ShardId,
@@ -135,16 +139,21 @@ impl Caller {
 
     /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
     /// outcomes of writes have versions but no values. `reservation` grows by the values that are read.
-    pub(crate) async fn batch(&self, mut batch: Batch, reservation: &mut Share) -> Vec<Result<Outcome, ApiError>> {
-        batch.reads = self.authorizer.reads(&batch.shard, batch.reads);
-        let can_be_refused = !self.authorizer.is_open() || self.service.quotas.has_any() || self.service.is_filling();
+    pub(crate) async fn batch(
+        &self,
+        mut batch: Batch,
+        reservation: &mut Reservation,
+    ) -> Vec<Result<Outcome, ApiError>> {
+        batch.reads = self.authorizer.read_consistency(&batch.shard, batch.reads);
+        let can_be_refused =
+            !self.authorizer.is_unrestricted() || self.service.quotas.has_any() || self.service.is_restoring();
         // The fast path: no operation needs a check of its own, and only the shard's throttle applies.
         if !can_be_refused {
             if let Some(added_bytes) = growth_of_batch(&batch) {
                 self.service.wait_for_credit(&batch.shard).await;
                 self.service.store().throttles().spend(&batch.shard, added_bytes);
             }
-            return self.service.batch_within(batch, reservation, Replaced::Versions).await;
+            return self.service.batch_with_reservation(batch, reservation, Replaced::Versions).await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;
         // `refusals` gets one entry for each operation: its error, or `None` if it is admitted.
@@ -161,7 +170,8 @@ impl Caller {
             refusals.push(admission.err());
         }
         let admitted = Batch { shard, ops: admitted, reads, writes, timeout };
-        let mut results = self.service.batch_within(admitted, reservation, Replaced::Versions).await.into_iter();
+        let mut results =
+            self.service.batch_with_reservation(admitted, reservation, Replaced::Versions).await.into_iter();
         let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
         let refusal_or_next_result = |refusal| match refusal {
             Some(error) => Err(error),

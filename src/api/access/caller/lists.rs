@@ -30,13 +30,18 @@ impl Caller {
     /// One page of a list.
     pub(crate) async fn list(&self, list: List) -> Result<Listing, ApiError> {
         self.admit_list(&list.scope)?;
-        self.service.list_of(list, &|shard| self.can_read(shard)).await
+        self.service.list_filtered(list, &|shard| self.can_read(shard)).await
     }
 
     /// A list without pages, of up to `rows_max` rows.
-    pub(crate) async fn whole(&self, scope: Scope, query: ListQuery, rows_max: usize) -> Result<FullListing, ApiError> {
+    pub(crate) async fn full_list(
+        &self,
+        scope: Scope,
+        query: ListQuery,
+        rows_max: usize,
+    ) -> Result<FullListing, ApiError> {
         self.admit_list(&scope)?;
-        self.service.whole(scope, query, rows_max, &|shard| self.can_read(shard)).await
+        self.service.full_list(scope, query, rows_max, &|shard| self.can_read(shard)).await
     }
 
     /// All keys with `prefix` that `is_wanted` accepts, for `KEYS`.
@@ -52,7 +57,7 @@ impl Caller {
     }
 
     /// The next keys from `cursor` on, for `SCAN`.
-    pub(crate) async fn walk_keys(
+    pub(crate) async fn scan_keys(
         &self,
         shard: &ShardId,
         only_type: Option<ValueType>,
@@ -60,12 +65,12 @@ impl Caller {
         limit: usize,
     ) -> Result<Walked, ApiError> {
         self.admit(Want::Read(shard), &shard.org)?;
-        self.service.walk_keys(shard, only_type, cursor, limit).await
+        self.service.scan_keys(shard, only_type, cursor, limit).await
     }
 
-    pub(crate) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
+    pub(crate) async fn random_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
         self.admit(Want::Read(shard), &shard.org)?;
-        self.service.any_key(shard).await
+        self.service.random_key(shard).await
     }
 
     pub(crate) async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
@@ -105,7 +110,7 @@ impl Caller {
         shard: &ShardId,
         start: impl FnOnce(&Arc<Feed>) -> Result<T, crate::store::Error>,
     ) -> Result<T, ApiError> {
-        self.check_right(Want::Read(shard))?;
+        self.check_permission(Want::Read(shard))?;
         self.charge_request(&shard.org)?;
         self.service.check_not_draining()?;
         let started = start(self.service.feed()).map_err(|error| ApiError::from_store(error, Written::No))?;

@@ -25,7 +25,7 @@ use super::authorizer::Authorizer;
 use super::rules::{ClientIdentity, Peer, Want};
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::admission::fair::FairPermit;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Scope;
 use crate::api::execution::key_locks::KeyLocks;
@@ -70,7 +70,7 @@ impl Caller {
     }
 
     /// The same caller with another token, or with none.
-    pub(crate) fn showing(&self, token: Option<TokenDigest>) -> Self {
+    pub(crate) fn with_token(&self, token: Option<TokenDigest>) -> Self {
         Self { identity: ClientIdentity { token, ..self.identity }, ..self.clone() }
     }
 
@@ -80,12 +80,12 @@ impl Caller {
     }
 
     pub(crate) fn has_known_token(&self) -> bool {
-        self.identity.token.is_some_and(|token| self.authorizer.knows(&token))
+        self.identity.token.is_some_and(|token| self.authorizer.knows_token(&token))
     }
 
     /// Whether the key browser's web page is served.
-    pub(crate) fn has_page(&self) -> bool {
-        self.service.has_page()
+    pub(crate) fn serves_key_browser(&self) -> bool {
+        self.service.serves_key_browser()
     }
 
     pub(crate) fn tracer(&self) -> Option<&Arc<Tracer>> {
@@ -142,8 +142,8 @@ impl Caller {
     }
 
     /// The error for a list that has timed out.
-    pub(crate) fn late(&self, scope: &Scope, timeout: Duration) -> ApiError {
-        self.service.late(scope, timeout)
+    pub(crate) fn list_timeout_error(&self, scope: &Scope, timeout: Duration) -> ApiError {
+        self.service.list_timeout_error(scope, timeout)
     }
 
     pub(crate) fn timeout(&self, requested: Option<Duration>) -> Duration {
@@ -165,13 +165,13 @@ impl Caller {
     }
 
     /// An empty reservation in the memory pool for input.
-    pub(crate) fn share(&self) -> Share {
-        self.service.pools.input.share()
+    pub(crate) fn input_reservation(&self) -> Reservation {
+        self.service.pools.input.reservation()
     }
 
     /// An empty reservation in the memory pool for replies.
-    pub(crate) fn answer_share(&self, org: &Org) -> Share {
-        self.service.pools.answers.share_for(org)
+    pub(crate) fn reply_reservation(&self, org: &Org) -> Reservation {
+        self.service.pools.answers.reservation_for(org)
     }
 
     /// Waits for the org's permit to parse a large body.
@@ -181,39 +181,39 @@ impl Caller {
 
     /// The nodes and statistics that the admin port shows to everybody, and the shards that this caller may see.
     pub(crate) fn cluster(&self) -> ClusterStatus {
-        let mut cluster = self.service.observe().cluster();
+        let mut cluster = self.service.cluster_status().cluster();
         let is_visible = |shard: &ShardId| self.may(Want::Govern) || self.can_read(shard);
-        cluster.notes.extend(self.service.quotas.lines(is_visible));
+        cluster.notes.extend(self.service.quotas.status_lines(is_visible));
         if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 
     pub(crate) fn cluster_report(&self) -> ClusterReport {
-        self.service.observe().report(self.cluster())
+        self.service.cluster_status().report(self.cluster())
     }
 
     pub(crate) fn health(&self) -> Result<(), ApiError> {
-        self.service.observe().health().map_err(ApiError::Unhealthy)
+        self.service.cluster_status().health().map_err(ApiError::Unhealthy)
     }
 }
 
 /// The error message for clients while a new cluster restores itself from its backups.
-pub(crate) const FILLING: &str =
+pub(crate) const RESTORING_MESSAGE: &str =
     "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
 
 /// Rights and rates.
 impl Caller {
     /// Refuses what this caller may not do. Every command checks for itself; a dialect calls this to fail before it reads a large body.
     pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
-        self.check_right(want)?;
-        if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
-            return Err(ApiError::Busy(FILLING.to_owned()));
+        self.check_permission(want)?;
+        if self.service.is_restoring() && !matches!(want, Want::Anything | Want::Govern) {
+            return Err(ApiError::Busy(RESTORING_MESSAGE.to_owned()));
         }
         Ok(())
     }
 
     /// [`Caller::check`] for pub/sub, which also works while the cluster restores itself. So does a Redis that is loading, and the
     /// client library ioredis exits if it cannot resubscribe.
-    pub(crate) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
+    pub(crate) fn check_permission(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.authorizer.check(&self.identity, want, || self.monotonic())
     }
 
@@ -244,7 +244,7 @@ impl Caller {
 
     /// Whether this caller has the permission. Unlike `check`, it logs no refusal.
     pub(crate) fn may(&self, want: Want<'_>) -> bool {
-        self.authorizer.shows(&self.identity, want)
+        self.authorizer.permits(&self.identity, want)
     }
 
     /// Whether lists show a shard to this caller.
@@ -255,8 +255,8 @@ impl Caller {
     /// Authenticates with `token`, for using `shard` if one is given. Returns the authenticated caller. An unknown token is ignored if the
     /// caller needs no token, because some clients always have to send a password.
     pub(crate) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
-        let is_known = self.authorizer.knows(&token);
-        let caller = self.showing(is_known.then_some(token));
+        let is_known = self.authorizer.knows_token(&token);
+        let caller = self.with_token(is_known.then_some(token));
         let is_allowed = match shard {
             Some(shard) => caller.can_read(shard),
             None => is_known || !self.authorizer.takes_tokens(),
@@ -264,7 +264,9 @@ impl Caller {
         match shard {
             _ if is_allowed => Ok(caller),
             // The check yields the exact error, and logs it.
-            Some(shard) => Err(self.showing(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token)),
+            Some(shard) => {
+                Err(self.with_token(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token))
+            }
             None => Err(unknown_token()),
         }
     }

@@ -45,7 +45,7 @@ impl Caller {
     }
 
     /// Charges the operations and bytes that a command turned out to use when it ran on another node.
-    pub(crate) fn note_use(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
+    pub(crate) fn charge_forwarded_usage(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
         if operations > 0 {
             self.authorizer.note_spent(&shard.org, operations, || self.monotonic());
         }
@@ -80,7 +80,7 @@ impl Caller {
         let charged_bytes = match self.service.quotas.bound_of(shard) {
             // A cache evicts as much as it adds. So its writes do not count against the org's quota until the next measurement.
             Some(ShardBound::Evicts(_)) => {
-                self.service.keep_cache(shard);
+                self.service.ensure_cache_task(shard);
                 0
             }
             Some(ShardBound::Refuses(shard_max)) => {
@@ -91,7 +91,13 @@ impl Caller {
         };
         if let Some(org_max) = self.authorizer.bytes_max(&shard.org) {
             let stored = self.org_stored_bytes(shard).await?;
-            self.authorizer.let_in(&shard.org, charged_bytes, stored, limit.bytes_max(org_max), self.monotonic())?;
+            self.authorizer.admit_write(
+                &shard.org,
+                charged_bytes,
+                stored,
+                limit.bytes_max(org_max),
+                self.monotonic(),
+            )?;
         }
         self.service.quotas.note_stored(shard, charged_bytes);
         self.service.store().throttles().spend(shard, added_bytes);
@@ -101,11 +107,11 @@ impl Caller {
     /// The bytes that the shard's org has stored on this node. Measures them again if the last measurement is too old.
     async fn org_stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let now = self.monotonic();
-        if let Some(stored) = self.authorizer.stored(&shard.org, now) {
+        if let Some(stored) = self.authorizer.stored_bytes(&shard.org, now) {
             return Ok(stored);
         }
         let stored = Box::pin(self.service.stored_bytes(shard)).await?;
-        self.authorizer.found(&shard.org, stored, now);
+        self.authorizer.record_measurement(&shard.org, stored, now);
         Ok(stored)
     }
 }

@@ -93,7 +93,7 @@ impl Merge {
     pub(super) fn add_shard(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
         let mut chunk = ListChunk::default();
         shard.walk(query, |item| {
-            if !wanted.still() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
+            if !wanted.is_still_wanted() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
                 return ControlFlow::Break(());
             }
             chunk.push(item);

@@ -52,19 +52,19 @@ impl Listing {
 }
 
 /// The rows of a snapshot, read at the client's pace. Their shard stays open meanwhile.
-pub(in crate::api) struct HeldRows {
+pub(in crate::api) struct SnapshotRows {
     rows: Rows,
     shard: Arc<Shard>,
     _permit: FairPermit,
 }
 
-impl HeldRows {
+impl SnapshotRows {
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         self.rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))
     }
 }
 
-impl std::fmt::Debug for HeldRows {
+impl std::fmt::Debug for SnapshotRows {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.shard.fmt(f)
     }
@@ -75,7 +75,7 @@ impl std::fmt::Debug for HeldRows {
 pub(in crate::api) enum FullListing {
     /// The shard is not stored here.
     Nothing,
-    Shard(HeldRows),
+    Shard(SnapshotRows),
     /// An org's list, which is held in memory.
     Org {
         items: std::vec::IntoIter<Item>,
@@ -115,12 +115,12 @@ impl Service {
     /// A snapshot keeps its shard open, so it needs one of a limited number of permits, which the orgs share. Otherwise one org's slow
     /// readers could keep all open shards from being closed, and no other shard could be opened.
     /// `on_snapshot` is called at the moment of the snapshot, so that a watch can note its position in the change feed.
-    pub(in crate::api) async fn hold(
+    pub(in crate::api) async fn open_snapshot(
         &self,
         shard: &ShardId,
         query: ListQuery,
         on_snapshot: impl FnMut() + Send + 'static,
-    ) -> Result<Option<HeldRows>, ApiError> {
+    ) -> Result<Option<SnapshotRows>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let permit = tokio::time::timeout(SNAPSHOT_PERMIT_TIMEOUT, self.permits.snapshots.take(Some(&shard.org))).await;
         let _permit = permit.map_err(|_| {
@@ -132,12 +132,12 @@ impl Service {
         let Some(shard) = self.find_consistent(shard).await? else { return Ok(None) };
         let rows =
             shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        Ok(Some(HeldRows { rows, shard, _permit }))
+        Ok(Some(SnapshotRows { rows, shard, _permit }))
     }
 
     /// Starts a full list. An org's list covers the shards that `is_visible` accepts. `rows_max` is the most rows that the client will
     /// take.
-    pub(in crate::api) async fn whole(
+    pub(in crate::api) async fn full_list(
         &self,
         scope: Scope,
         query: ListQuery,
@@ -146,7 +146,7 @@ impl Service {
     ) -> Result<FullListing, ApiError> {
         match scope {
             Scope::Shard(shard) => {
-                Ok(self.hold(&shard, query, || ()).await?.map_or(FullListing::Nothing, FullListing::Shard))
+                Ok(self.open_snapshot(&shard, query, || ()).await?.map_or(FullListing::Nothing, FullListing::Shard))
             }
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
@@ -208,11 +208,11 @@ impl Service {
     /// One page. Of one shard it is a consistent snapshot of this node's copy; a shard that is not stored here has no
     /// keys.
     pub async fn list(&self, list: List) -> Result<Listing, ApiError> {
-        self.list_of(list, &|_| true).await
+        self.list_filtered(list, &|_| true).await
     }
 
     /// One page. An org's page covers the shards that `is_visible` accepts.
-    pub(in crate::api) async fn list_of(
+    pub(in crate::api) async fn list_filtered(
         &self,
         list: List,
         is_visible: &(impl Fn(&ShardId) -> bool + Sync),

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::reader::PageReader;
-use super::supply::{COPY_WAIT_MAX, PageSupply};
+use super::supply::{COPY_WAIT_MAX, RequestResources};
 use super::written::WrittenPages;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
@@ -49,12 +49,12 @@ impl Service {
     /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
     pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
-        let (mut pages, mut latest_row) = (self.pages_for_all(&get.at.shard), Some(row));
+        let (mut pages, mut latest_row) = (self.unlimited_resources(&get.at.shard), Some(row));
         while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
             match self.flatten(&get.at, &value, &mut pages, &deadline).await {
                 Ok(value) => return Ok(Some(Row { value, upd })),
                 // Obtain what was missing. That may also raise the consistency of the next read of the head.
-                Err(stop) => pages.before_retry(stop, "the read", &deadline, &mut get.consistency).await?,
+                Err(stop) => pages.provide_for_retry(stop, "the read", &deadline, &mut get.consistency).await?,
             }
             latest_row = self.get(get.clone()).await?;
         }
@@ -62,9 +62,9 @@ impl Service {
     }
 
     /// The resources of a request that may read any number of pages.
-    pub(in crate::api) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
-        let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
-        pages.has_time_for_many = true;
+    pub(in crate::api) fn unlimited_resources(self: &Arc<Self>, shard: &ShardId) -> Arc<RequestResources> {
+        let mut pages = RequestResources::new(Arc::clone(self), shard.clone());
+        pages.has_long_timeout = true;
         Arc::new(pages)
     }
 
@@ -73,7 +73,7 @@ impl Service {
         &self,
         at: &Address,
         head: &Value,
-        pages: &mut Arc<PageSupply>,
+        pages: &mut Arc<RequestResources>,
         deadline: &Deadline,
     ) -> Result<Value, Stop> {
         retain_pages_of(head, pages);
@@ -93,10 +93,10 @@ impl Service {
 }
 
 /// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
-fn retain_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
+fn retain_pages_of(head: &Value, pages: &mut Arc<RequestResources>) {
     // The generation is the id that all pages of one collection share.
     if let Some(generation) = life_of(head) {
-        Arc::make_mut(pages).keep_replaced(generation);
+        Arc::make_mut(pages).retain_replaced(generation);
     }
 }
 
@@ -104,7 +104,7 @@ fn retain_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
 pub(in crate::api) struct VersionAssembler<'a> {
     service: &'a Arc<Service>,
     shard: &'a ShardId,
-    pages: Arc<PageSupply>,
+    pages: Arc<RequestResources>,
 }
 
 impl Caller {
@@ -122,7 +122,7 @@ impl Caller {
         transaction: &Transaction,
     ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
-        let mut assembler = VersionAssembler { service, shard, pages: service.pages_for_all(shard) };
+        let mut assembler = VersionAssembler { service, shard, pages: service.unlimited_resources(shard) };
         // Below this protocol level, no collection has pages.
         if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(assembler);
@@ -174,7 +174,7 @@ impl VersionAssembler<'_> {
             // If the file cannot be opened, the transaction itself reports the error.
             tokio::time::timeout(COPY_WAIT_MAX, self.service.find(self.shard)).await.ok()?.ok()?
         } else {
-            self.service.open_shard(self.shard)
+            self.service.shard_if_open(self.shard)
         }
     }
 
@@ -186,7 +186,7 @@ impl VersionAssembler<'_> {
                  them first, and write them on the condition of their versions"
             )));
         }
-        if bytes > 0 && !self.pages.is_keeping() {
+        if bytes > 0 && !self.pages.is_retaining() {
             let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
             return Err(ApiError::Busy(why.to_owned()));
         }
@@ -197,17 +197,17 @@ impl VersionAssembler<'_> {
     async fn retain_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
         let (mut bytes, mut slice) = (0, Slice::default());
         for key in keys {
-            slice.pause(READ_STEPS).await;
+            slice.spend_and_yield(READ_STEPS).await;
             let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
-            self.keep(&value);
+            self.retain(&value);
             bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
-            slice.pause(value.as_bytes().len()).await;
+            slice.spend_and_yield(value.as_bytes().len()).await;
         }
         bytes
     }
 
     /// Retains the pages of this value that are replaced from now on.
-    pub(in crate::api) fn keep(&mut self, value: &Value) {
+    pub(in crate::api) fn retain(&mut self, value: &Value) {
         retain_pages_of(value, &mut self.pages);
     }
 
@@ -218,12 +218,13 @@ impl VersionAssembler<'_> {
             match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
                 Ok(value) => return Ok(value),
                 Err(Stop::NeedsPages(missing)) => {
-                    if let Err(why) = Arc::make_mut(&mut pages).refill_for_same_heads(*missing, deadline).await {
+                    if let Err(why) = Arc::make_mut(&mut pages).prepare_retry_with_same_heads(*missing, deadline).await
+                    {
                         break why;
                     }
                 }
                 Err(Stop::NeedsMemory) => pages.memory.wait(&self.shard.org, deadline).await?,
-                Err(stop) => return Err(stop.error("the read", deadline.within)),
+                Err(stop) => return Err(stop.error("the read", deadline.timeout)),
             }
         };
         // The pages of this version could not be read. That is a real failure if the key still has this version. Otherwise a later write

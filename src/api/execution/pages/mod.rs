@@ -15,6 +15,6 @@ mod written;
 
 pub(in crate::api) use self::assemble::{ASSEMBLED_BYTES_MAX, VersionAssembler};
 pub(in crate::api) use self::reader::PageReader;
-pub(in crate::api) use self::supply::PageSupply;
+pub(in crate::api) use self::supply::RequestResources;
 pub(crate) use self::upload::{Destination, Upload};
 pub(in crate::api) use self::written::WrittenPages;

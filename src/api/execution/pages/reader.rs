@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::supply::{MISSING_MAX, PageSupply};
+use super::supply::{MISSING_MAX, RequestResources};
 use super::written::WrittenPages;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
 use crate::api::admission::work_memory::MemoryUse;
@@ -30,7 +30,7 @@ const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(in crate::api) struct PageReader {
     /// What the request keeps across runs of its commands: fetched pages, replaced ones, and its memory reservation.
-    resources: Arc<PageSupply>,
+    resources: Arc<RequestResources>,
     /// This node's copy of the shard, if it has one.
     copy: Option<Arc<Shard>>,
     /// The pages written by the commands before this one.
@@ -51,7 +51,11 @@ pub(in crate::api) struct PageReader {
 }
 
 impl PageReader {
-    pub(in crate::api) fn new(resources: &Arc<PageSupply>, earlier_writes: WrittenPages, budget: &Budget) -> Rc<Self> {
+    pub(in crate::api) fn new(
+        resources: &Arc<RequestResources>,
+        earlier_writes: WrittenPages,
+        budget: &Budget,
+    ) -> Rc<Self> {
         Rc::new(Self {
             resources: Arc::clone(resources),
             copy: resources.local_copy(),
@@ -100,8 +104,8 @@ impl PageReader {
     fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
         self.budget.pay(PAGE_STEPS)?;
         self.lookups.set(self.lookups.get() + 1);
-        if self.lookups.get() > SHORT_TIMEOUT_PAGES_MAX && !self.resources.has_time_for_many {
-            return Err(Stop::NeedsTime);
+        if self.lookups.get() > SHORT_TIMEOUT_PAGES_MAX && !self.resources.has_long_timeout {
+            return Err(Stop::NeedsLongTimeout);
         }
         let (key, generation) = (wanted.key(), wanted.life);
         // `open` decodes a page only if it has the wanted version.
@@ -111,8 +115,8 @@ impl PageReader {
         }
         if let Some(copy) = &self.copy {
             // A command on an async task must not wait for a slow file. It stops, and runs again on another thread.
-            if copy.has_to_wait(&key) && !self.budget.has_time() {
-                return Err(Stop::Spent);
+            if copy.has_to_wait(&key) && !self.budget.allows_long_work() {
+                return Err(Stop::BudgetExhausted);
             }
             // A page that cannot be read here is requested from a quorum.
             if let Some(found) = copy.read(&key).ok().flatten().and_then(|row| decode(&row.value.into_bytes())) {
@@ -132,9 +136,9 @@ impl PageReader {
                  elements at once"
             ))));
         }
-        self.resources.memory.hold(MemoryUse::Pages, self.kept_bytes.get())?;
+        self.resources.memory.reserve(MemoryUse::Pages, self.kept_bytes.get())?;
         // What is read may go into the reply, in a buffer that doubles.
-        self.resources.memory.hold(MemoryUse::Reply, 2 * self.read_bytes.get().min(REPLY_BYTES_MAX))
+        self.resources.memory.reserve(MemoryUse::Reply, 2 * self.read_bytes.get().min(REPLY_BYTES_MAX))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// See the [module](self).
 #[derive(Clone)]
-pub(in crate::api) struct PageSupply {
+pub(in crate::api) struct RequestResources {
     service: Arc<Service>,
     shard: ShardId,
     /// The reservation for all memory that the request holds, not only pages.
@@ -52,12 +52,12 @@ pub(in crate::api) struct PageSupply {
     /// How many attempts have lacked pages.
     retries: usize,
     /// The request has the longer timeout of a large transaction.
-    pub(in crate::api) has_time_for_many: bool,
+    pub(in crate::api) has_long_timeout: bool,
     /// An attempt has lost to a write of another node.
     pub(in crate::api) is_contended: bool,
 }
 
-impl fmt::Debug for PageSupply {
+impl fmt::Debug for RequestResources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RequestResources")
             .field("shard", &self.shard)
@@ -66,7 +66,7 @@ impl fmt::Debug for PageSupply {
     }
 }
 
-impl PageSupply {
+impl RequestResources {
     pub(in crate::api) fn new(service: Arc<Service>, shard: ShardId) -> Self {
         Self {
             memory: service.pools.work.memory(),
@@ -77,7 +77,7 @@ impl PageSupply {
             fetched: BTreeMap::new(),
             missing_at_quorum: HashSet::new(),
             retries: 0,
-            has_time_for_many: false,
+            has_long_timeout: false,
             is_contended: false,
         }
     }
@@ -97,7 +97,7 @@ impl PageSupply {
     ///
     /// Several commands of one write may change the same collection. `is_first_change` is true for the first, because a head sums up the
     /// size of its buffered changes over all its writes, and one write must add to that sum only once.
-    pub(in crate::api) fn stored(
+    pub(in crate::api) fn encode_for_write(
         &self,
         collection: &Form,
         kind: ValueType,
@@ -112,7 +112,7 @@ impl PageSupply {
         let value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
         if collection.wants_pages(kind, value_bytes_max) {
             // If the cluster refuses pages, the collection stays a single value for as long as it fits.
-            match self.paging_allowed().ok_or(Stop::NeedsLevel)? {
+            match self.paging_allowed().ok_or(Stop::NeedsProtocolLevel)? {
                 Ok(()) => budget.pay(PAGING_STEPS_PER_BYTE * collection.weight())?,
                 Err(_) if collection.weight() <= value_bytes_max => {
                     return Ok((value(collection.bytes().clone()), None));
@@ -126,7 +126,7 @@ impl PageSupply {
     }
 
     pub(super) fn local_copy(&self) -> Option<Arc<Shard>> {
-        self.service.open_shard(&self.shard)
+        self.service.shard_if_open(&self.shard)
     }
 
     /// Versions of a page that the local copy does not show.
@@ -136,23 +136,23 @@ impl PageSupply {
     }
 
     /// Retains the pages that writers replace from now on in one large collection, unless too many requests already retain pages.
-    pub(in crate::api) fn keep_replaced(&mut self, generation: Generation) {
+    pub(in crate::api) fn retain_replaced(&mut self, generation: Generation) {
         if self.replaced.is_none() {
             self.replaced = self.service.store().shard(&self.shard).keep_replaced();
         }
         if let Some(replaced) = &self.replaced {
-            replaced.cover(generation);
+            replaced.retain_generation(generation);
         }
     }
 
     /// Call this if the next heads are read from this node's copy. They may be stale, and name pages that a quorum has replaced. Such pages
     /// must not be reported as lost, so `missing_at_quorum` is cleared.
-    pub(in crate::api) fn expect_older_heads(&mut self) {
+    pub(in crate::api) fn allow_stale_heads(&mut self) {
         self.missing_at_quorum.clear();
     }
 
     /// Whether replaced pages are being retained for this request.
-    pub(super) fn is_keeping(&self) -> bool {
+    pub(super) fn is_retaining(&self) -> bool {
         self.replaced.is_some()
     }
 
@@ -163,7 +163,7 @@ impl PageSupply {
 
     /// Prepares the next attempt of a read that was stopped for lack of pages or memory. Any other `stop` becomes an error, in which `what`
     /// names the read. Raises `head_consistency` if the next attempt has to read the heads from a quorum.
-    pub(in crate::api) async fn before_retry(
+    pub(in crate::api) async fn provide_for_retry(
         self: &mut Arc<Self>,
         stop: Stop,
         what: &str,
@@ -173,8 +173,8 @@ impl PageSupply {
         if stop == Stop::NeedsMemory {
             return self.memory.wait(&self.shard.org, deadline).await;
         }
-        let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.within)) };
-        Arc::make_mut(self).refill(*missing, deadline).await?;
+        let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.timeout)) };
+        Arc::make_mut(self).prepare_retry(*missing, deadline).await?;
         if self.needs_quorum() {
             *head_consistency = Consistency::Quorum;
         }
@@ -183,8 +183,12 @@ impl PageSupply {
 
     /// Prepares the next attempt, for which the heads must be read again. Usually a write came between reading a head and reading its
     /// pages, so the first retry needs nothing more.
-    pub(in crate::api) async fn refill(&mut self, missing: MissingPages, deadline: &Deadline) -> Result<(), ApiError> {
-        self.refill_for_same_heads(missing, deadline).await?;
+    pub(in crate::api) async fn prepare_retry(
+        &mut self,
+        missing: MissingPages,
+        deadline: &Deadline,
+    ) -> Result<(), ApiError> {
+        self.prepare_retry_with_same_heads(missing, deadline).await?;
         // These pages belong to earlier heads, and would use up memory that the next attempt needs.
         if let Some(replaced) = &self.replaced {
             replaced.clear();
@@ -193,7 +197,7 @@ impl PageSupply {
     }
 
     /// Like `prepare_retry`, but keeps the retained pages, for a caller that does not read the heads again.
-    pub(super) async fn refill_for_same_heads(
+    pub(super) async fn prepare_retry_with_same_heads(
         &mut self,
         missing: MissingPages,
         deadline: &Deadline,
@@ -210,7 +214,7 @@ impl PageSupply {
         }
         self.retries += 1;
         for &WantedPage { life: generation, .. } in &missing.pages {
-            self.keep_replaced(generation);
+            self.retain_replaced(generation);
         }
         // Keep the shard's file open for the next attempt. Only the first retry waits for it to be opened or fetched.
         if self.retries == 1 {
@@ -247,7 +251,7 @@ impl PageSupply {
     }
 
     async fn read_quorum(&self, key: Key, deadline: &Deadline) -> Result<Option<Row>, ApiError> {
-        let (at, timeout) = (Address { shard: self.shard.clone(), key }, Some(deadline.for_replicas()));
+        let (at, timeout) = (Address { shard: self.shard.clone(), key }, Some(deadline.replication_timeout()));
         self.service.get(Get { at, consistency: Consistency::Quorum, timeout }).await
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::reader::PageReader;
-use super::supply::PageSupply;
+use super::supply::RequestResources;
 use super::written::WrittenPages;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
@@ -79,13 +79,13 @@ fn no_upload() -> ApiError {
 
 impl Service {
     /// Appends a validated, flat collection after the `offset` elements that the upload has. Returns the new length.
-    pub(crate) async fn add_portion(
+    pub(crate) async fn add_chunk(
         self: &Arc<Self>,
         upload: &Upload,
         offset: usize,
         chunk: &Value,
     ) -> Result<usize, ApiError> {
-        let (mut pages, deadline) = (self.pages_for_all(&upload.shard), self.deadline(self.config().timeout_max));
+        let (mut pages, deadline) = (self.unlimited_resources(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
             // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
             // again.
@@ -103,12 +103,12 @@ impl Service {
                     }
                 }
                 // The computation stopped for lack of pages or memory. Get them, and start again.
-                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).refill(*missing, &deadline).await?,
+                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).prepare_retry(*missing, &deadline).await?,
                 Err(Stop::NeedsMemory) => pages.memory.wait(&upload.shard.org, &deadline).await?,
-                Err(stop) => return Err(stop.error("the portion", deadline.within)),
+                Err(stop) => return Err(stop.error("the portion", deadline.timeout)),
             }
         }
-        Err(Stop::Waited.error("the portion", deadline.within))
+        Err(Stop::WaitTimedOut.error("the portion", deadline.timeout))
     }
 
     /// Moves an upload of `length` elements to its key. If the condition fails, the upload is kept.
@@ -193,11 +193,9 @@ impl Service {
         };
         let chunks = self.compute(&upload.shard.org, &deadline, split).await;
         let mut length = 0;
-        for chunk in chunks.map_err(|stop| stop.error("the write", deadline.within))? {
-            length = self
-                .add_portion(upload, length, &Value::from(chunk).of_kind(kind))
-                .await
-                .map_err(as_nothing_written)?;
+        for chunk in chunks.map_err(|stop| stop.error("the write", deadline.timeout))? {
+            length =
+                self.add_chunk(upload, length, &Value::from(chunk).of_kind(kind)).await.map_err(as_nothing_written)?;
         }
         self.finish_upload(upload, length, to).await
     }
@@ -245,7 +243,7 @@ fn prepare_append(
     key: &Key,
     offset: usize,
     chunk: &Value,
-    resources: &Arc<PageSupply>,
+    resources: &Arc<RequestResources>,
     budget: &Budget,
 ) -> Result<ChunkAppend, Stop> {
     let (kind, reader) = (chunk.value_type(), PageReader::new(resources, WrittenPages::default(), budget));
@@ -271,7 +269,7 @@ fn prepare_append(
     reader.check()?;
     // This transaction changes the collection only once.
     let is_first_change = true;
-    let (value, page_writes) = resources.stored(&collection, kind, is_first_change, budget)?;
+    let (value, page_writes) = resources.encode_for_write(&collection, kind, is_first_change, budget)?;
     reader.check()?;
     let expires = Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)));
     buffer.put(key, Some(value.expiring(Some(expires))));
@@ -285,17 +283,17 @@ fn prepare_append(
 impl Caller {
     /// Checks rights, rate and quota for one step, which adds a value, or nothing.
     async fn admit_upload(&self, shard: &ShardId, added: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
-        self.let_through(Want::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64)).await?;
+        self.admit_operations(Want::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64)).await?;
         Ok(self.service())
     }
 
-    pub(in crate::api) async fn add_portion(
+    pub(in crate::api) async fn add_chunk(
         &self,
         upload: &Upload,
         offset: usize,
         chunk: &Value,
     ) -> Result<usize, ApiError> {
-        self.admit_upload(&upload.shard, Some(chunk)).await?.add_portion(upload, offset, chunk).await
+        self.admit_upload(&upload.shard, Some(chunk)).await?.add_chunk(upload, offset, chunk).await
     }
 
     pub(in crate::api) async fn finish_upload(

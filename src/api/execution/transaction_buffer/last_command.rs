@@ -63,7 +63,7 @@ impl TransactionBuffer {
     }
 
     /// Sets whether the following writes only remove or move existing data.
-    pub(in crate::api) fn set_freeing(&mut self, is_freeing: bool) {
+    pub(in crate::api) fn set_only_removes_or_moves(&mut self, is_freeing: bool) {
         self.usage.is_freeing = is_freeing;
     }
 
@@ -75,12 +75,12 @@ impl TransactionBuffer {
 
     /// Forbids later commands of the batch to write the key. An HTTP transaction needs this: its response has the version of each row that
     /// it wrote, so exactly that row must be stored.
-    pub(in crate::api) fn seal(&mut self, key: &Key) {
+    pub(in crate::api) fn freeze(&mut self, key: &Key) {
         self.cell_to_change(key).is_frozen = true;
     }
 
     /// Whether the last command has written a key after it was frozen. If so, the command has to be undone.
-    pub(in crate::api) fn breaks_seal(&self) -> bool {
+    pub(in crate::api) fn wrote_frozen_key(&self) -> bool {
         self.undo.wrote_frozen_key
     }
 

@@ -40,7 +40,7 @@ pub(in crate::api) fn unchanged_since(version: RowVersion) -> Condition {
 }
 
 /// Fails if the keys of a transaction hold too many bytes, before or after its commands.
-pub(super) fn check_held(bytes: usize) -> Result<(), ApiError> {
+pub(super) fn check_total_bytes(bytes: usize) -> Result<(), ApiError> {
     if bytes > FOUND_BYTES_MAX {
         return Err(ApiError::TooLarge(format!(
             "the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; nothing was written: name fewer of them at once"
@@ -168,27 +168,27 @@ impl TransactionBuffer {
     }
 
     /// Whether the key is loaded, with or without a value.
-    pub(in crate::api) fn covers(&self, key: &Key) -> bool {
+    pub(in crate::api) fn is_loaded(&self, key: &Key) -> bool {
         self.cells.contains_key(key)
     }
 
     /// Like `load`, and counts the key as one that the command uses without having declared it.
-    pub(in crate::api) fn adopt(&mut self, key: &Key, row: Option<Row>) {
+    pub(in crate::api) fn load_undeclared(&mut self, key: &Key, row: Option<Row>) {
         self.undeclared_count += 1;
-        self.cover(key, row);
+        self.load(key, row);
     }
 
     /// Adds a key that is not in the buffer yet.
-    pub(super) fn cover(&mut self, key: &Key, row: Option<Row>) {
+    pub(super) fn load(&mut self, key: &Key, row: Option<Row>) {
         self.held_bytes += bytes_of(row.as_ref());
         self.cells.insert(key.clone(), Cell::of(row));
     }
 
     pub(in crate::api) fn check_size(&self) -> Result<(), ApiError> {
-        check_held(self.held_bytes)
+        check_total_bytes(self.held_bytes)
     }
 
-    pub(super) fn adopted(&self) -> usize {
+    pub(super) fn undeclared_count(&self) -> usize {
         self.undeclared_count
     }
 
@@ -214,7 +214,7 @@ impl TransactionBuffer {
     }
 
     /// The version that the key had when it was loaded into the buffer.
-    pub(super) fn version_before(&self, key: &Key) -> RowVersion {
+    pub(super) fn loaded_version(&self, key: &Key) -> RowVersion {
         self.cells.get(key)?.loaded_version
     }
 
@@ -292,8 +292,8 @@ impl TransactionBuffer {
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
             match update.change {
-                Change::Expire(to) => self.note(key, if to.is_some() { "expire" } else { "persist" }),
-                _ if update.change.brings_collection() => self.note(key, "restore"),
+                Change::Expire(to) => self.add_keyspace_event(key, if to.is_some() { "expire" } else { "persist" }),
+                _ if update.change.carries_collection() => self.add_keyspace_event(key, "restore"),
                 _ => {}
             }
         }
@@ -318,7 +318,7 @@ impl TransactionBuffer {
     }
 
     /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
-    pub(in crate::api) fn note(&mut self, key: &Key, event: &str) {
+    pub(in crate::api) fn add_keyspace_event(&mut self, key: &Key, event: &str) {
         let cell = self.cell_to_change(key);
         cell.causes = cell.causes.and(event);
     }

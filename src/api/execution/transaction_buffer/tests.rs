@@ -54,7 +54,7 @@ fn a_move_grows_only_by_a_key_that_is_new() {
     let mut buffer = buffer(&[]);
     let growths = ["new", "new"].map(|name| {
         buffer.begin_command();
-        buffer.set_freeing(true);
+        buffer.set_only_removes_or_moves(true);
         buffer.put(&key(name), Some("45".into()));
         (buffer.effect().growth, buffer.effect().only_moves)
     });

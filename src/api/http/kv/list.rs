@@ -25,7 +25,7 @@ use crate::api::http::accept;
 use crate::api::http::entries::{self, ListEntry, Placeholder};
 use crate::api::http::format::{Blob, Format};
 use crate::api::http::request;
-use crate::api::http::typed::JsonView;
+use crate::api::http::typed::JsonConverter;
 use crate::clock::ClockOffset;
 use crate::collections;
 use crate::store::{Item, ListQuery};
@@ -83,7 +83,7 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
         if options.describe {
             return Err(ApiError::Invalid(format!("describe=true is for pages: ask without Accept: {NDJSON}")));
         }
-        return Ok(accept::varying(stream(caller, list, options.limit).await?));
+        return Ok(accept::with_vary_accept(stream(caller, list, options.limit).await?));
     }
     page(caller, list, timeout, options.describe).await
 }
@@ -91,23 +91,24 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
 /// Responds with one page. With `describe`, its items have no values.
 async fn page(caller: &Caller, list: List, timeout: Duration, describe: bool) -> Result<Response, ApiError> {
     let scope = list.scope.clone();
-    let listing =
-        tokio::time::timeout(timeout, caller.list(list)).await.map_err(|_| caller.late(&scope, timeout))??;
+    let listing = tokio::time::timeout(timeout, caller.list(list))
+        .await
+        .map_err(|_| caller.list_timeout_error(&scope, timeout))??;
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
-    let mut reservation = caller.answer_share(org);
+    let mut reservation = caller.reply_reservation(org);
     reservation.resize(listing.bytes())?;
-    let mut converter = JsonView::new(caller, org);
+    let mut converter = JsonConverter::new(caller, org);
     let mut items = Vec::with_capacity(listing.items.len());
     for (_, mut item) in listing.items {
         items.push(if describe {
             ItemBody { value: None, ..ItemBody::new(item, caller.clock_offset()) }
         } else {
-            converter.show_item(&mut item).await?;
+            converter.convert_item(&mut item).await?;
             ItemBody::new(item, caller.clock_offset())
         });
     }
     // The items are written where the `Placeholder` stands.
-    Ok(entries::answer(
+    Ok(entries::list_response(
         Format::Json,
         &PageBody { items: Placeholder::default(), next: listing.next },
         items,
@@ -152,7 +153,7 @@ impl ItemBody {
 
     /// Builds the body of an item. A collection must have been converted by a `JsonConverter` before.
     pub(in crate::api::http) fn new(item: Item, clock_offset: ClockOffset) -> Self {
-        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| clock_offset.shown(expires));
+        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| clock_offset.to_date(expires));
         let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
         let paged = item.value.as_ref().filter(|value| value.is_paged());
         let length = paged.map(|paged| collections::len_of(paged).unwrap_or_default());
@@ -162,7 +163,7 @@ impl ItemBody {
 }
 
 impl ListEntry for ItemBody {
-    fn value(&mut self) -> Option<&mut Blob> {
+    fn value_mut(&mut self) -> Option<&mut Blob> {
         self.value.as_mut()
     }
 }
@@ -173,7 +174,7 @@ async fn stream(caller: &Caller, list: List, rows_max: Option<usize>) -> Result<
     let rows_max = rows_max.unwrap_or(usize::MAX);
     let query = ListQuery { prefix: list.prefix, after: list.after, keys_only: list.keys_only };
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = list.scope.clone();
-    let rows = caller.whole(list.scope, query, rows_max).await?;
+    let rows = caller.full_list(list.scope, query, rows_max).await?;
     let mut source = JsonRows { rows, caller: caller.clone(), org };
     // A failure up to here still gets an HTTP error status.
     let first_rows = source.next().await?;
@@ -221,9 +222,9 @@ struct JsonRows {
 impl JsonRows {
     async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         let Some(mut items) = self.rows.next().await? else { return Ok(None) };
-        let mut converter = JsonView::new(&self.caller, &self.org);
+        let mut converter = JsonConverter::new(&self.caller, &self.org);
         for item in &mut items {
-            converter.show_item(item).await?;
+            converter.convert_item(item).await?;
         }
         Ok(Some(items))
     }

@@ -27,13 +27,13 @@ pub(super) use self::list::ItemBody;
 use self::list::list;
 use super::conditions::{Conditions, ReadVerdict};
 use super::request::{self, Options, PutOptions};
-use super::typed::{self, IN_PORTIONS, JSON_TIMES_MAX, JsonView, TYPE};
+use super::typed::{self, JSON_EXPANSION_MAX, JsonConverter, TYPE, UPLOAD_ADVICE};
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, date};
 use crate::api::execution::command::{Address, Consistency, Get, Scope, Write};
 use crate::api::execution::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
-use crate::api::execution::service::not_blind;
+use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::api::resp::Shared;
 use crate::collections;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -108,16 +108,18 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
     let (mut row, mut reservation) = shared.get_to_send(caller, get.clone()).await?;
     // Read a paged collection's pages only if its value will be sent. Reserve the memory for it first.
     let needs_pages = |row: &mut Row| {
-        row.value.is_paged() && parts.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::SendValue
+        row.value.is_paged()
+            && parts.method == Method::GET
+            && conditions.evaluate_read(row.upd) == ReadVerdict::SendValue
     };
     if let Some(paged) = row.take_if(needs_pages) {
         let bytes = collections::stored_bytes(&paged.value).min(ASSEMBLED_BYTES_MAX);
-        reservation.resize_by(bytes, &caller.deadline(caller.timeout(timeout))).await?;
+        reservation.resize_before(bytes, &caller.deadline(caller.timeout(timeout))).await?;
         row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
-    let expires = row.value.expires().map(|expires| caller.clock_offset().shown(expires));
-    let mut response = match conditions.of_read(row.upd) {
+    let expires = row.value.expires().map(|expires| caller.clock_offset().to_date(expires));
+    let mut response = match conditions.evaluate_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
         // A `HEAD` request. The `Content-Length` is unknown without reading the pages, so use a streamed body, which has none.
@@ -126,12 +128,13 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], empty_body).into_response()
         }
         ReadVerdict::SendValue if row.value.is_collection() => {
-            JsonView::new(caller, &org).show(&mut row.value).await?;
+            JsonConverter::new(caller, &org).convert(&mut row.value).await?;
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], row.value.into_bytes())
                 .into_response()
         }
         ReadVerdict::SendValue => {
-            ([(CONTENT_TYPE, "application/octet-stream")], reservation.kept_by(row.value.into_bytes())).into_response()
+            ([(CONTENT_TYPE, "application/octet-stream")], reservation.attach_to(row.value.into_bytes()))
+                .into_response()
         }
     };
     set_etag(response.headers_mut(), row.upd);
@@ -150,9 +153,9 @@ async fn put(
 ) -> Result<Response, ApiError> {
     let options: PutOptions = request::query(&parts.uri)?;
     let kind = typed::kind_of_put(options.kind, &parts.headers)?;
-    let (options, lifetime) = options.parts();
+    let (options, lifetime) = options.split();
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
-    let condition = Conditions::of(&parts.headers)?.of_write();
+    let condition = Conditions::of(&parts.headers)?.write_condition();
     check_local_write(consistency, &condition)?;
     let expires = lifetime.expires(caller)?;
     // Check the permission before the body takes up memory.
@@ -172,11 +175,11 @@ async fn put(
         // Too large for one write: upload it in chunks under an internal key, and then move it to its key.
         let upload = Upload { shard: at.shard, id: rand::random(), timeout };
         let destination = Destination { key: at.key, condition, expires, keeps_expiry: lifetime.keep_ttl };
-        return written(&Box::pin(caller.upload_whole(&upload, value, &destination)).await?);
+        return write_response(&Box::pin(caller.upload_whole(&upload, value, &destination)).await?);
     }
-    let update = Update { condition, change: lifetime.put(value, expires) };
+    let update = Update { condition, change: lifetime.to_change(value, expires) };
     let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
-    written(&outcome)
+    write_response(&outcome)
 }
 
 /// Reads the body of a `PUT`. If it is too large, the error says what to do instead.
@@ -184,12 +187,12 @@ async fn read_value(caller: &Caller, body: Body, kind: ValueType) -> Result<requ
     let value_bytes_max = caller.config().value_bytes_max;
     // A collection arrives as JSON, which is longer than its stored form, and it may be too large for one value.
     let body_max =
-        if kind.is_string() { value_bytes_max } else { ASSEMBLED_BYTES_MAX.max(JSON_TIMES_MAX * value_bytes_max) };
+        if kind.is_string() { value_bytes_max } else { ASSEMBLED_BYTES_MAX.max(JSON_EXPANSION_MAX * value_bytes_max) };
     request::body(caller, body, body_max, "the value").await.map_err(|why| match why {
         ApiError::TooLarge(why) if kind.is_string() => {
             ApiError::TooLarge(format!("{why} by store.value_size_max; split it, or raise that on all nodes"))
         }
-        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why}; {IN_PORTIONS}")),
+        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why}; {UPLOAD_ADVICE}")),
         why => why,
     })
 }
@@ -197,21 +200,25 @@ async fn read_value(caller: &Caller, body: Body, kind: ValueType) -> Result<requ
 async fn delete(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&parts.uri)?;
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
-    let condition = Conditions::of(&parts.headers)?.of_write();
+    let condition = Conditions::of(&parts.headers)?.write_condition();
     check_local_write(consistency, &condition)?;
     let update = Update { condition, change: Change::Del };
     let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
-    written(&outcome)
+    write_response(&outcome)
 }
 
 /// Refuses a local write with a condition, before its body is read. A local write must be *blind*: independent of the current value.
 fn check_local_write(consistency: Consistency, condition: &Condition) -> Result<(), ApiError> {
-    if consistency == Consistency::Local && *condition != Condition::Always { Err(not_blind()) } else { Ok(()) }
+    if consistency == Consistency::Local && *condition != Condition::Always {
+        Err(local_write_needs_quorum_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// The response to a write: 204, with the version if the key now has a value.
-pub(super) fn written(outcome: &Outcome) -> Result<Response, ApiError> {
-    check(outcome)?;
+pub(super) fn write_response(outcome: &Outcome) -> Result<Response, ApiError> {
+    check_applied(outcome)?;
     let mut response = StatusCode::NO_CONTENT.into_response();
     if let Some(row) = &outcome.after {
         set_etag(response.headers_mut(), row.upd);
@@ -220,7 +227,7 @@ pub(super) fn written(outcome: &Outcome) -> Result<Response, ApiError> {
 }
 
 /// Turns the outcome of a write that was not applied into an error.
-pub(super) fn check(outcome: &Outcome) -> Result<(), ApiError> {
+pub(super) fn check_applied(outcome: &Outcome) -> Result<(), ApiError> {
     match &outcome.verdict {
         Verdict::Written | Verdict::Unchanged => Ok(()),
         Verdict::ConditionFailed => {

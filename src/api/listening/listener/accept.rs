@@ -54,7 +54,7 @@ impl AcceptContext {
                 () = self.signals.stop.cancelled() => {
                     // Remove the socket file first, so that no new client connects. Connections in the kernel's backlog may already have
                     // sent requests, so they are served.
-                    socket_file.leave();
+                    socket_file.remove_if_ours();
                     self.retire(listener);
                     return;
                 }
@@ -130,7 +130,7 @@ impl AcceptContext {
             let accept_context = self.clone();
             self.signals.connections.spawn(async move {
                 let abort = Cancellation::of(accept_context.signals.abort.clone());
-                let _ = abort.or(pin!(accept_context.serve_connection(stream, caller, permits))).await;
+                let _ = abort.unless_cancelled(pin!(accept_context.serve_connection(stream, caller, permits))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
             let (why, accept_context) = (self.too_many_connections(&caller), self.clone());
@@ -190,7 +190,7 @@ async fn check_socket_file(
         metrics::counter!(telemetry::SOCKET_LOST).increment(1);
         tracing::warn!(path, "the socket's file was removed or replaced, so new clients cannot connect; recreating it");
     }
-    let why = match socket_file.retake().await {
+    let why = match socket_file.rebind().await {
         Ok(Some(listener)) => {
             tracing::warn!(path, "the socket was recreated: clients can connect again");
             unreachable_reason.send_replace(None);

@@ -106,7 +106,7 @@ async fn detect_dialect(stream: &mut (impl AsyncRead + Unpin), first_bytes: &mut
             // Both dialects ignore leading blank lines.
             let blank = first_bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             first_bytes.advance(blank);
-            if let Some(dialect) = dialect::tell(first_bytes) {
+            if let Some(dialect) = dialect::detect(first_bytes) {
                 return Ok(dialect);
             }
             if stream.read_buf(first_bytes).await? == 0 {

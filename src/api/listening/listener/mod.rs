@@ -88,10 +88,10 @@ pub struct Server {
 /// A stale socket file is replaced, but one on which another process answers is an error. If the file is later removed or replaced, the
 /// server notices within a second, and listens again once the path is free. See [`Server::obstacle`].
 pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Error> {
-    let (socket_file, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
+    let (socket_file, listener) = SocketFile::bind(config.path.clone(), config.mode).await?;
     let signals = ShutdownSignals::default();
     let authorizer = config.gate;
-    signals.connections.spawn(Arc::clone(&authorizer).follow_files(signals.stop.clone()));
+    signals.connections.spawn(Arc::clone(&authorizer).watch_token_files(signals.stop.clone()));
     let (report_unreachable, unreachable_reason) = watch::channel(None);
     let shared = Shared::new(&config.path, config.connections_max, &service);
     let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
@@ -116,7 +116,7 @@ impl Server {
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
         // Refuse an address that the access rules would leave unprotected from other machines.
-        self.accept_context.authorizer.guard(address)?;
+        self.accept_context.authorizer.register_port(address)?;
         let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
         self.accept_context.shared.port.store(bound.port(), Ordering::Relaxed);

@@ -43,7 +43,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
     let length = length(&steps);
     Ok(Request::edit(key, length, move |key, workspace, reply| {
         workspace.budget.pay(steps.len() * ITEM_STEPS)?;
-        workspace.patch(key, length, reply, |value, reply| {
+        workspace.pad_and_modify(key, length, reply, |value, reply| {
             reply.array(steps.len());
             for step in &steps {
                 match step.run(value) {

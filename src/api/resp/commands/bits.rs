@@ -45,7 +45,7 @@ fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     };
     let length = offset / 8 + 1;
     Ok(Request::edit(limits.key(args.at(1))?, length, move |key, workspace, reply| {
-        workspace.patch(key, length, reply, |value, reply| {
+        workspace.pad_and_modify(key, length, reply, |value, reply| {
             reply.count(usize::from(bit(value, offset)));
             put_bit(value, offset, is_set);
         })

@@ -10,7 +10,7 @@ use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::Want;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
 use crate::api::glob::Glob;
-use crate::api::messages::{By, Hub, Topic};
+use crate::api::messages::{Hub, Topic, TopicKind};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, syntax};
 use crate::api::resp::context::CommandResponse;
 use crate::api::resp::pubsub::{Publish, SubscriptionChange};
@@ -22,39 +22,39 @@ use crate::types::ShardId;
 /// name. `costs` gives the work that a command is charged, and `in_scripts` whether scripts may call it.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("publish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, By::Channel))
+    Spec::new("publish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, TopicKind::Channel))
         .about("pubsub", "2.0.0", O_SUBSCRIBERS, "Sends a message to the subscribers on all nodes")
         .in_scripts(true),
-    Spec::new("spublish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, By::ShardChannel))
+    Spec::new("spublish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, TopicKind::ShardChannel))
         .about("pubsub", "7.0.0", O_SUBSCRIBERS, "Sends a message on a shard channel")
         .in_scripts(true),
-    Spec::new("subscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Channel))
+    Spec::new("subscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, TopicKind::Channel))
         .about("pubsub", "2.0.0", O_NAMES, "Listens to channels")
         .costs(look_up_steps),
-    Spec::new("unsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::Channel)))
+    Spec::new("unsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, TopicKind::Channel)))
         .about("pubsub", "2.0.0", O_NAMES, "Ends subscriptions to channels")
         .costs(look_up_steps),
-    Spec::new("psubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Pattern))
+    Spec::new("psubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, TopicKind::Pattern))
         .about("pubsub", "2.0.0", O_NAMES, "Listens to patterns of channels")
         .costs(look_up_steps),
-    Spec::new("punsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::Pattern)))
+    Spec::new("punsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, TopicKind::Pattern)))
         .about("pubsub", "2.0.0", O_NAMES, "Ends subscriptions to patterns of channels")
         .costs(look_up_steps),
-    Spec::new("ssubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::ShardChannel))
+    Spec::new("ssubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, TopicKind::ShardChannel))
         .about("pubsub", "7.0.0", O_NAMES, "Listens to shard channels")
         .costs(look_up_steps),
-    Spec::new("sunsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::ShardChannel)))
+    Spec::new("sunsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, TopicKind::ShardChannel)))
         .about("pubsub", "7.0.0", O_NAMES, "Ends subscriptions to shard channels")
         .costs(look_up_steps),
     Spec::new("pubsub", -2, "pubsub", NO_KEY, |_, _| Err(syntax()))
         .about("pubsub", "2.8.0", "Depends on the subcommand", "Commands about the subscriptions on all nodes"),
-    Spec::new("pubsub|channels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, By::Channel))
+    Spec::new("pubsub|channels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, TopicKind::Channel))
         .about("pubsub", "2.8.0", O_NAMES, "The channels that have subscribers"),
-    Spec::new("pubsub|numsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, By::Channel)))
+    Spec::new("pubsub|numsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, TopicKind::Channel)))
         .about("pubsub", "2.8.0", O_NAMES, "How many subscribers these channels have"),
-    Spec::new("pubsub|shardchannels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, By::ShardChannel))
+    Spec::new("pubsub|shardchannels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, TopicKind::ShardChannel))
         .about("pubsub", "7.0.0", O_NAMES, "The shard channels that have subscribers"),
-    Spec::new("pubsub|shardnumsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, By::ShardChannel)))
+    Spec::new("pubsub|shardnumsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, TopicKind::ShardChannel)))
         .about("pubsub", "7.0.0", O_NAMES, "How many subscribers these shard channels have"),
     Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(survey(patterns)))
         .about("pubsub", "2.8.0", O_NAMES, "How many patterns have subscribers"),
@@ -64,22 +64,22 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 const O_SUBSCRIBERS: &str = "O(N) where N is the number of subscribers";
 
-fn publish(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+fn publish(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
     // `limits.pattern` copies a channel's name or a pattern, and refuses one that is too long.
     Ok(Request::Publish(Publish { by, channel: limits.pattern(args.at(1))?, payload: copy(args.at(2)) }))
 }
 
-fn subscribe(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+fn subscribe(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
     let names = args.from(1).map(|name| limits.pattern(name)).collect::<Result<_, _>>()?;
     Ok(Request::SubscriptionChange(SubscriptionChange::subscribe(by, names)))
 }
 
-fn unsubscribe(args: Args<'_>, by: By) -> Request {
+fn unsubscribe(args: Args<'_>, by: TopicKind) -> Request {
     Request::SubscriptionChange(SubscriptionChange::unsubscribe(by, args.from(1).map(copy).collect()))
 }
 
 /// `PUBSUB CHANNELS` and `PUBSUB SHARDCHANNELS`.
-fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+fn channels(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
     let glob = match args.len() {
         2 => Glob::new(b"*"),
         3 => Glob::new(&limits.pattern(args.at(2))?),
@@ -102,7 +102,7 @@ fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refus
 }
 
 /// `PUBSUB NUMSUB` and `PUBSUB SHARDNUMSUB`.
-fn subscribers(args: Args<'_>, by: By) -> Request {
+fn subscribers(args: Args<'_>, by: TopicKind) -> Request {
     let names: Vec<Bytes> = args.from(2).map(copy).collect();
     survey(move |hub, scope, budget, reply| {
         reply.array(2 * names.len());
@@ -117,7 +117,9 @@ fn subscribers(args: Args<'_>, by: By) -> Request {
 
 /// `PUBSUB NUMPAT`.
 fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
-    reply.count(hub.topics(scope, By::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?);
+    reply.count(
+        hub.topics(scope, TopicKind::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?,
+    );
     Ok(())
 }
 
@@ -125,17 +127,17 @@ fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) 
 /// `Budget`, and stops if that is spent.
 fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
     Request::from(Job::reading(|context| async move {
-        // `keyspace.home()` is the shard of database 0, so all Redis databases of a namespace share their channels.
-        let (caller, scope, version) = (context.caller.clone(), context.keyspace.home(), context.version);
+        // `keyspace.base_shard()` is the shard of database 0, so all Redis databases of a namespace share their channels.
+        let (caller, scope, version) = (context.caller.clone(), context.keyspace.base_shard(), context.version);
         caller.check(Want::Read(&scope))?;
         caller.charge_request(&scope.org)?;
         // A reservation in the memory pool for replies. It is resized to the reply's length below.
-        let mut share = caller.answer_share(&scope.org);
+        let mut share = caller.reply_reservation(&scope.org);
         let workspace = move |budget: &Budget| {
             CommandResponse::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
         let response = context.compute_read(SLICE_STEPS, workspace).await?;
         share.resize(response.out.len())?;
-        Ok(CommandResponse { share: Some(share), ..response })
+        Ok(CommandResponse { reservation: Some(share), ..response })
     }))
 }

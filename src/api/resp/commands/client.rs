@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
 use crate::api::execution::command::Consistency;
-use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, shown, syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, excerpt, integer, syntax};
 use crate::api::resp::clients::{ClientFilter, ClientKind};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
@@ -91,10 +91,10 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
 fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let is_version = args.is(2, "lib-ver");
     if !is_version && !args.is(2, "lib-name") {
-        return Err(Refusal::new(format!("ERR Unrecognized option '{}'", shown(args.at(2)))));
+        return Err(Refusal::new(format!("ERR Unrecognized option '{}'", excerpt(args.at(2)))));
     }
     if !is_name(args.at(3))? {
-        let what = shown(args.at(2));
+        let what = excerpt(args.at(2));
         return Err(Refusal::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")));
     }
     let value = copy(args.at(3));
@@ -114,7 +114,7 @@ fn writes(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let consistency = std::str::from_utf8(&text).ok().and_then(Consistency::parse);
     let unknown = || Refusal::new("ERR CLIENT WRITES: want LOCAL or QUORUM".to_owned());
     let writes = consistency.ok_or_else(unknown)?;
-    Ok(Request::setting(move |session| session.writes = writes))
+    Ok(Request::setting(move |session| session.write_consistency = writes))
 }
 
 fn kind(name: &[u8]) -> Result<ClientKind, Refusal> {
@@ -122,7 +122,7 @@ fn kind(name: &[u8]) -> Result<ClientKind, Refusal> {
         b"normal" => Ok(ClientKind::Normal),
         b"pubsub" => Ok(ClientKind::Pubsub),
         b"master" | b"replica" | b"slave" => Ok(ClientKind::Peer),
-        _ => Err(Refusal::new(format!("ERR Unknown client type '{}'", shown(name)))),
+        _ => Err(Refusal::new(format!("ERR Unknown client type '{}'", excerpt(name)))),
     }
 }
 

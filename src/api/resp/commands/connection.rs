@@ -5,11 +5,11 @@ use super::spec::{NO_KEY, O_1, Spec};
 use crate::api::execution::command::Consistency;
 use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::args::{
-    Args, Limits, OptionReader, Refusal, copy, database, integer, shown, syntax, wrong_arity,
+    Args, Limits, OptionReader, Refusal, copy, database, excerpt, integer, syntax, wrong_arity,
 };
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::{Reply, Version};
-use crate::api::resp::request::{AtOnce, Login, Request};
+use crate::api::resp::request::{Immediate, Login, Request};
 use crate::api::resp::session::Session;
 use crate::token::TokenDigest;
 
@@ -27,10 +27,10 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "6.0.0", O_1, "Picks the protocol's version; logs in"),
     Spec::new("auth", -2, "fast", NO_KEY, auth)
         .about("connection", "1.0.0", O_1, "Logs in, and picks the shard: <org>/<namespace>, or <org>/*"),
-    Spec::new("select", 2, "fast", NO_KEY, |a, _| Ok(Request::AtOnce(AtOnce::Select(database(a.at(1))?))))
+    Spec::new("select", 2, "fast", NO_KEY, |a, _| Ok(Request::Immediate(Immediate::Select(database(a.at(1))?))))
         .about("connection", "1.0.0", O_1, "Picks one of 16 databases: database 3 is the namespace <namespace>.3")
         .in_scripts(true),
-    Spec::new("reset", 1, "fast", NO_KEY, |_, _| Ok(Request::AtOnce(AtOnce::Reset)))
+    Spec::new("reset", 1, "fast", NO_KEY, |_, _| Ok(Request::Immediate(Immediate::Reset)))
         .about("connection", "6.2.0", O_1, "Makes the connection as it was at its beginning"),
     Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.ended = true)))
         .about("connection", "1.0.0", O_1, "Ends the connection"),
@@ -44,7 +44,7 @@ fn ping(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() > 2 {
         return Err(wrong_arity("ping"));
     }
-    Ok(Request::AtOnce(AtOnce::Ping(args.from(1).next().map(copy))))
+    Ok(Request::Immediate(Immediate::Ping(args.from(1).next().map(copy))))
 }
 
 fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -54,7 +54,7 @@ fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 
 /// A request that sets the consistency of the connection's reads, and answers `OK`.
 fn read_from(consistency: Consistency) -> Request {
-    Request::setting(move |session| session.consistency = consistency)
+    Request::setting(move |session| session.read_consistency = consistency)
 }
 
 /// As a suffix of a user name, this has the effect of `READWRITE`. No name contains a `~`, and a URL need not escape one.
@@ -94,7 +94,7 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         } else if options.take_with_operands("SETNAME", 1) {
             name = Some(client_name(options.next_arg())?);
         } else {
-            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(options.next_arg()))));
+            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", excerpt(options.next_arg()))));
         }
     }
     Ok(Request::after_login(login, move |handler_context, reply| {

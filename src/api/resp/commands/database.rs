@@ -17,7 +17,7 @@ use crate::api::glob::{Glob, literal_prefix};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::key_encoding::bytes_of;
-use crate::api::resp::keyspace::{Keyspace, several_shards};
+use crate::api::resp::keyspace::{Keyspace, several_shards_error};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
 use crate::types::{Key, ValueType};
@@ -53,10 +53,10 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         return Err(syntax());
     }
     let job = Job::writing(move |context| async move {
-        context.caller.clear(&context.keyspace.shard, context.writes).await?;
+        context.caller.clear(&context.keyspace.shard, context.write_consistency).await?;
         for other in others(&context.keyspace) {
             if other != context.keyspace && context.caller.may(Want::Write(&other.shard)) {
-                context.caller.clear(&other.shard, context.writes).await?;
+                context.caller.clear(&other.shard, context.write_consistency).await?;
             }
         }
         Ok(context.answer(|reply| reply.ok()))
@@ -66,7 +66,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
 
 async fn random_key(mut context: Context) -> Result<CommandResponse, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
-    let key = context.caller.any_key(&context.keyspace.shard).await?;
+    let key = context.caller.random_key(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
 }
 
@@ -104,7 +104,7 @@ fn keys_in_script(pattern: Bytes) -> KeySearch {
 /// The prefix of the keys that match a pattern. Fails unless they live in the script's shard.
 fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<String, ApiError> {
     let (shard, prefix) = keyspace.of_pattern(&literal_prefix(pattern))?;
-    if shard == copy.shard { Ok(prefix) } else { Err(several_shards()) }
+    if shard == copy.shard { Ok(prefix) } else { Err(several_shards_error()) }
 }
 
 /// The options after the cursor of `SCAN` and related commands.
@@ -161,10 +161,10 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Comm
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
     // A scan has to return the keys that exist from its first page on, so a new scan catches up first. A scan is new here unless its
     // cursor came from this node's file of the shard.
-    if !context.caller.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
+    if !context.caller.service().store().loaded_shard(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
         context.catch_up_to_list(&shard).await?;
     }
-    let walked = context.caller.walk_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let walked = context.caller.scan_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
     let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
     let head = context.answer(|reply| {
@@ -179,7 +179,7 @@ fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, workspace.keyspace, pattern)?;
         workspace.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.page(scan.only, cursor, limit, workspace.buffer)?;
+        let walked = copy.scan_page(scan.only, cursor, limit, workspace.buffer)?;
         let keys = if scan.is_type_known {
             matching(&walked.keys, &Glob::new(pattern), workspace.budget)?
         } else {
@@ -201,13 +201,13 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
 /// Appends the keys as an array to `out`, the start of the reply. Yields to other tasks in between.
 async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
     // Reserve the reply's memory. The reply carries the reservation with it.
-    let mut share = context.caller.answer_share(&context.keyspace.shard.org);
+    let mut share = context.caller.reply_reservation(&context.keyspace.shard.org);
     share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
     let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
     reply.array(keys.len());
     for key in keys {
         reply.bulk(&bytes_of(&key));
-        slice.pause(ITEM_STEPS).await;
+        slice.spend_and_yield(ITEM_STEPS).await;
     }
-    Ok(CommandResponse { out, share: Some(share), ..CommandResponse::default() })
+    Ok(CommandResponse { out, reservation: Some(share), ..CommandResponse::default() })
 }

@@ -170,11 +170,11 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         }
         workspace.require_long_timeout()?;
         workspace.budget.pay(restore_steps(dumped.len()))?;
-        let MemoryBounds { transaction: max, held: elements_memory_max, .. } = *workspace.supply.memory_bounds();
+        let MemoryBounds { transaction: max, held: elements_memory_max, .. } = *workspace.resources.memory_bounds();
         // Reserve memory for the worst case. A stream can expand beyond `EXPANSION_FACTOR_MAX`, because its dump names a field only once
         // for a hundred entries.
         let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(EXPANSION_FACTOR_MAX * dumped.len()) };
-        workspace.hold(MemoryUse::Copies, MEMORY_FACTOR * unpacked)?;
+        workspace.reserve_memory(MemoryUse::Copies, MEMORY_FACTOR * unpacked)?;
         let members_max = elements_memory_max / HELD_ELEMENT_BYTES;
         let flat = match decode_dump_within(&dumped, max, members_max) {
             Ok(flat) => flat,
@@ -195,7 +195,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         let is_first_change = true;
         let head = workspace.encode_collection(&form, flat.value_type(), is_first_change)?;
         workspace.buffer.put(key, Some(head.expiring(expires)));
-        workspace.buffer.note(key, "restore");
+        workspace.buffer.add_keyspace_event(key, "restore");
         reply.ok();
         Ok(())
     })

@@ -1,7 +1,7 @@
 //! Commands that set or report when values expire, with Redis' own limits and error messages. Pure.
 
 use super::spec::{O_1, ONE_KEY, Spec};
-use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::request::Request;
 use crate::api::resp::views::OutcomeReply;
 use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
@@ -116,7 +116,7 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
     let mut options = OptionReader::new(args, 3);
     let [nx, xx, gt, lt] = options.flags(["NX", "XX", "GT", "LT"]);
     if options.remaining() > 0 {
-        return Err(Refusal::new(format!("ERR Unsupported option {}", shown(options.next_arg()))));
+        return Err(Refusal::new(format!("ERR Unsupported option {}", excerpt(options.next_arg()))));
     }
     if nx && (xx || gt || lt) {
         return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));

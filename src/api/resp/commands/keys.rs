@@ -3,8 +3,8 @@
 use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, SECOND_KEY, Spec, TWO_KEYS};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, database, integer, syntax};
-use crate::api::resp::keyspace::one_database;
-use crate::api::resp::operation::{MultiReadReply, Several};
+use crate::api::resp::keyspace::several_databases_error;
+use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -63,14 +63,14 @@ fn del(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::write(limits.key(args.at(1))?, Update::del(), OutcomeReply::ONE_IF_WRITTEN));
     }
-    Ok(Several::DeleteEach(limits.keys(args.from(1))?).into())
+    Ok(MultiKeyOp::DeleteEach(limits.keys(args.from(1))?).into())
 }
 
 fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.count(usize::from(value.is_some()))));
     }
-    Ok(Several::ReadEach(limits.keys(args.from(1))?, MultiReadReply::Count).into())
+    Ok(MultiKeyOp::ReadEach(limits.keys(args.from(1))?, MultiReadReply::Count).into())
 }
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -88,11 +88,11 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         };
         let is_free = from != to && workspace.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
-            // A rename only moves data, so a full quota allows it. `note` names the event for keyspace notifications.
-            workspace.buffer.set_freeing(true);
+            // A rename only moves data, so a full quota allows it. `add_keyspace_event` names the event for keyspace notifications.
+            workspace.buffer.set_only_removes_or_moves(true);
             workspace.buffer.put(&from, None);
             workspace.buffer.put(&to, Some(value));
-            workspace.buffer.note(&to, "rename_to");
+            workspace.buffer.add_keyspace_event(&to, "rename_to");
         }
         if replaces {
             reply.ok();
@@ -118,7 +118,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
     Ok(Request::atomic(vec![from.clone(), to.clone()], move |workspace, reply| {
         if target.is_some_and(|target| target != workspace.keyspace.database()) {
-            reply.failure(&one_database("COPY"));
+            reply.failure(&several_databases_error("COPY"));
             return Ok(());
         }
         if from == to {
@@ -140,7 +140,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             Some(value) => workspace.buffer.put(&to, Some(value)),
             None => return Ok(()),
         }
-        workspace.buffer.note(&to, "copy_to");
+        workspace.buffer.add_keyspace_event(&to, "copy_to");
         Ok(())
     }))
 }

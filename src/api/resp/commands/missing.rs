@@ -17,7 +17,7 @@ const REASONS: [(&str, &str); 4] = [
 ];
 
 /// `line`, with the reason and where to look if Redis has a command of this name. A subcommand is named as `config|set`.
-pub(in crate::api::resp) fn explained(line: String, name: &str) -> String {
+pub(in crate::api::resp) fn with_unsupported_reason(line: String, name: &str) -> String {
     match REASONS.iter().find(|(names, _)| names.split(' ').any(|known| known.eq_ignore_ascii_case(name))) {
         Some((_, reason)) => {
             format!("{} (Outrigger {reason}: see COMMAND LIST, or docs/guide/redis.md)", line.trim_end())

@@ -32,10 +32,10 @@ mod transactions;
 
 use std::sync::LazyLock;
 
-use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, shown, wrong_arity};
+use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, excerpt, wrong_arity};
 use crate::api::resp::request::Request;
 
-pub(super) use self::missing::explained;
+pub(super) use self::missing::with_unsupported_reason;
 pub(super) use self::spec::Spec;
 pub(super) use self::transactions::EXEC;
 
@@ -146,9 +146,9 @@ pub(super) fn spec_named(args: Args<'_>) -> Result<&'static Spec, Refusal> {
 
 fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {
     specs().find(|sub| sub.subcommand_of(spec.name).is_some_and(|word| args.is(1, word))).ok_or_else(|| {
-        let what = shown(args.at(1));
+        let what = excerpt(args.at(1));
         let line = format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
-        Refusal::new(explained(line, &format!("{}|{what}", spec.name)))
+        Refusal::new(with_unsupported_reason(line, &format!("{}|{what}", spec.name)))
     })
 }
 
@@ -158,11 +158,14 @@ fn unknown(args: Args<'_>) -> Refusal {
     let mut beginning = String::new();
     for argument in args.from(1) {
         let Some(room) = SHOWN_BYTES_MAX.checked_sub(beginning.len()).filter(|room| *room > 0) else { break };
-        let argument = shown(argument.get(..room).unwrap_or(argument));
+        let argument = excerpt(argument.get(..room).unwrap_or(argument));
         beginning.extend(["'", &*argument, "' "]);
     }
-    let name = shown(args.at(0));
-    Refusal::new(explained(format!("ERR unknown command '{name}', with args beginning with: {beginning}"), &name))
+    let name = excerpt(args.at(0));
+    Refusal::new(with_unsupported_reason(
+        format!("ERR unknown command '{name}', with args beginning with: {beginning}"),
+        &name,
+    ))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_STEPS};
 use crate::api::access::Want;
 use crate::api::admission::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowercase_args, syntax};
-use crate::api::resp::request::{Alone, Job, Request};
+use crate::api::resp::request::{Exclusive, Job, Request};
 use crate::api::resp::script::{self, ScriptCall, no_script};
 
 #[rustfmt::skip]
@@ -63,7 +63,7 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
     let arguments = args.from(3 + count).map(copy).collect();
     let is_read_only = args.is(0, "EVAL_RO") || args.is(0, "EVALSHA_RO");
     let call = if is_digest { ScriptCall::of_digest } else { ScriptCall::of_text };
-    Ok(Request::Alone(Alone::Script(call(script, keys, arguments, is_read_only))))
+    Ok(Request::Exclusive(Exclusive::Script(call(script, keys, arguments, is_read_only))))
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {
@@ -100,7 +100,7 @@ fn load(text: Bytes) -> Request {
         let load =
             move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| shared.scripts.keep(&owner, text)));
         let loaded =
-            caller.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.within))?;
+            caller.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.timeout))?;
         Ok(context.answer(|reply| match loaded {
             Ok(digest) => reply.bulk(digest.as_bytes()),
             Err(refusal) => reply.error(&refusal.line),

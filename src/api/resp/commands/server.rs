@@ -158,7 +158,7 @@ fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> 
 
 /// Clients that see the node as loading hold back their commands.
 fn persistence(caller: &Caller) -> Vec<String> {
-    let loading = if caller.service().is_filling() { "loading:1" } else { "loading:0" };
+    let loading = if caller.service().is_restoring() { "loading:1" } else { "loading:0" };
     [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()
 }
 

@@ -11,7 +11,7 @@ use super::span::Span;
 use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong_arity};
-use crate::api::resp::operation::{MultiReadReply, Several};
+use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::views::{Needs, OutcomeReply, WholeValue};
@@ -51,9 +51,9 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("string", "1.0.0", O_LENGTH, "Part of the value of a key, the same as GETRANGE"),
     Spec::new("setrange", 4, "write", ONE_KEY, set_range)
         .about("string", "2.2.0", O_LENGTH, "Replaces part of the value of a key"),
-    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(l.keys(a.from(1))?, MultiReadReply::Values).into()))
+    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(MultiKeyOp::ReadEach(l.keys(a.from(1))?, MultiReadReply::Values).into()))
         .about("string", "1.0.0", O_KEYS, "The values of keys"),
-    Spec::new("mset", -3, "write", (1, -1, 2), |a, l| Ok(Several::PutEach(pairs("mset", a, l)?).into()))
+    Spec::new("mset", -3, "write", (1, -1, 2), |a, l| Ok(MultiKeyOp::PutEach(pairs("mset", a, l)?).into()))
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys, atomically if they fit into one transaction"),
     Spec::new("msetnx", -3, "write", (1, -1, 2), set_all_if_absent)
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys atomically, if none of them has one"),
@@ -212,7 +212,7 @@ fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             answer_length(workspace.buffer.get(key).as_ref(), reply);
             return Ok(());
         }
-        workspace.patch(key, end, reply, |value, reply| {
+        workspace.pad_and_modify(key, end, reply, |value, reply| {
             if let Some(part) = value.get_mut(offset..end) {
                 part.copy_from_slice(&bytes);
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
-use crate::api::resp::args::{Args, Limits, Refusal, integer, shown, syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, excerpt, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
 use crate::api::resp::tracking::{Tracking, TrackingMode};
@@ -103,7 +103,7 @@ fn switch_on(
     let before = std::mem::replace(&mut tracking.prefixes, prefixes);
     tracking.mode = mode;
     tracking.set_redirect(redirect);
-    let renewed = tracking.renew(&shared.trackers, caller, &session.keyspace);
+    let renewed = tracking.reapply_options(&shared.trackers, caller, &session.keyspace);
     // After an error, go back to the previous prefixes, or to no tracking if it was off.
     match renewed {
         Ok(()) => session.is_tracking = true,
@@ -131,8 +131,8 @@ fn check_prefixes(prefixes: &BTreeSet<Bytes>) -> Result<(), Refusal> {
     match prefixes.iter().zip(prefixes.iter().skip(1)).find(|(short, long)| long.starts_with(short)) {
         Some((short, long)) => Err(Refusal::new(format!(
             "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
-            shown(long),
-            shown(short)
+            excerpt(long),
+            excerpt(short)
         ))),
         None if prefixes.len() > PREFIXES_MAX => Err(too_many_prefixes()),
         None => Ok(()),
@@ -157,7 +157,7 @@ fn caching(args: Args<'_>) -> Request {
             return Err(Refusal::new(why));
         }
         // `commands` counts the connection's commands, so this is the number of the next one.
-        tracking.marked = handler_context.session.commands + 1;
+        tracking.caching_command_number = handler_context.session.commands + 1;
         Ok(())
     })
 }
@@ -175,7 +175,11 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
             TrackingMode::Broadcast => &["bcast"],
         };
         // The second word applies only directly after `CLIENT CACHING`.
-        flags.extend(words.iter().take(if tracking.marked == handler_context.session.commands { 2 } else { 1 }));
+        flags.extend(words.iter().take(if tracking.caching_command_number == handler_context.session.commands {
+            2
+        } else {
+            1
+        }));
         // `false` means that the connection that should get the invalidations no longer exists.
         flags.extend(matches!(tracking.redirect(), Some((_, false))).then_some("broken_redirect"));
     }

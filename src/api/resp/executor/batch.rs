@@ -19,10 +19,10 @@ use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
 use super::state::RunningBatch;
 use super::{contention, origin, outage};
 use crate::api::error::ApiError;
-use crate::api::execution::attempts::{Attempts, Settled};
+use crate::api::execution::attempts::{Attempts, CommitResult};
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::api::resp::context::CommandResponse;
-use crate::replication::register::crowded_out;
+use crate::replication::register::contention_error;
 use crate::types::{Ballot, Key};
 
 /// After this many refused attempts, the entries on the conflicting keys run alone, and an HTTP transaction is left to the Paxos proposer.
@@ -95,7 +95,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         if !hot.is_empty() && origin::may_forward(batch) {
             return BatchEnd::Contended(hot);
         }
-        if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
+        if attempts.proposals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             return fail_first(batch, leave_to_proposer());
         }
         if !hot.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
@@ -108,11 +108,11 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
 
 /// Lets newly queued commands join the batch, but only after its first refusal, and if half of its time is left.
 fn add_new_arrivals(batch: &mut RunningBatch, attempts: &mut Attempts<'_>) {
-    let has_time = || attempts.deadline.left() > attempts.deadline.within / 2;
-    if attempts.refusals() == 1 && has_time() && batch.fill() {
+    let has_time = || attempts.deadline.left() > attempts.deadline.timeout / 2;
+    if attempts.proposals() == 1 && has_time() && batch.absorb_waiting() {
         // The refusal has brought rows from a majority. Those were read before the new commands arrived, and may be stale for them. So the
         // next attempt has to ask the replicas again.
-        attempts.forget_proof();
+        attempts.require_quorum_check();
     }
 }
 
@@ -123,22 +123,22 @@ async fn propose(
     execution: BatchExecution,
     first: &QueuedCommand,
 ) -> ProposalEnd {
-    let version = match attempts.settle(&execution.buffer).await {
+    let version = match attempts.try_commit(&execution.buffer).await {
         // The write took effect. If it overwrote keys unread that had changed meanwhile, that counts as one conflict on them.
-        Ok(Settled::Done { version, overtaken: overwritten_keys }) => {
+        Ok(CommitResult::Done { version, overtaken: overwritten_keys }) => {
             contention::record_conflicts(batch, &overwritten_keys, 1);
             version
         }
         // Rows that the batch has read have changed.
-        Ok(Settled::Refused { overtaken: changed_keys }) => {
-            if attempts.refusals() >= SPLIT_AFTER_REFUSALS && !changed_keys.is_empty() {
+        Ok(CommitResult::Refused { overtaken: changed_keys }) => {
+            if attempts.proposals() >= SPLIT_AFTER_REFUSALS && !changed_keys.is_empty() {
                 split_off(batch, &changed_keys);
             }
-            contention::record_conflicts(batch, &changed_keys, attempts.refusals());
+            contention::record_conflicts(batch, &changed_keys, attempts.proposals());
             return ProposalEnd::Conflict(changed_keys.into_iter().map(|(key, _)| key).collect());
         }
         // The round lost to the higher ballots of other nodes.
-        Ok(Settled::Outbid) => {
+        Ok(CommitResult::LostRound) => {
             let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(contention::record_outbid(batch, &keys)).await;
             return ProposalEnd::Conflict(keys);
@@ -160,7 +160,7 @@ async fn propose(
         Box::pin(first.context.caller.messages().publish_all(messages)).await;
     }
     for (waiter, result) in served {
-        waiter.end_try(result);
+        waiter.finish_try(result);
     }
     reply_to_entries(batch, entry_results, version);
     ProposalEnd::Finished
@@ -204,7 +204,7 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
             drop(result_tx.send(Err(ForwardError::CommandFailed(why))));
         }
         // Contention is not the fault of this node, the home. If it were reported as a failed batch, the origin would avoid this home.
-        Some(EntrySource::Origin(_, result_tx)) if why == crowded_out().into() => {
+        Some(EntrySource::Origin(_, result_tx)) if why == contention_error().into() => {
             drop(result_tx.send(Err(ForwardError::RunAtOrigin)));
         }
         Some(EntrySource::Origin(_, result_tx)) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
@@ -226,7 +226,7 @@ fn fail(batch: &mut RunningBatch, BatchExecution { entry_results, served, .. }: 
         return entries.for_each(|queued| queued.entry.is_alone = true);
     }
     for (waiter, result) in served {
-        waiter.end_try(result.and(Err(why.clone())));
+        waiter.finish_try(result.and(Err(why.clone())));
     }
     for end in entry_results {
         let Some(entry) = batch.take_first() else { return };

@@ -23,7 +23,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::{CommandEffect, TransactionBuffer};
-use crate::api::listening::presence::client_left;
+use crate::api::listening::presence::client_disconnected;
 use crate::api::messages::Publication;
 use crate::api::resp::context::CommandResponse;
 use crate::types::{Key, ValueType};
@@ -120,7 +120,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         {
             let is_alone = entry.is_alone;
             let end = match &entry.source {
-                _ if entry.is_abandoned() => Some(EntryResult::Client(Err(client_left()))),
+                _ if entry.is_abandoned() => Some(EntryResult::Client(Err(client_disconnected()))),
                 EntrySource::Client(command, _) => self.run_client_entry(&Arc::clone(command)).await?,
                 EntrySource::Origin(..) => Box::pin(self.run_forwarded_entry()).await?,
             };

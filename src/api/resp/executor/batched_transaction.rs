@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
-use crate::replication::register::crowded_out;
+use crate::replication::register::contention_error;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
@@ -19,7 +19,7 @@ const OUTCOME_OVERHEAD_BYTES: usize = 64;
 /// The error that makes `transactions.rs` take a transaction out of the executor, and hand it to the Paxos proposer instead. That evaluates
 /// it inside a round, on the current rows, so no other write can come between its read and its write.
 pub(super) fn leave_to_proposer() -> ApiError {
-    crowded_out().into()
+    contention_error().into()
 }
 
 /// The result of a transaction in one attempt of a batch. Each outcome keeps only `after`, and for a write omits the value's bytes.
@@ -58,7 +58,7 @@ impl EvaluatedTransaction {
                 return Err(ApiError::Invalid(why.to_string()).into());
             }
             if after.is_some() && buffer.is_written(key) {
-                buffer.seal(key);
+                buffer.freeze(key);
                 frozen.push(index);
             }
             if !is_get(change) {
@@ -144,7 +144,7 @@ mod tests {
         for transaction in waiting {
             buffer.begin_command();
             match EvaluatedTransaction::run(transaction, &mut buffer, &Budget::of_steps(usize::MAX)) {
-                Ok(mut evaluated) if !buffer.breaks_seal() => {
+                Ok(mut evaluated) if !buffer.wrote_frozen_key() => {
                     evaluated.set_version(version);
                     results.push(evaluated.transacted);
                 }

@@ -51,7 +51,8 @@ impl Context {
         // If the client has left by the time an element is taken, the command `put_back` returns the element to its key.
         let put_back = pop.wait.put_back;
         let response = self.take_or_wait(pop, client).await?;
-        let Some(command) = put_back.filter(|_| response.error.is_none() && self.caller.presence().has_left()) else {
+        let Some(command) = put_back.filter(|_| response.error.is_none() && self.caller.presence().is_disconnected())
+        else {
             return Ok(response);
         };
         if let Err(why) = Box::pin(self.give_back(command, &response.out)).await {
@@ -62,7 +63,7 @@ impl Context {
         }
         Ok(CommandResponse {
             has_blocked: true,
-            is_last: true,
+            closes_connection: true,
             ..self.answer(|reply| reply.failure(&client_hung_up()))
         })
     }
@@ -126,7 +127,7 @@ impl Context {
             Ok(None) => self.answer(|reply| reply.nil_array()),
             Err(why) => self.answer(|reply| reply.failure(&why)),
         };
-        CommandResponse { has_blocked: true, is_last: has_hung_up || response.is_last, ..response }
+        CommandResponse { has_blocked: true, closes_connection: has_hung_up || response.closes_connection, ..response }
     }
 
     /// Reads the streams of an `XREAD` at its connection's consistency, and resolves each `$` to the stream's current last id. The read
@@ -134,7 +135,7 @@ impl Context {
     /// command's timeout.
     async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
-        let mut consistency = self.consistency;
+        let mut consistency = self.read_consistency;
         for (key, id) in pop.wait.keys.iter().zip(&**ids) {
             let at = self.keyspace.address(key.clone())?;
             // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
@@ -164,7 +165,7 @@ impl Context {
     ) -> impl Future<Output = CommandResult> + use<> {
         if pop.wait.awaited.is_read() {
             return Either::Left(Box::pin(
-                Self { consistency: Consistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
+                Self { read_consistency: Consistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
             ));
         }
         Either::Right(submit(&QueuedCommand::pop(self.clone(), source, Arc::clone(pop), has_blocked), None))
@@ -210,7 +211,8 @@ impl Context {
     /// transaction can read.
     fn count_leading_empty(&self, shard: &ShardId, keys: &[Address]) -> usize {
         let (executor, service) = (&self.shared.executor, self.caller.service());
-        let seems_empty = |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
+        let seems_empty =
+            |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.must_queue_write(at, service);
         keys.iter().take(SMALL_KEYS_MAX).take_while(|at| at.shard == *shard && seems_empty(at)).count()
     }
 
@@ -219,7 +221,7 @@ impl Context {
         let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
         let service = self.caller.admit_transaction(shard, &read).await?;
         // If the round loses to that of another node, it is not retried.
-        match Box::pin(service.transact_on_loss(shard, read, None, OnLoss::Return)).await {
+        match Box::pin(service.transact_with_conflict_policy(shard, read, None, OnLoss::Return)).await {
             Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
             Err(why) if is_outage(&why) => Err(why),
             // Other nodes are writing the keys, or their values are large.
@@ -280,7 +282,7 @@ impl Context {
             tries.push(async move {
                 let result = result.await;
                 let has_failed = result.is_err();
-                let has_replied = reserved.end_try(result);
+                let has_replied = reserved.finish_try(result);
                 match (has_replied, has_failed) {
                     (true, _) => KeyCheck::Served,
                     // The waiter stays blocked after a transient error.
@@ -316,7 +318,7 @@ impl Context {
 
 /// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.
 fn close_without_reply() -> CommandResponse {
-    CommandResponse { is_last: true, ..CommandResponse::default() }
+    CommandResponse { closes_connection: true, ..CommandResponse::default() }
 }
 
 /// The outcome of one check of a key, or of one of its tries.

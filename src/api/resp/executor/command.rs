@@ -14,16 +14,16 @@ use tokio::sync::Notify;
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::access::Want;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
-use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
+use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::local_copy::LocalCopy;
-use crate::api::execution::pages::PageSupply;
+use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, TransactionBuffer};
-use crate::api::listening::presence::{client_hung_up, client_left};
+use crate::api::listening::presence::{client_disconnected, client_hung_up};
 use crate::api::resp::atomic::{AtomicGroup, AtomicItem};
 use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::operation::Single;
+use crate::api::resp::operation::SingleKeyOp;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::wait::BlockingPop;
@@ -53,7 +53,7 @@ pub(super) struct QueuedCommand {
 
 pub(super) enum CommandWork {
     /// A read-modify-write command on one key, such as `HSET`. It makes the value longer by at most `growth` bytes.
-    Edit { single: Single, growth: usize },
+    Edit { single: SingleKeyOp, growth: usize },
     /// One try of a blocking pop, on one of its keys or on all of its streams. `has_blocked` is true if the client is already waiting.
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// A `MULTI`, a script, or a command such as `RENAME`. The reply is nil unless the `watched` keys still have these versions.
@@ -198,8 +198,8 @@ impl QueuedCommand {
     pub(super) fn check_pop_client(&self) -> Result<(), ApiError> {
         let presence = self.context.caller.presence();
         match &self.work {
-            CommandWork::Pop { has_blocked: true, .. } if presence.has_hung_up() => Err(client_hung_up()),
-            CommandWork::Pop { has_blocked: false, .. } if presence.has_left() => Err(client_left()),
+            CommandWork::Pop { has_blocked: true, .. } if presence.has_ended_input() => Err(client_hung_up()),
+            CommandWork::Pop { has_blocked: false, .. } if presence.is_disconnected() => Err(client_disconnected()),
             _ => Ok(()),
         }
     }
@@ -230,7 +230,7 @@ impl QueuedCommand {
             // The token may have been revoked in the meantime.
             return self.context.caller.check(want);
         }
-        self.context.caller.let_through(want, &self.shard, unpaid, growth).await?;
+        self.context.caller.admit_operations(want, &self.shard, unpaid, growth).await?;
         self.charged.store(operations, Ordering::Relaxed);
         Ok(())
     }
@@ -240,7 +240,7 @@ impl QueuedCommand {
         &self,
         buffer: &mut TransactionBuffer,
         copy: &LocalCopy,
-        pages: &Arc<PageSupply>,
+        pages: &Arc<RequestResources>,
         budget: &Budget,
     ) -> Result<Option<CommandResponse>, Stop> {
         budget.pay(ITEM_STEPS)?;
@@ -255,11 +255,16 @@ impl QueuedCommand {
         // An error among the replies of a `MULTI` is not an error of `EXEC` itself.
         response.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { group, .. } if group.is_multi));
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
-        pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * buffer.bytes())?;
-        let mut reply_memory = caller.answer_share(&self.shard.org);
+        pages.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
+        let mut reply_memory = caller.reply_reservation(&self.shard.org);
         reply_memory.resize(response.out.len())?;
         let RunOutput { is_empty_pop, selects, transaction } = output;
-        Ok((!is_empty_pop).then_some(CommandResponse { share: Some(reply_memory), selects, transaction, ..response }))
+        Ok((!is_empty_pop).then_some(CommandResponse {
+            reservation: Some(reply_memory),
+            selected_database: selects,
+            transaction,
+            ..response
+        }))
     }
 
     /// Does the command's work, and writes its reply. `fetch` loads a key that a script or `MULTI` uses without having named it.
@@ -278,20 +283,20 @@ impl QueuedCommand {
                     reply.nil_array();
                     return Ok(output);
                 }
-                workspace.unnamed = Some((&copy.shard, fetch));
+                workspace.undeclared_keys = Some((&copy.shard, fetch));
                 group.run(workspace, copy, &self.context.caller, reply)?;
-                output.selects = group.selects;
+                output.selects = group.selected_database;
             }
             CommandWork::Edit { single, .. } => {
                 if let Some(key) = self.keys.first() {
-                    workspace.command(|workspace| single.apply(key, workspace, reply))?;
+                    workspace.run_command(|workspace| single.apply(key, workspace, reply))?;
                 }
             }
             CommandWork::Pop { pop, .. } => {
                 workspace.source = self.keys.first();
                 // A pop only removes or moves data, which is allowed even at the quota.
-                workspace.buffer.set_freeing(true);
-                let has_found = workspace.command(|workspace| (pop.program)(workspace, reply))?;
+                workspace.buffer.set_only_removes_or_moves(true);
+                let has_found = workspace.run_command(|workspace| (pop.program)(workspace, reply))?;
                 output.is_empty_pop = !has_found;
             }
             CommandWork::Transaction { transaction, .. } => {

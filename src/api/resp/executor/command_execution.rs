@@ -16,7 +16,7 @@ use super::queue_entry::{LatchName, QueueEntry};
 use super::state::RunningBatch;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
-use crate::api::listening::presence::client_left;
+use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::context::CommandResponse;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::types::Key;
@@ -43,7 +43,7 @@ impl BatchEvaluator<'_, '_> {
             Err(stop) if is_first => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
             // An earlier HTTP transaction of this batch has frozen a row, to report its version, and this command would change that row.
-            Ok(_) if self.execution.buffer.breaks_seal() => CommandRun::Deferred,
+            Ok(_) if self.execution.buffer.wrote_frozen_key() => CommandRun::Deferred,
             Ok(_) if !is_first && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(command, run_for) => CommandRun::Deferred,
             Ok(response) => {
@@ -78,8 +78,8 @@ impl BatchEvaluator<'_, '_> {
         let budget = Budget::of_steps(command.steps_max());
         let outcome = command.run(buffer, attempts.local_copy(), attempts.pages(), &budget);
         let steps_spent = command.steps_max() - budget.steps_left();
-        self.slice.pause(ITEM_STEPS + steps_spent).await;
-        if !matches!(outcome, Err(Stop::Spent)) {
+        self.slice.spend_and_yield(ITEM_STEPS + steps_spent).await;
+        if !matches!(outcome, Err(Stop::BudgetExhausted)) {
             return outcome;
         }
         buffer.undo_command();
@@ -99,19 +99,19 @@ impl BatchEvaluator<'_, '_> {
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
         // the key for its full timeout. A batch that is large, or has had to wait or retry, is late for other reasons and is exempt.
         let must_be_on_time =
-            is_first && command.has_script() && self.attempts.is_light() && self.attempts.refusals() == 0;
-        if must_be_on_time && service.monotonic() >= queued_since + deadline.within {
-            return Err(Stop::Waited);
+            is_first && command.has_script() && self.attempts.is_light() && self.attempts.proposals() == 0;
+        if must_be_on_time && service.monotonic() >= queued_since + deadline.timeout {
+            return Err(Stop::WaitTimedOut);
         }
         // While this guard lives, plain writes of the shard bypass the schedule, so that they do not queue behind a long command.
         let _long_command = is_first.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
-        let Some(entry) = self.batch.entry_mut(self.index) else { return Err(Stop::Waited) };
+        let Some(entry) = self.batch.entry_mut(self.index) else { return Err(Stop::WaitTimedOut) };
         let (response, buffer) = tokio::select! {
             biased;
-            () = entry.abandoned(), if is_first => return Err(client_left().into()),
+            () = entry.abandoned(), if is_first => return Err(client_disconnected().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
         self.execution.buffer = buffer;

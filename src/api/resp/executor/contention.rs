@@ -30,7 +30,7 @@ pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
     shared.executor.mark_hot(service, shard, keys);
     for key in keys {
         // A row's version is the ballot that wrote it, and a ballot identifies its node.
-        let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
+        let version = service.peek_row_async(shard, key).await.map(|row| row.upd);
         let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
         let writer = writer.filter(|writer| !replicas.contains(writer));
         announcements.extend(replicas.iter().cloned().chain(writer).map(|node| (node, key.clone())));
@@ -49,7 +49,7 @@ pub(super) fn record_conflicts(batch: &RunningBatch, changed_keys: &[(Key, RowVe
     for (key, version) in changed_keys.iter().filter(|(key, _)| conflicts > 0 && !key.is_internal()) {
         // A missing row may have expired, so it is no sign of another writer.
         let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
-        if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, conflicts, now) {
+        if batch.executor().hot.lock().on_conflict(Address { shard: shard.clone(), key: key.clone() }, conflicts, now) {
             announcements.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));
         }
     }

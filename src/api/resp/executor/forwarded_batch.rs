@@ -27,9 +27,9 @@ use crate::api::resp::commands::parse;
 use crate::api::resp::context::Context;
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::keyspace::Keyspace;
-use crate::api::resp::operation::{Operation, Several};
+use crate::api::resp::operation::{MultiKeyOp, Operation};
 use crate::api::resp::reply::Version;
-use crate::api::resp::request::{Alone, Request};
+use crate::api::resp::request::{Exclusive, Request};
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::timed::parse_item;
 use crate::store::transaction::Transaction;
@@ -157,7 +157,7 @@ impl QueuedCommand {
     /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { caller, keyspace, .. } = &self.context;
-        caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.home()))
+        caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.base_shard()))
     }
 
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
@@ -167,16 +167,16 @@ impl QueuedCommand {
         let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
         let raw_args = match &self.work {
             // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
-            CommandWork::Atomic { group, .. } if group.selects.is_some() => return None,
+            CommandWork::Atomic { group, .. } if group.selected_database.is_some() => return None,
             CommandWork::Atomic { group, .. } if group.is_multi => {
                 let ready_replies =
                     group.items.iter().map(|item| if let AtomicItem::ReadyReply(out) = item { out.len() } else { 0 });
-                group.raw_args.as_ref()?.iter().map(|raw_args| raw_args.weight()).chain(ready_replies).sum()
+                group.raw_args.as_ref()?.iter().map(|raw_args| raw_args.memory_bytes()).chain(ready_replies).sum()
             }
             CommandWork::Transaction { transaction: transaction @ Transaction { when, then, otherwise }, .. } => {
                 transaction.weight() + ITEM_FRAMING_BYTES * (when.len() + then.len() + otherwise.len())
             }
-            _ => self.context.raw_args.as_ref()?.weight(),
+            _ => self.context.raw_args.as_ref()?.memory_bytes(),
         };
         Some(COMMAND_FRAMING_BYTES + keys + scripts + raw_args).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
     }
@@ -232,7 +232,7 @@ impl ForwardedCommand {
                 _ => return Err(UnpackError::Refused),
             },
             ForwardedWork::Pop(raw_args) => match (parsed(&raw_args, &context)?, self.keys.into_iter().next()) {
-                (Request::Alone(Alone::Keys(Several::Blocking(pop))), Some(key)) => {
+                (Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(pop))), Some(key)) => {
                     // The home treats each try as a first one.
                     let has_blocked = false;
                     return Ok(QueuedCommand::pop(context, Address { shard: shard.clone(), key }, pop, has_blocked));
@@ -274,8 +274,8 @@ impl ForwardedItem {
                 AtomicItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
             Self::Args(raw_args) => parse_item(&raw_args, &context.caller, |request| match request {
-                Request::OnKey(key, single) => Ok(AtomicItem::Operation(Operation::Single(key, single))),
-                Request::Alone(Alone::Keys(several)) => Ok(several.into()),
+                Request::OnKey(key, single) => Ok(AtomicItem::Operation(Operation::SingleKey(key, single))),
+                Request::Exclusive(Exclusive::Keys(several)) => Ok(several.into()),
                 Request::Publish(publish) => Ok(AtomicItem::Publish(publish)),
                 _ => Err(UnpackError::Refused),
             })?,

@@ -82,7 +82,7 @@ impl Forwarder {
         // The receipt is read from this node's copy, so there must be one.
         let has_copy = service.replicator.has_copy(shard);
         // A home would not see this node's local writes, which are not agreed on yet.
-        let has_local_writes = || service.store().resident(shard).is_some_and(|shard| shard.has_any_own());
+        let has_local_writes = || service.store().loaded_shard(shard).is_some_and(|shard| shard.has_local_writes());
         // A receipt is an internal row, like a collection's page. Those need a protocol level that the cluster may have refused.
         let allows_internal_rows = || service.recent_refusal_of_pages().is_none();
         if !has_copy || has_local_writes() || service.is_draining() || !allows_internal_rows() {
@@ -141,7 +141,7 @@ impl Forwarder {
         current_receipt: &mut Option<OriginReceipt>,
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
-        let _in_flight = self.service.begin_unless_draining()?;
+        let _in_flight = self.service.track_request_unless_draining()?;
         // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
         if current_receipt.is_none() {
             *current_receipt = match self.create_receipt().await {
@@ -199,7 +199,7 @@ impl Forwarder {
                 return Ok(ForwardResult::try_again());
             }
         };
-        receipt.written = now;
+        receipt.written_at = now;
         Ok(self.receive(commands, recorded, version).await)
     }
 
@@ -257,8 +257,8 @@ impl Forwarder {
         }
         let (key, value) =
             (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
-        match self.service.write_own(self.address(&key), Update::put(value)).await {
-            Ok(_) => Ok(Some(OriginReceipt { key, number: 0, written: self.service.monotonic() })),
+        match self.service.write_internal_row(self.address(&key), Update::put(value)).await {
+            Ok(_) => Ok(Some(OriginReceipt { key, number: 0, written_at: self.service.monotonic() })),
             // None of the commands has left this node.
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             Err(why) => Err(why),
@@ -328,7 +328,7 @@ impl Forwarder {
             };
             let is_write = change != Change::Read;
             let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
-            let outcome = self.service.write_own(self.address(key), update).await?;
+            let outcome = self.service.write_internal_row(self.address(key), update).await?;
             // Go on with the row as it is now: the one just written, or else the one that the majority has.
             row = if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before };
             is_from_majority = true;
@@ -343,11 +343,12 @@ impl Forwarder {
         Receipt { replies, keys, still_hot, .. }: Receipt,
         version: Ballot,
     ) -> ForwardResult {
-        let copy = self.service.store().resident(&self.shard);
+        let copy = self.service.store().loaded_shard(&self.shard);
         // The receipt's version is that of the commands' write. A key whose local row is older, or not in memory, gets a quorum read,
         // which brings the local copy up to date.
-        let is_behind =
-            |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
+        let is_behind = |key: &&Key| {
+            copy.as_ref().and_then(|copy| copy.committed_in_memory(key)).is_none_or(|row| row.ballot() < version)
+        };
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
         let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
@@ -368,19 +369,19 @@ impl Forwarder {
     /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.
     async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
         let (caller, org) = (&command.context.caller, &self.shard.org);
-        caller.note_use(&self.shard, reply.operations, reply.growth);
+        caller.charge_forwarded_usage(&self.shard, reply.operations, reply.growth);
         if !reply.messages.is_empty() {
             caller.messages().publish_all(reply.messages).await;
         }
         Ok(reply.out.map(|out| {
-            let mut reply_memory = caller.answer_share(org);
+            let mut reply_memory = caller.reply_reservation(org);
             let _ = reply_memory.resize(out.len());
             let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
             let transaction = reply.transaction;
             CommandResponse {
                 out: BytesMut::from(out),
                 error,
-                share: Some(reply_memory),
+                reservation: Some(reply_memory),
                 transaction,
                 ..CommandResponse::default()
             }
@@ -388,7 +389,7 @@ impl Forwarder {
     }
 
     async fn local_row(&self, key: &Key) -> Option<Row> {
-        self.service.row_at_hand_elsewhere(&self.shard, key).await
+        self.service.peek_row_async(&self.shard, key).await
     }
 
     fn address(&self, key: &Key) -> Address {

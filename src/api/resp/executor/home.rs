@@ -40,7 +40,7 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
     let Some(peers) = service.peers.get() else { return };
     service.replicator.subscribe(Arc::clone(&shared.executor.outbound.notifiers) as _);
     let (shared, service, authorizer) = (Arc::downgrade(shared), Arc::downgrade(service), Authorizer::open());
-    peers.answer_with(move |call| {
+    peers.set_handler(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
         // The authorizer allows everything, because the origin has checked the access rules.
         let caller = Caller::new(service, Arc::clone(&authorizer), None, Presence::InMemory);
@@ -178,7 +178,7 @@ async fn with_heartbeat<T>(
 /// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
 fn can_be_home(service: &Service, shard: &ShardId) -> bool {
     let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
-    is_replica && !service.is_draining() && !service.is_filling() && service.replicator.has_copy(shard)
+    is_replica && !service.is_draining() && !service.is_restoring() && service.replicator.has_copy(shard)
 }
 
 /// Parses a forwarded batch, up to the first command that is refused, and queues it. Returns the channel for its result, or the answer with

@@ -48,7 +48,7 @@ impl HotKeys {
     /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
     /// copy, so it takes two to make the key hot: either within `HOT_FOR`, or in one batch, however long its attempts take. `losses` counts
     /// that batch's conflicts so far. Returns whether the key is hot.
-    pub(super) fn on_lost(&mut self, at: Address, losses: usize, now: Duration) -> bool {
+    pub(super) fn on_conflict(&mut self, at: Address, losses: usize, now: Duration) -> bool {
         self.mark_hot_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
     }
 
@@ -102,12 +102,12 @@ mod tests {
     #[test]
     fn a_key_is_hot_after_two_losses_within_a_second() {
         let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
-        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_lost(at(0), 1, ms(now))), [false, false, true]);
+        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_conflict(at(0), 1, ms(now))), [false, false, true]);
         assert_eq!([2_998, 2_999].map(|now| keys.is_hot(&at(0), ms(now))), [true, false]);
         assert_eq!([2_998, 2_999].map(|now| keys.has_any(ms(now))), [true, false]);
         assert!(!keys.is_hot(&at(1), ms(2_000)));
         // Two losses of one batch are enough too.
-        assert!(keys.on_lost(at(1), 2, ms(9_000)), "or of one batch");
+        assert!(keys.on_conflict(at(1), 2, ms(9_000)), "or of one batch");
     }
 
     #[test]

@@ -54,8 +54,8 @@ use self::runner::{submit, submit_with_size};
 pub(super) use self::state::Executor;
 use super::atomic::AtomicGroup;
 use super::context::{CommandResponse, Context};
-use super::keyspace::several_shards;
-use super::operation::Single;
+use super::keyspace::several_shards_error;
+use super::operation::SingleKeyOp;
 use super::sequence::SequenceTag;
 use super::watched::Watched;
 use crate::api::access::Want;
@@ -69,7 +69,7 @@ impl Context {
         self,
         at: Address,
         stored_bytes: Option<usize>,
-        single: Single,
+        single: SingleKeyOp,
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let queued = self.check_edit(&at).map(|()| {
             let work = CommandWork::Edit { growth: single.growth(), single };
@@ -94,7 +94,7 @@ impl Context {
             let (shard, keys) = self.shard_and_keys(named, group.is_multi)?;
             // The connection may have logged in to another shard since `WATCH`.
             if watched.keys.keys().any(|at| at.shard != shard) {
-                return Err(several_shards());
+                return Err(several_shards_error());
             }
             self.caller.check(Want::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();

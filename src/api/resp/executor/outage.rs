@@ -17,7 +17,7 @@ use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::{Attempts, TimeoutExtension};
-use crate::api::listening::presence::client_left;
+use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
 
 /// The longest that the batch's commands may wait for an outage to end. `None` if they have to fail at once, as without workers.
@@ -30,7 +30,7 @@ pub(super) fn timeout_extension(batch: &RunningBatch) -> Option<TimeoutExtension
     let wait = wait_max(batch)?;
     // A batch upgrades this reference while it uses the extra time, so that the reference count says how many batches do.
     let overdue_writes = Arc::downgrade(&batch.executor().batches_awaiting_majority);
-    Some(TimeoutExtension { deadline: batch.service.deadline(wait), users: overdue_writes, is_used: false })
+    Some(TimeoutExtension { deadline: batch.service.deadline(wait), overdue_writes, is_used: false })
 }
 
 /// Whether a batch that could not be executed, because of this error, should be [held](hold).
@@ -54,8 +54,8 @@ pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     if !batch.latched.entries.is_empty() {
         tokio::time::sleep(OUTAGE_BACK_OFF).await;
         // A client that has left may have sent the command again.
-        fail_entries_if(batch, &client_left(), |entry| {
-            entry.commands().iter().any(|command| command.context.caller.presence().has_left())
+        fail_entries_if(batch, &client_disconnected(), |entry| {
+            entry.commands().iter().any(|command| command.context.caller.presence().is_disconnected())
         });
     }
 }

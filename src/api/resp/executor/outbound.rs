@@ -78,12 +78,12 @@ pub(super) struct OriginReceipt {
     /// The number of the last batch that was forwarded with this receipt.
     pub(super) number: u64,
     /// When its row was last known to be written.
-    pub(super) written: Duration,
+    pub(super) written_at: Duration,
 }
 
 impl OriginReceipt {
     fn is_fresh(&self, now: Duration) -> bool {
-        now < self.written + RECEIPT_IDLE_MAX
+        now < self.written_at + RECEIPT_IDLE_MAX
     }
 }
 

@@ -124,7 +124,7 @@ impl QueueEntry {
         shared.workers.has_any()
             && caller.monotonic() >= self.since + caller.timeout(None)
             && shared.workers.has_any_in(&command.shard)
-            && caller.presence().has_left()
+            && caller.presence().is_disconnected()
     }
 
     /// Fails the entry with an error that none of its commands has caused.

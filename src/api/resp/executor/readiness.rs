@@ -106,7 +106,7 @@ impl<'a> Readiness<'a> {
 /// first: the returned reader records it, and has to be checked after the stream was used.
 fn open_stream(service: &Arc<Service>, at: &Address, value: &Value) -> (Stream, Rc<PageReader>) {
     let budget = Budget::of_steps(SLICE_STEPS);
-    let reader = PageReader::new(&service.pages_for_all(&at.shard), WrittenPages::default(), &budget);
+    let reader = PageReader::new(&service.unlimited_resources(&at.shard), WrittenPages::default(), &budget);
     let form = Form::open(value, || Rc::clone(&reader) as Rc<dyn PageSource>).unwrap_or_default();
     (Stream::of(form), reader)
 }

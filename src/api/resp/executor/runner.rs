@@ -81,13 +81,13 @@ impl BatchTask {
     async fn run(mut self) {
         let batch = &mut self.batch;
         // During a rolling upgrade, pause at times so that nodes of an older release can write too (`older_nodes.rs`).
-        if let Some(round_trip) = batch.service.peers.get().and_then(|peers| peers.round_trip_beside_older())
+        if let Some(round_trip) = batch.service.peers.get().and_then(|peers| peers.max_round_trip_if_old_peer())
             && let pause = older_nodes::pause(batch.service.store().time(), round_trip)
             && !pause.is_zero()
         {
             Box::pin(tokio::time::sleep(pause)).await;
         }
-        batch.fill();
+        batch.absorb_waiting();
         refuse_overdue(batch);
         // Run the batch, inside a trace span if any of its commands is traced.
         match end_waits(batch) {
@@ -126,7 +126,7 @@ async fn run_or_forward(batch: &mut RunningBatch) {
     if hot.is_empty() || !origin::may_forward(batch) {
         let BatchEnd::Contended(keys) = batch::run(batch).await else { return };
         hot = keys;
-        batch.fill();
+        batch.absorb_waiting();
     }
     Box::pin(origin::forward(batch, hot)).await;
 }
@@ -153,7 +153,7 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
 fn refuse_overdue(batch: &mut RunningBatch) {
     let (now, wait_max) = (batch.service.monotonic(), batch.service.config().timeout_max);
     while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.waits_since() + wait_max) {
-        first.entry.fail(Stop::Waited.error("the command", wait_max));
+        first.entry.fail(Stop::WaitTimedOut.error("the command", wait_max));
     }
 }
 
@@ -161,7 +161,7 @@ fn refuse_overdue(batch: &mut RunningBatch) {
 fn end_waits(batch: &mut RunningBatch) -> Option<SpanParent> {
     batch.service.tracer.get()?;
     batch.latched.entries.iter_mut().for_each(|queued| queued.entry.waiting = None);
-    SpanParent::of_all(
+    SpanParent::merged(
         batch.entries().flat_map(QueueEntry::commands).filter_map(|command| command.context.span.as_ref()),
     )
 }

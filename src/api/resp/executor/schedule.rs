@@ -89,7 +89,7 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     }
 
     /// Adds to the batch the entries that wait only for this batch.
-    pub(super) fn fill(&mut self, batch: &mut LatchedBatch<L, E>) {
+    pub(super) fn absorb_waiting(&mut self, batch: &mut LatchedBatch<L, E>) {
         if !self.waiting.is_empty() {
             let candidates = batch.held.iter().filter_map(|latch| self.first_waiter(latch)).collect();
             self.add_runnable(batch, candidates);
@@ -266,7 +266,7 @@ mod tests {
         for keys in ["ab", "bc", "c"] {
             assert!(schedule.push(keys.chars().collect(), keys).is_none());
         }
-        schedule.fill(&mut batch);
+        schedule.absorb_waiting(&mut batch);
         // No other batch can start: `ab` waits for `a`, and `bc` and `c` are queued behind it.
         assert!(schedule.keep_first(&mut batch).is_empty(), "no batch may overtake `ab`");
         assert_eq!((entries(&batch), &batch.held[..]), (vec!["a"], &['a'][..]));
@@ -304,7 +304,7 @@ mod tests {
                 } else if !running.is_empty() {
                     let mut batch = running.swap_remove(pick % running.len());
                     schedule.try_acquire(&mut batch, latches);
-                    schedule.fill(&mut batch);
+                    schedule.absorb_waiting(&mut batch);
                     prop_assert!(running.iter().all(|other| other.held.iter().all(|latch| !batch.held.contains(latch))));
                     for entry in batch.entries.drain(..count.min(batch.entries.len())) {
                         ran += 1;

@@ -48,7 +48,7 @@ impl Executor {
 
     /// Whether a plain write of this key has to queue in the schedule, because it would invalidate batches that have read the key. It
     /// does not queue while the shard has a long-running command, which may never end.
-    pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
+    pub(in crate::api::resp) fn must_queue_write(&self, at: &Address, service: &Service) -> bool {
         let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
         (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
             && !self.long_commands.has_any_in(&at.shard)
@@ -120,9 +120,9 @@ impl RunningBatch {
     }
 
     /// Adds the entries that have arrived in the meantime and wait only for this batch. Returns true if there were any.
-    pub(super) fn fill(&mut self) -> bool {
+    pub(super) fn absorb_waiting(&mut self) -> bool {
         let before = self.latched.entries.len();
-        self.shared.executor.schedule.lock().fill(&mut self.latched);
+        self.shared.executor.schedule.lock().absorb_waiting(&mut self.latched);
         self.latched.entries.len() > before
     }
 }

@@ -11,10 +11,10 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
-use crate::api::execution::service::REPLICATOR_SLACK;
+use crate::api::execution::service::REPLICATOR_TIMEOUT_MARGIN;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Context;
-use crate::replication::register::{OnLoss, crowded_out};
+use crate::replication::register::{OnLoss, contention_error};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::traces;
 use crate::types::{Key, ShardId};
@@ -40,12 +40,14 @@ impl Shared {
         let deadline = timeout.map(|_| service.deadline(service.timeout(timeout)));
         let left = || deadline.as_ref().map(Deadline::left);
         // The transaction has lost to other writers without writing anything, and there is time to try another way.
-        let has_lost_race =
-            |result: &Result<_, _>| *result == Err(crowded_out().into()) && left().is_none_or(|left| !left.is_zero());
+        let has_lost_race = |result: &Result<_, _>| {
+            *result == Err(contention_error().into()) && left().is_none_or(|left| !left.is_zero())
+        };
         let at = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
         // First way: no batch uses the keys, so propose directly. If that loses to other nodes, mark the keys as hot (contended).
-        if !keys.iter().any(|key| self.executor.is_in_use(&at(key), service)) {
-            let result = service.transact_on_loss(shard, transaction.clone(), timeout, OnLoss::Return).await;
+        if !keys.iter().any(|key| self.executor.must_queue_write(&at(key), service)) {
+            let result =
+                service.transact_with_conflict_policy(shard, transaction.clone(), timeout, OnLoss::Return).await;
             if !has_lost_race(&result) {
                 return result;
             }
@@ -84,9 +86,9 @@ impl Shared {
             // The caller named no timeout, so the batch's own applies, which depends on its keys.
             Err(_) if timeout.is_none() => result.await,
             // It has run, and its write may be under way. Wait a little longer for the outcome.
-            Err(_) => {
-                tokio::time::timeout(REPLICATOR_SLACK, result).await.unwrap_or(Err(ApiError::Timeout(Written::Unknown)))
-            }
+            Err(_) => tokio::time::timeout(REPLICATOR_TIMEOUT_MARGIN, result)
+                .await
+                .unwrap_or(Err(ApiError::Timeout(Written::Unknown))),
         };
         response?
             .and_then(|response| response.transaction)

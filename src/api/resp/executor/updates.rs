@@ -2,16 +2,16 @@
 //! always lose to the back-to-back batches of the shard's home node. So they go through the schedule as transactions, and join those
 //! batches. The *schedule* is the executor's queue of commands by key, and the *home* is the one node that runs commands on hot keys.
 //!
-//! The error `crowded_out` means that an operation has lost to other writers and written nothing, so another way may safely be tried.
+//! The error `contention_error` means that an operation has lost to other writers and written nothing, so another way may safely be tried.
 
 use std::sync::Arc;
 
 use crate::api::access::caller::Caller;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::api::resp::Shared;
-use crate::replication::register::crowded_out;
+use crate::replication::register::contention_error;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 
@@ -32,7 +32,7 @@ impl Shared {
         self: &Arc<Self>,
         caller: &Caller,
         get: Get,
-    ) -> Result<(Option<Row>, Share), ApiError> {
+    ) -> Result<(Option<Row>, Reservation), ApiError> {
         if !self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
             return caller.get_to_send(get).await;
         }
@@ -47,7 +47,7 @@ impl Shared {
         let can_run_in_batch =
             matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
                 && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
-                && !change.brings_collection();
+                && !change.carries_collection();
         if can_run_in_batch && self.is_hot(caller, &write.at, write.consistency) {
             return Box::pin(self.write_hot(caller, write)).await;
         }
@@ -62,7 +62,7 @@ impl Shared {
             && !executor.hot_among(service, &at.shard, [&at.key]).is_empty()
             && !executor.long_commands.has_any_in(&at.shard)
             && service.replicator.has_copy(&at.shard)
-            && !service.store().resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key))
+            && !service.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_own(&at.key))
     }
 
     /// Reads a hot key. The read first tries a round of its own, so that readers alone do not keep a key hot. If that round loses, a
@@ -72,8 +72,8 @@ impl Shared {
         let (service, Address { shard, key }) = (caller.service(), &get.at);
         // The deadline, if the caller has named a timeout. All the steps below share it.
         let named = get.timeout.map(|timeout| service.deadline(timeout));
-        match service.read_or_return(get.at.clone(), get.timeout).await {
-            Err(why) if why == crowded_out().into() => {}
+        match service.read_quorum_unless_contended(get.at.clone(), get.timeout).await {
+            Err(why) if why == contention_error().into() => {}
             ended => return ended,
         }
         let left = || named.as_ref().map(|named| named.left());
@@ -83,7 +83,7 @@ impl Shared {
                 // The condition "is present" has failed, so the key has no value.
                 Ok(Transacted { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
-                Err(why) if why == crowded_out().into() => break,
+                Err(why) if why == contention_error().into() => break,
                 // A barrier changes nothing, so the timeout can say for sure that nothing was written.
                 Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
                 Err(why) => return Err(why),
@@ -120,7 +120,7 @@ impl Shared {
                 };
                 Ok(if succeeded { outcome } else { failed() })
             }
-            Err(why) if why == crowded_out().into() => {
+            Err(why) if why == contention_error().into() => {
                 caller.service().write(Write { timeout: named.map(|named| named.left()), ..write }).await
             }
             Err(why) => Err(why),

@@ -97,7 +97,7 @@ impl ReservedWaiter {
 
     /// Replies to the waiter, unless its try has taken nothing and the next try may succeed. Transient errors are not passed on,
     /// because many workers exit on an error. Returns true if it has replied.
-    pub(super) fn end_try(mut self, result: CommandResult) -> bool {
+    pub(super) fn finish_try(mut self, result: CommandResult) -> bool {
         if result.as_ref().map_or_else(is_transient, Option::is_none) {
             return false;
         }

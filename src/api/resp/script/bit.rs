@@ -16,7 +16,7 @@ const SHIFTS: [(&str, Binary); 5] = [
 ];
 
 /// Adds the functions to the library. Each gets the arguments of its Lua call as `args`.
-pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
+pub(super) fn register(library: &Library<'_>) -> mlua::Result<()> {
     library.add("tobit", |args| bits(args, 1))?;
     library.add("bnot", |args| Ok(!bits(args, 1)?))?;
     library.add("bswap", |args| Ok(bits(args, 1)?.swap_bytes()))?;

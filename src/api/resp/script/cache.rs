@@ -17,13 +17,13 @@ use crate::types::Org;
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// Scripts are cached per org, so that a tenant can neither see nor flush another tenant's scripts.
-type Name = (Org, ScriptDigest);
+type ScriptCacheKey = (Org, ScriptDigest);
 
 #[derive(Debug, Clone)]
 struct ScriptWeigher;
 
-impl Weighter<Name, Arc<Script>> for ScriptWeigher {
-    fn weight(&self, _: &Name, script: &Arc<Script>) -> u64 {
+impl Weighter<ScriptCacheKey, Arc<Script>> for ScriptWeigher {
+    fn weight(&self, _: &ScriptCacheKey, script: &Arc<Script>) -> u64 {
         (script.text.len() + script.code_bytes_max() + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
@@ -32,7 +32,7 @@ impl Weighter<Name, Arc<Script>> for ScriptWeigher {
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
     /// One cache under a lock. The concurrent variant is split into four parts for each core, and rejects a script larger than one part.
-    known: Mutex<Cache<Name, Arc<Script>, ScriptWeigher>>,
+    known: Mutex<Cache<ScriptCacheKey, Arc<Script>, ScriptWeigher>>,
     /// The longest script that is kept: 1 MiB below the cache's size, because the cache rejects an entry that would nearly fill it.
     script_bytes_max: usize,
 }
@@ -62,7 +62,7 @@ impl Scripts {
         if let Some(known) = self.known.lock().get(&name) {
             return Arc::clone(known);
         }
-        let script = Arc::new(Script::called(name.1, text));
+        let script = Arc::new(Script::with_digest(name.1, text));
         if script.text.len() <= self.script_bytes_max {
             self.known.lock().insert(name, Arc::clone(&script));
         }
@@ -93,7 +93,7 @@ impl Scripts {
         } else {
             self.get_or_insert(org, call.script)
         };
-        Ok(ScriptCall { script: script.text.clone(), is_digest: false, found: Some(script), ..call })
+        Ok(ScriptCall { script: script.text.clone(), is_digest: false, cached_script: Some(script), ..call })
     }
 }
 

@@ -19,13 +19,13 @@ pub(in super::super) struct ScriptCall {
     pub(in super::super) arguments: Vec<Bytes>,
     pub(in super::super) is_read_only: bool,
     /// The cached script. `None` until `Context::find_script` has resolved the call.
-    pub(super) found: Option<Arc<Script>>,
+    pub(super) cached_script: Option<Arc<Script>>,
 }
 
 impl ScriptCall {
     /// What `EVAL` asks for.
     pub(in super::super) fn of_text(text: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool) -> Self {
-        Self { script: text, is_digest: false, keys, arguments, is_read_only, found: None }
+        Self { script: text, is_digest: false, keys, arguments, is_read_only, cached_script: None }
     }
 
     /// What `EVALSHA` asks for.
@@ -40,7 +40,7 @@ impl ScriptCall {
 
     /// The 40 hexadecimal digits that identify the script.
     pub(in super::super) fn digest_text(&self) -> Bytes {
-        match &self.found {
+        match &self.cached_script {
             Some(script) => script.digest_text.clone(),
             None if self.is_digest => self.script.clone(),
             None => Script::new(self.script.clone()).digest_text,
@@ -50,7 +50,8 @@ impl ScriptCall {
     /// Whether the script may write. For a script without keys, this is a guess from its text. It only decides whether the script keeps
     /// running if its client leaves.
     pub(in super::super) fn may_write(&self) -> bool {
-        !self.is_read_only && (!self.keys.is_empty() || self.found.as_ref().is_none_or(|script| script.may_call))
+        !self.is_read_only
+            && (!self.keys.is_empty() || self.cached_script.as_ref().is_none_or(|script| script.may_call))
     }
 }
 

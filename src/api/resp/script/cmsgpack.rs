@@ -14,7 +14,7 @@ const NIL: u8 = 0xc0;
 
 /// Adds the library's functions. In Lua they are `pack(...)`, `unpack(text)`, `unpack_one(text, offset)` and `unpack_limit(text, limit,
 /// offset)`. The offset is optional.
-pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
+pub(super) fn register(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", |args| unpack(args, 0, 0))?;
     library.add("unpack_one", |args| unpack(args, 1, args.integer_or(2, 0)?))?;
@@ -25,7 +25,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
 
 fn pack(args: CallArguments<'_>) -> mlua::Result<LuaString> {
     if args.values.is_empty() {
-        return Err(args.bad(0, "MessagePack pack needs input."));
+        return Err(args.argument_error(0, "MessagePack pack needs input."));
     }
     let mut packer = Packer { args, out: Vec::new() };
     args.values.iter().try_for_each(|value| packer.value(value, 0))?;
@@ -97,7 +97,7 @@ impl Packer<'_> {
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
         // A table whose keys are exactly 1 to n is an array, and any other is a map. `array_extent` returns the highest key and the number
         // of keys, if all keys are list indexes.
-        if let Some((length, _)) = self.args.places(table)?.filter(|(last, count)| last == count) {
+        if let Some((length, _)) = self.args.array_extent(table)?.filter(|(last, count)| last == count) {
             self.count((0x90, 0xdc), length)?;
             return (1..=length).try_for_each(|position| self.value(&table.raw_get(position)?, depth));
         }

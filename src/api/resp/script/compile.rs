@@ -25,12 +25,12 @@ pub(super) fn metered(
     meter: &Meter,
 ) -> mlua::Result<Result<Function, String>> {
     meter.charge(source.len().min(CHUNK_BYTES) * BYTE_INSTRUCTIONS)?;
-    text(lua, source, name, globals, &|| meter.has_time())
+    compile_source(lua, source, name, globals, &|| meter.enforce_deadline())
 }
 
 /// Compiles what a client sent. Only source text is accepted, because forged bytecode can do anything. The inner error is a syntax
 /// error.
-pub(super) fn text(
+pub(super) fn compile_source(
     lua: &Lua,
     text: &[u8],
     name: &str,

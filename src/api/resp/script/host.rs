@@ -12,20 +12,21 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use mlua::{MultiValue, Value};
 
-use super::super::operation::{Fetch, Operation, Workspace};
+use super::super::operation::Operation;
 use super::super::reply::{Reply, Version};
-use super::super::request::{Alone, AtOnce, Job, Request};
+use super::super::request::{Exclusive, Immediate, Job, Request};
+use super::super::workspace::{Fetch, Workspace};
 use super::source::out_of_memory;
 use super::values;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
-use crate::api::execution::pages::PageSupply;
+use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
-use crate::api::resp::args::{Args, Limits, Refusal, shown};
-use crate::api::resp::commands::{Spec, explained, spec_of};
-use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
+use crate::api::resp::args::{Args, Limits, Refusal, excerpt};
+use crate::api::resp::commands::{Spec, spec_of, with_unsupported_reason};
+use crate::api::resp::keyspace::{Keyspace, several_databases_error, several_shards_error};
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 /// The cost of getting one argument from Lua, apart from its bytes.
@@ -61,7 +62,7 @@ pub(super) struct ScriptHost<'a> {
     pub(super) buffer: &'a mut TransactionBuffer,
     pub(super) keyspace: &'a Keyspace,
     /// The request's memory reservation, and the pages of large collections.
-    pub(super) resources: &'a Arc<PageSupply>,
+    pub(super) resources: &'a Arc<RequestResources>,
 }
 
 impl ScriptHost<'_> {
@@ -80,7 +81,7 @@ impl ScriptHost<'_> {
             return Err(out_of_memory(bytes_max));
         }
         // Reserve memory for two copies of the arguments, and charge the budget for copying them.
-        self.resources.memory.hold(MemoryUse::Copies, 2 * bytes)?;
+        self.resources.memory.reserve(MemoryUse::Copies, 2 * bytes)?;
         budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
@@ -88,14 +89,16 @@ impl ScriptHost<'_> {
         // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
         match request {
             // A command on one key, such as `GET`.
-            Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
+            Ok(Request::OnKey(key, single)) => self.apply(&Operation::SingleKey(key, single), budget, &mut reply)?,
             // A command on several keys, such as `RENAME`.
-            Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
+            Ok(Request::Exclusive(Exclusive::Keys(several))) => {
+                self.apply(&Operation::MultiKey(several), budget, &mut reply)?
+            }
             // A command that lists keys, such as `KEYS`.
-            Ok(Request::Alone(Alone::Job(Job { in_script: Some(list_keys), .. }))) => {
+            Ok(Request::Exclusive(Exclusive::Job(Job { in_script: Some(list_keys), .. }))) => {
                 // Listing keys reads files, at a cost that is unknown in advance. On a budget of steps, the script has to run again.
-                if !budget.has_time() {
-                    return Err(Stop::Spent);
+                if !budget.allows_long_work() {
+                    return Err(Stop::BudgetExhausted);
                 }
                 list_keys(
                     self.copy,
@@ -105,14 +108,14 @@ impl ScriptHost<'_> {
             }
             Ok(Request::Publish(publish)) => {
                 // The message is not sent now. It is kept in the buffer with the script's writes.
-                let steps = publish.defer(self.buffer, self.keyspace, self.caller, &mut reply)?;
+                let steps = publish.publish_after_commit(self.buffer, self.keyspace, self.caller, &mut reply)?;
                 budget.pay(steps)?;
             }
             // The remaining commands use no key. The reply to this kind follows from its arguments.
-            Ok(Request::AtOnce(AtOnce::Constant(write_reply))) => write_reply(&mut reply),
-            Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
-            Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
-            Ok(Request::AtOnce(AtOnce::Select(_))) => reply.failure(&one_database("a script")),
+            Ok(Request::Immediate(Immediate::Constant(write_reply))) => write_reply(&mut reply),
+            Ok(Request::Immediate(Immediate::Ping(text))) => reply.pong(text.as_deref()),
+            Ok(Request::Immediate(Immediate::Select(database))) if database == self.keyspace.database() => reply.ok(),
+            Ok(Request::Immediate(Immediate::Select(_))) => reply.failure(&several_databases_error("a script")),
             Ok(_) => reply.error(NOT_ALLOWED),
             Err(refusal) => reply.error(&refusal.line),
         }
@@ -144,14 +147,14 @@ impl ScriptHost<'_> {
     /// Loads the operation's keys that the script has not declared, and runs it.
     fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
         for key in operation.keys() {
-            if self.buffer.covers(key) {
+            if self.buffer.is_loaded(key) {
                 continue;
             }
             match self.keyspace.shard_of(key.as_str()) {
                 Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.buffer, budget)?,
                 // The key belongs to another shard, or to none.
                 other => {
-                    reply.failure(&other.err().unwrap_or_else(several_shards));
+                    reply.failure(&other.err().unwrap_or_else(several_shards_error));
                     return Ok(());
                 }
             }
@@ -169,7 +172,10 @@ impl ScriptHost<'_> {
             if refusal.line.starts_with("ERR wrong number") {
                 return Refusal::new("ERR Wrong number of args calling Redis command from script");
             }
-            Refusal::new(explained("ERR Unknown Redis command called from script".to_owned(), &shown(args.at(0))))
+            Refusal::new(with_unsupported_reason(
+                "ERR Unknown Redis command called from script".to_owned(),
+                &excerpt(args.at(0)),
+            ))
         })?;
         if !spec.is_for_scripts {
             return Err(Refusal::new(NOT_ALLOWED));

@@ -12,8 +12,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::super::operation::Workspace;
 use super::super::reply::Reply;
+use super::super::workspace::Workspace;
 use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
 use super::meter::NAME;
@@ -34,12 +34,12 @@ const RUN_STEPS: usize = 8 * ITEM_STEPS;
 /// stopped, in which case none of its writes may take effect.
 pub(in super::super) fn run(
     call: &ScriptCall,
-    Workspace { buffer, budget, keyspace, supply: resources, .. }: &mut Workspace<'_>,
+    Workspace { buffer, budget, keyspace, resources, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     caller: &Caller,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
-    let Some(script) = &call.found else {
+    let Some(script) = &call.cached_script else {
         reply.error(&no_script().line);
         return Ok(());
     };
@@ -54,15 +54,15 @@ pub(in super::super) fn run(
     budget.pay(RUN_STEPS)?;
     let (bytes_max, has_full_memory_limit) = resources.memory.for_script();
     // A run on a budget of steps reserves no memory: it is small, and each async worker thread runs only one at a time.
-    if budget.has_time() {
-        resources.memory.hold(MemoryUse::Script, bytes_max)?;
+    if budget.allows_long_work() {
+        resources.memory.reserve(MemoryUse::Script, bytes_max)?;
     }
     let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
     let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, resources };
     let has_panicked = Cell::new(false);
     state.meter.has_full_memory_limit.set(has_full_memory_limit);
     let lua_result =
-        state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.prepare(script, bytes_max)? {
+        state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.load_and_limit(script, bytes_max)? {
             Ok(()) => call_script(&state, (call, script), host, budget, &has_panicked, reply),
             Err(syntax_error) => {
                 reply.error(&not_compiled(&syntax_error).line);
@@ -72,7 +72,7 @@ pub(in super::super) fn run(
 
     let mode = if state.meter.has_step_budget() { RunMode::OnAsyncTask } else { RunMode::OnOwnThread };
     if mode == RunMode::OnOwnThread && matches!(lua_result, Err(mlua::Error::MemoryError(_))) {
-        state.meter.ran_short();
+        state.meter.on_memory_error();
     }
     // The meter sets this if the script has exceeded the initial memory limit, whether or not the script has caught that error.
     if state.meter.needs_full_memory_limit.take() {
@@ -116,7 +116,7 @@ fn classify_end(stopped: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMo
     let is_out_of_memory = matches!(error, mlua::Error::MemoryError(_));
     let stop = match mode {
         // The small limits may have caused the error, so the script runs again on another thread.
-        RunMode::OnAsyncTask => Stop::Spent,
+        RunMode::OnAsyncTask => Stop::BudgetExhausted,
         RunMode::OnOwnThread if is_out_of_memory => out_of_memory(bytes_max),
         RunMode::OnOwnThread => failed(&error),
     };
@@ -141,7 +141,7 @@ fn call_script(
         let is_pcall = arguments.pop_front_if(|first| *first == tools::PCALL_MARKER).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
         // The command charges the budget directly, not through the meter.
-        meter.lend(budget, || {
+        meter.run_command(budget, || {
             // Lua would turn a panic into an error, which a script can catch.
             let result =
                 catch_unwind(AssertUnwindSafe(|| host.run_command(&arguments, version.get(), buffers, budget)));
@@ -174,7 +174,7 @@ fn call_script(
 
 /// Formats an error that a script did not catch, as Redis does.
 fn error_line(why: &Table, script: &str) -> mlua::Result<String> {
-    let text = values::line(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
+    let text = values::string_field(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
     let line = why.raw_get::<Value>("line")?.as_integer();
     Ok(match line {
         Some(line) => format!("{text} script: {script}, on {NAME}:{line}."),

@@ -53,7 +53,7 @@ pub(super) const NAME: &str = "@user_script";
 #[derive(Default)]
 pub(super) struct Meter {
     /// The number of the current run.
-    run: Cell<u64>,
+    run_number: Cell<u64>,
     /// Measures the time of the run. `None` between runs.
     stopwatch: RefCell<Option<Deadline>>,
     /// The run's budget of time. `None` on a budget of steps.
@@ -79,10 +79,10 @@ pub(super) struct Meter {
 impl Meter {
     /// Resets the meter for a new run, and installs the hook.
     pub(super) fn begin(self: &Rc<Self>, lua: &Lua, caller: &Caller, budget: &Budget) -> mlua::Result<()> {
-        self.run.set(self.run.get() + 1);
+        self.run_number.set(self.run_number.get() + 1);
         // A deadline that never passes serves as a stopwatch.
         self.stopwatch.replace(Some(caller.deadline(Duration::MAX)));
-        self.time_budget.replace(budget.has_time().then(|| budget.clone()));
+        self.time_budget.replace(budget.allows_long_work().then(|| budget.clone()));
         self.instruction_count.set(0);
         self.next_check_at.set(CHECK_INTERVAL);
         self.flushed_steps.set(0);
@@ -101,8 +101,8 @@ impl Meter {
     }
 
     /// The number of the current run.
-    pub(super) fn run(&self) -> u64 {
-        self.run.get()
+    pub(super) fn run_number(&self) -> u64 {
+        self.run_number.get()
     }
 
     pub(super) fn has_step_budget(&self) -> bool {
@@ -114,15 +114,15 @@ impl Meter {
     }
 
     /// How long the script has been running.
-    pub(super) fn time(&self) -> Duration {
+    pub(super) fn elapsed(&self) -> Duration {
         self.stopwatch
             .borrow()
             .as_ref()
-            .map_or(Duration::ZERO, |stopwatch| stopwatch.within.saturating_sub(stopwatch.left()))
+            .map_or(Duration::ZERO, |stopwatch| stopwatch.timeout.saturating_sub(stopwatch.left()))
     }
 
     /// Counts this many instructions. Returns false if the script has to stop.
-    pub(super) fn pay(&self, instructions: usize) -> bool {
+    pub(super) fn try_charge(&self, instructions: usize) -> bool {
         self.instruction_count.set(self.instruction_count.get().saturating_add(instructions));
         if self.instruction_count.get() >= self.next_check_at.get() {
             self.check_limits();
@@ -132,11 +132,11 @@ impl Meter {
 
     /// Like `try_charge`, but returns a Lua error if the script has to stop.
     pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
-        if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
+        if self.try_charge(instructions) { Ok(()) } else { Err(stopped()) }
     }
 
     /// Runs a command, which deducts its steps from the budget directly. Fails if the script has to stop.
-    pub(super) fn lend(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
+    pub(super) fn run_command(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
         self.flush_steps(budget);
         if self.is_stopped() {
             return Err(stopped());
@@ -148,18 +148,18 @@ impl Meter {
     }
 
     /// Stops the run unless it has a budget of time with time left. Returns false if the run is stopped.
-    pub(super) fn has_time(&self) -> bool {
-        if !self.time_budget.borrow().as_ref().is_some_and(Budget::has_time) {
-            self.stop(Stop::Spent);
+    pub(super) fn enforce_deadline(&self) -> bool {
+        if !self.time_budget.borrow().as_ref().is_some_and(Budget::allows_long_work) {
+            self.stop(Stop::BudgetExhausted);
         }
         !self.is_stopped()
     }
 
     /// Called after an error that may be due to a lack of memory. A run that has less than the full memory limit is stopped, to be repeated
     /// with more, because the error may not be the script's fault.
-    pub(super) fn ran_short(&self) {
+    pub(super) fn on_memory_error(&self) {
         if self.has_step_budget() {
-            self.stop(Stop::Spent);
+            self.stop(Stop::BudgetExhausted);
         } else if !self.has_full_memory_limit.get() {
             self.needs_full_memory_limit.set(true);
             self.stop(Stop::NeedsMemory);
@@ -183,7 +183,7 @@ impl Meter {
             self.flushed_steps.set(self.steps());
             let left = budget.steps_left();
             if budget.pay(unflushed.min(left)).is_err() || unflushed > left {
-                self.stop(Stop::Spent);
+                self.stop(Stop::BudgetExhausted);
             }
         }
     }
@@ -192,16 +192,16 @@ impl Meter {
     fn check_limits(&self) {
         if self.has_step_budget() {
             // Slow instructions count for more: raise the count to what the elapsed time stands for.
-            let steps_by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
+            let steps_by_time = usize::try_from(self.elapsed().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
             self.instruction_count.set(self.instruction_count.get().max(steps_by_time / INSTRUCTION_STEPS));
             if self.steps() > self.steps_max.get() {
-                self.stop(Stop::Spent);
+                self.stop(Stop::BudgetExhausted);
             }
         } else {
             if self.instruction_count.get() >= INSTRUCTIONS_MAX {
                 self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
             }
-            self.has_time();
+            self.enforce_deadline();
         }
         self.next_check_at.set(self.instruction_count.get().saturating_add(CHECK_INTERVAL));
     }
@@ -223,7 +223,7 @@ impl Meter {
         if self.stopwatch.borrow().is_none() {
             return Ok(());
         }
-        let (hook_interval, now) = (self.hook_interval.get(), self.time());
+        let (hook_interval, now) = (self.hook_interval.get(), self.elapsed());
         let is_slow = now.saturating_sub(self.last_hook_at.replace(now)) > SLOW_AFTER;
         if is_slow {
             self.check_limits();
@@ -250,17 +250,17 @@ pub(super) fn exceeded(bound: &str) -> Stop {
 }
 
 /// An error with the script's line number, formatted like Lua's own errors.
-pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
+pub(super) fn error_with_line(lua: &Lua, why: &impl Display) -> mlua::Error {
     // Lua's own errors name the line of the calling function. A C function such as `pcall` has no line, so name none then.
     let has_line = lua.inspect_stack(1, |calling_frame| calling_frame.source().what != "C") == Some(true);
-    match line(lua).filter(|_| has_line) {
+    match current_line(lua).filter(|_| has_line) {
         Some(line) => mlua::Error::runtime(format!("user_script:{line}: {why}")),
         None => mlua::Error::runtime(why.to_string()),
     }
 }
 
 /// The script's line that is executing, or that has called the function that is executing.
-pub(super) fn line(lua: &Lua) -> Option<usize> {
+pub(super) fn current_line(lua: &Lua) -> Option<usize> {
     let line_at = |level| {
         lua.inspect_stack(level, |frame| {
             let is_script = frame.source().source.is_some_and(|source| source == NAME);

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
 
-use super::meter::{Meter, located};
+use super::meter::{Meter, error_with_line};
 
 /// The longest string that a library builds, in bytes. Until it is finished, it does not count towards the script's memory.
 const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -56,11 +56,11 @@ impl<T: Copy> PerRun<T> {
 
     /// None unless this run has set it.
     pub(super) fn get(&self, args: CallArguments<'_>) -> Option<T> {
-        self.0.get().filter(|(run, _)| *run == args.meter.run()).map(|(_, value)| value)
+        self.0.get().filter(|(run, _)| *run == args.meter.run_number()).map(|(_, value)| value)
     }
 
     pub(super) fn set(&self, args: CallArguments<'_>, value: T) {
-        self.0.set(Some((args.meter.run(), value)));
+        self.0.set(Some((args.meter.run_number(), value)));
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct CallArguments<'a> {
 
 impl<'a> CallArguments<'a> {
     /// A new table of the functions that `register` adds.
-    pub(super) fn library(self, register: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
+    pub(super) fn new_library(self, register: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
         let library = Library::new(self.lua, self.meter)?;
         register(&library).map(|()| library.table)
     }
@@ -107,14 +107,14 @@ impl<'a> CallArguments<'a> {
     }
 
     fn expected(self, position: usize, kind: &str) -> mlua::Error {
-        self.bad(
+        self.argument_error(
             position,
             format!("{kind} expected, got {}", self.values.get(position - 1).map_or("no value", type_of)),
         )
     }
 
     /// The error for a bad argument. It uses the name by which the script called the function.
-    pub(super) fn bad(self, position: usize, why: impl Display) -> mlua::Error {
+    pub(super) fn argument_error(self, position: usize, why: impl Display) -> mlua::Error {
         let called = self.lua.inspect_stack(0, |frame| {
             let names = frame.names();
             Some((names.name?.into_owned(), names.name_what == Some("method")))
@@ -133,7 +133,7 @@ impl<'a> CallArguments<'a> {
 
     /// An error with the script's line number, formatted like Lua's own errors.
     pub(super) fn error(self, why: impl Display) -> mlua::Error {
-        located(self.lua, &why)
+        error_with_line(self.lua, &why)
     }
 
     /// Adds to a text that is being written. Each byte counts as an instruction.
@@ -148,7 +148,7 @@ impl<'a> CallArguments<'a> {
     }
 
     /// The highest key of a table and the number of its keys, if all of them are list indexes: integers from 1 up.
-    pub(super) fn places(self, table: &Table) -> mlua::Result<Option<(usize, usize)>> {
+    pub(super) fn array_extent(self, table: &Table) -> mlua::Result<Option<(usize, usize)>> {
         self.meter.charge(TABLE_INSTRUCTIONS)?;
         let (mut last, mut count) = (0, 0);
         for entry in table.pairs::<Value, Value>() {

@@ -71,7 +71,7 @@ pub(super) fn find(
     let mut matcher = Matcher { subject, pattern, captures: Vec::new(), pay };
     for start in from..=subject.len() {
         matcher.captures.clear();
-        if let Some(end) = matcher.at(start, 0, DEPTH_MAX)? {
+        if let Some(end) = matcher.match_at(start, 0, DEPTH_MAX)? {
             return Ok(Some(Found { start, end, captures: matcher.captures }));
         }
         if is_anchored {
@@ -106,7 +106,7 @@ impl Matcher<'_, '_> {
     }
 
     /// Matches the pattern from position `p` against the subject from position `s`, and returns the end of the match.
-    fn at(&mut self, mut s: usize, mut p: usize, depth: usize) -> Matched<Option<usize>> {
+    fn match_at(&mut self, mut s: usize, mut p: usize, depth: usize) -> Matched<Option<usize>> {
         let Some(deeper) = depth.checked_sub(1) else { return Err(Fault::Malformed("pattern too complex")) };
         loop {
             self.pay(1)?;
@@ -133,7 +133,7 @@ impl Matcher<'_, '_> {
                     let is_one = self.single(s, p, end)?;
                     match self.byte(end) {
                         Some(b'?') => {
-                            if is_one && let Some(found) = self.at(s + 1, end + 1, deeper)? {
+                            if is_one && let Some(found) = self.match_at(s + 1, end + 1, deeper)? {
                                 return Ok(Some(found));
                             }
                             p = end + 1;
@@ -157,7 +157,7 @@ impl Matcher<'_, '_> {
             last += 1;
         }
         for s in (s..=last).rev() {
-            if let Some(found) = self.at(s, end + 1, depth)? {
+            if let Some(found) = self.match_at(s, end + 1, depth)? {
                 return Ok(Some(found));
             }
         }
@@ -167,7 +167,7 @@ impl Matcher<'_, '_> {
     /// `-`: repeats the class from `p` to `end` as seldom as the rest of the pattern allows.
     fn min_expand(&mut self, mut s: usize, p: usize, end: usize, depth: usize) -> Matched<Option<usize>> {
         loop {
-            if let Some(found) = self.at(s, end + 1, depth)? {
+            if let Some(found) = self.match_at(s, end + 1, depth)? {
                 return Ok(Some(found));
             }
             if !self.single(s, p, end)? {
@@ -184,7 +184,7 @@ impl Matcher<'_, '_> {
         }
         let level = self.captures.len();
         self.captures.push(capture);
-        let found = self.at(s, p, depth)?;
+        let found = self.match_at(s, p, depth)?;
         if found.is_none() {
             self.captures.truncate(level);
         }
@@ -201,7 +201,7 @@ impl Matcher<'_, '_> {
         if let Capture::Open { start } = before {
             *capture = Capture::Text { start, end: s };
         }
-        let found = self.at(s, p, depth)?;
+        let found = self.match_at(s, p, depth)?;
         if found.is_none()
             && let Some(capture) = level.and_then(|level| self.captures.get_mut(level))
         {

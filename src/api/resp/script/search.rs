@@ -75,7 +75,7 @@ fn search(args: CallArguments<'_>, mode: SearchMode) -> mlua::Result<(LuaString,
     let distance = usize::try_from(from.unsigned_abs()).unwrap_or(usize::MAX);
     let from = if from < 0 { text.len().saturating_sub(distance) } else { distance.saturating_sub(1).min(text.len()) };
     args.meter.charge(pattern.len() / 8)?;
-    let mut charge = |instructions| args.meter.pay(instructions);
+    let mut charge = |instructions| args.meter.try_charge(instructions);
     let is_plain = match mode {
         SearchMode::Plain => true,
         SearchMode::Auto => !pattern.iter().any(|byte| PATTERN_CHARACTERS.contains(byte)),

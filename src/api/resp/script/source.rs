@@ -60,11 +60,11 @@ pub(super) struct Shebang {
 
 impl Script {
     pub(super) fn new(text: Bytes) -> Self {
-        Self::called(digest_of(&text), text)
+        Self::with_digest(digest_of(&text), text)
     }
 
     /// A script whose digest is already known.
-    pub(super) fn called(digest: ScriptDigest, text: Bytes) -> Self {
+    pub(super) fn with_digest(digest: ScriptDigest, text: Bytes) -> Self {
         Self {
             digest,
             digest_text: Bytes::copy_from_slice(&digest),
@@ -148,8 +148,8 @@ pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(),
     };
     let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let compiled = compile::text(&lua, text, NAME, lua.create_table()?, &|| budget.has_time())?;
+        let compiled = compile::compile_source(&lua, text, NAME, lua.create_table()?, &|| budget.allows_long_work())?;
         Ok(compiled.map(drop).map_err(|why| not_compiled(&why)))
     });
-    compiled.map_err(|why| if budget.has_time() { failed(&why) } else { Stop::Spent })
+    compiled.map_err(|why| if budget.allows_long_work() { failed(&why) } else { Stop::BudgetExhausted })
 }

@@ -159,7 +159,7 @@ impl LuaState {
     }
 
     /// Loads a script unless it is already loaded, and limits the memory of its run. The inner error is a syntax error.
-    pub(super) fn prepare(&mut self, script: &Script, bytes_max: usize) -> mlua::Result<Result<(), String>> {
+    pub(super) fn load_and_limit(&mut self, script: &Script, bytes_max: usize) -> mlua::Result<Result<(), String>> {
         self.limit_growth(bytes_max)?;
         if !self.loaded.contains_key(&script.digest) {
             let before = self.lua.used_memory();

@@ -12,7 +12,7 @@ use crate::api::resp::numbers::{signed, unsigned};
 const INTEGER_BYTES_MAX: usize = 32;
 
 /// Adds the three functions to the library.
-pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
+pub(super) fn register(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", unpack)?;
     library.add("size", size)
@@ -96,7 +96,7 @@ impl<'a> PackFormat<'a> {
                 alignment if alignment.is_power_of_two() => self.alignment = alignment,
                 other => return Err(self.args.error(format!("alignment {other} is not a power of 2"))),
             },
-            other => return Err(self.args.bad(1, format!("invalid format option '{}'", char::from(other)))),
+            other => return Err(self.args.argument_error(1, format!("invalid format option '{}'", char::from(other)))),
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ fn pack(args: CallArguments<'_>) -> mlua::Result<LuaString> {
                 let text = text.as_bytes();
                 let part = if size == 0 { Some(&*text) } else { text.get(..size) };
                 // Redis blames the next argument.
-                args.append(&mut out, part.ok_or_else(|| args.bad(position + 1, "string too short"))?)?;
+                args.append(&mut out, part.ok_or_else(|| args.argument_error(position + 1, "string too short"))?)?;
                 if kind == PackKind::Terminated {
                     args.append(&mut out, &[0])?;
                 }
@@ -159,9 +159,9 @@ fn unpack(args: CallArguments<'_>) -> mlua::Result<MultiValue> {
     let (text, data) = (args.text(1)?, args.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
     let first = usize::try_from(args.integer_or(3, 1)?).unwrap_or(usize::MAX);
-    let mut offset = first.checked_sub(1).ok_or_else(|| args.bad(3, "offset must be 1 or greater"))?;
+    let mut offset = first.checked_sub(1).ok_or_else(|| args.argument_error(3, "offset must be 1 or greater"))?;
     let (mut format, mut values) = (PackFormat::new(args, &text)?, MultiValue::new());
-    let too_short = || args.bad(2, "data string too short");
+    let too_short = || args.argument_error(2, "data string too short");
     while let Some(PackField { kind, size, padding }) = format.field(offset)? {
         let rest = data.get(offset.saturating_add(padding)..).ok_or_else(too_short)?;
         let size = match kind {
@@ -205,8 +205,8 @@ fn size(args: CallArguments<'_>) -> mlua::Result<usize> {
     let (mut format, mut total) = (PackFormat::new(args, &text)?, 0_usize);
     while let Some(PackField { kind, size, padding }) = format.field(total)? {
         match kind {
-            PackKind::Terminated => return Err(args.bad(1, "option 's' has no fixed size")),
-            PackKind::Text if size == 0 => return Err(args.bad(1, "option 'c0' has no fixed size")),
+            PackKind::Terminated => return Err(args.argument_error(1, "option 's' has no fixed size")),
+            PackKind::Text if size == 0 => return Err(args.argument_error(1, "option 'c0' has no fixed size")),
             // Only here does Redis skip unknown letters.
             PackKind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
             _ => total = total.saturating_add(padding + size),

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, LightUserData, Lua, LuaString, Table, Value};
 
-use super::meter::{Meter, NAME, line};
+use super::meter::{Meter, NAME, current_line};
 use super::native::{CallArguments, Library, PerRun};
 use super::source::digest_of;
 use super::{bit, cjson, cmsgpack, compile, search, structs, values};
@@ -23,8 +23,12 @@ pub(super) const PCALL_MARKER: Value = Value::LightUserData(LightUserData(std::p
 /// Adds a library's functions to its table.
 type Register = fn(&Library<'_>) -> mlua::Result<()>;
 
-const LIBRARIES: [(&str, Register); 4] =
-    [("cjson", cjson::fill), ("cmsgpack", cmsgpack::fill), ("struct", structs::fill), ("bit", bit::fill)];
+const LIBRARIES: [(&str, Register); 4] = [
+    ("cjson", cjson::register),
+    ("cmsgpack", cmsgpack::register),
+    ("struct", structs::register),
+    ("bit", bit::register),
+];
 
 /// An error that is already formatted as an error reply.
 #[derive(Debug, thiserror::Error)]
@@ -72,12 +76,12 @@ fn add_redis_functions(library: &Library<'_>, resp_version: &Rc<Cell<Version>>) 
 
 /// Adds what the prelude needs to handle an error.
 fn add_error_handling(lua: &Lua, meter: &Rc<Meter>, table: &Table) -> mlua::Result<()> {
-    table.raw_set("line", lua.create_function(|lua, ()| Ok(line(lua)))?)?;
+    table.raw_set("line", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
     table.raw_set("reason", with_meter(lua, meter, |_, meter, error: Value| Ok(describe_error(&error, meter)))?)?;
     table.raw_set("is_stopped", with_meter(lua, meter, |_, meter, ()| Ok(meter.is_stopped()))?)?;
     // The prelude calls this after Lua's "not enough memory". A script starts with a reduced memory limit, and is then run again with more.
     let on_out_of_memory = with_meter(lua, meter, |_, meter, ()| {
-        meter.ran_short();
+        meter.on_memory_error();
         Ok(())
     });
     table.raw_set("ran_short", on_out_of_memory?)
@@ -92,7 +96,7 @@ fn add_runtime_functions(lua: &Lua, meter: &Rc<Meter>, table: &Table) -> mlua::R
     table.raw_set("set_string_metatable", lua.create_function(set_string_metatable)?)?;
     table.raw_set("is_native", lua.create_function(|_, function: Function| Ok(function.info().what == "C"))?)?;
     table.raw_set("compile", with_meter(lua, meter, load)?)?;
-    table.raw_set("clock", with_meter(lua, meter, |_, meter, ()| Ok(meter.time().as_secs_f64()))?)
+    table.raw_set("clock", with_meter(lua, meter, |_, meter, ()| Ok(meter.elapsed().as_secs_f64()))?)
 }
 
 /// A plain Lua function that also gets the meter.
@@ -125,7 +129,7 @@ fn describe_error(why: &Value, meter: &Meter) -> (String, bool) {
         mlua::Error::ExternalError(why) if why.is::<ErrorReply>() => (why.to_string(), true),
         // Any other error may be due to a lack of memory.
         why => {
-            meter.ran_short();
+            meter.on_memory_error();
             (why.to_string(), false)
         }
     }
@@ -183,7 +187,7 @@ fn add_random(library: &Library<'_>) -> mlua::Result<()> {
             _ => (args.number(1)?.trunc(), args.number(2)?.trunc()),
         };
         if first > last {
-            return Err(args.bad(args.values.len(), "interval is empty"));
+            return Err(args.argument_error(args.values.len(), "interval is empty"));
         }
         Ok((fraction * (last - first + 1.0)).floor() + first)
     })

@@ -12,7 +12,7 @@ use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
-use crate::api::resp::numbers::{leading, shortest};
+use crate::api::resp::numbers::{parse_float_prefix, shortest};
 
 /// The maximum nesting depth of the lists that a script returns.
 const DEPTH_MAX: usize = 64;
@@ -86,7 +86,9 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
             }
             lua.create_table_from([("set", set)]).map(Value::Table)
         }
-        (b',', _) => lua.create_table_from([("double", leading(line).ok_or_else(truncated)?.0)]).map(Value::Table),
+        (b',', _) => {
+            lua.create_table_from([("double", parse_float_prefix(line).ok_or_else(truncated)?.0)]).map(Value::Table)
+        }
         _ => Err(truncated()),
     }
 }
@@ -125,16 +127,16 @@ struct ValueWriter<'a, 'b> {
 
 impl ValueWriter<'_, '_> {
     /// Accounts for this many more bytes of the reply. Stops the script if it gets too long.
-    fn take(&mut self, bytes: usize) -> mlua::Result<()> {
+    fn charge_bytes(&mut self, bytes: usize) -> mlua::Result<()> {
         let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
         self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(too_long)?;
-        self.memory.hold(MemoryUse::Reply, self.reply.bytes() + bytes).map_err(|stop| self.meter.stop(stop))?;
+        self.memory.reserve(MemoryUse::Reply, self.reply.bytes() + bytes).map_err(|stop| self.meter.stop(stop))?;
         self.meter.charge(bytes / 8)
     }
 
     /// Writes one value. `depth` is how many more levels of tables are allowed. Eight bytes are counted for each value's RESP framing.
     fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
-        self.take(8 + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+        self.charge_bytes(8 + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
         match value {
             Value::String(text) => self.reply.bulk(&text.as_bytes()),
             Value::Integer(number) => self.reply.integer(*number),
@@ -153,7 +155,7 @@ impl ValueWriter<'_, '_> {
     }
 
     fn line(&mut self, kind: LineReply, text: &[u8]) -> mlua::Result<()> {
-        self.take(text.len()).map(|()| self.reply.line_of(kind, text))
+        self.charge_bytes(text.len()).map(|()| self.reply.line_of(kind, text))
     }
 
     /// Writes a table. A field such as `err`, `ok` or `map` selects a kind of reply: the first one below that has the right type wins. A
@@ -178,7 +180,7 @@ impl ValueWriter<'_, '_> {
             && let Value::String(text) = verbatim.raw_get("string")?
         {
             let (format, text) = (format.as_bytes(), text.as_bytes());
-            self.take(format.len() + text.len()).map(|()| self.reply.verbatim_as(until_nul(&format), &text))
+            self.charge_bytes(format.len() + text.len()).map(|()| self.reply.verbatim_as(until_nul(&format), &text))
         } else if let Value::Table(map) = table.raw_get("map")? {
             self.entries(&map, true, depth)
         } else if let Value::Table(set) = table.raw_get("set")? {
@@ -193,7 +195,7 @@ impl ValueWriter<'_, '_> {
         self.meter.charge(TABLE_INSTRUCTIONS)?;
         let count = table
             .pairs::<Value, Value>()
-            .try_fold(0, |count, entry| entry.and_then(|_| self.take(8)).map(|()| count + 1))?;
+            .try_fold(0, |count, entry| entry.and_then(|_| self.charge_bytes(8)).map(|()| count + 1))?;
         if is_map {
             self.reply.map(count);
         } else {
@@ -217,7 +219,7 @@ impl ValueWriter<'_, '_> {
         // The list ends at the first missing element, whatever follows it.
         let mut length = 0;
         while !table.raw_get::<Value>(length + 1)?.is_nil() {
-            self.take(8)?;
+            self.charge_bytes(8)?;
             length += 1;
         }
         self.reply.array(length);
@@ -226,7 +228,7 @@ impl ValueWriter<'_, '_> {
 }
 
 /// The string in the table's field `name`.
-pub(super) fn line(table: &Table, name: &str) -> mlua::Result<Option<String>> {
+pub(super) fn string_field(table: &Table, name: &str) -> mlua::Result<Option<String>> {
     let text: Value = table.raw_get(name)?;
     Ok(text.as_string().map(LuaString::to_string_lossy))
 }

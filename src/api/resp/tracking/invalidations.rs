@@ -58,7 +58,7 @@ impl Invalidations {
     }
 
     /// Waits until there is something to take. For the connection's own task.
-    pub(in crate::api::resp) async fn arrival(&self) {
+    pub(in crate::api::resp) async fn wait_pending(&self) {
         poll_fn(|context| {
             self.waker.register(context.waker());
             if self.has_pending.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }

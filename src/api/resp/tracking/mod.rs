@@ -56,7 +56,7 @@ pub(super) struct Tracking {
     /// The key prefixes of broadcast mode.
     pub(super) prefixes: BTreeSet<Bytes>,
     /// The number of the command that came right after the last `CLIENT CACHING`.
-    pub(super) marked: u64,
+    pub(super) caching_command_number: u64,
     /// What the trackers get of this connection: its caller, its own queue, and the queue to which it redirects, if any.
     follower: Follower,
     /// The tracker of each shard that the connection follows, and its prefixes there.
@@ -72,7 +72,14 @@ impl fmt::Debug for Tracking {
 impl Tracking {
     pub(super) fn new(id: i64, caller: Caller, own: Arc<Invalidations>) -> Self {
         let (mode, prefixes, shards) = Default::default();
-        Self { id, mode, prefixes, marked: 0, follower: Follower { caller, own, redirect: None }, shards }
+        Self {
+            id,
+            mode,
+            prefixes,
+            caching_command_number: 0,
+            follower: Follower { caller, own, redirect: None },
+            shards,
+        }
     }
 
     /// The connection that gets the invalidations instead of this one, and whether it still exists.
@@ -85,7 +92,12 @@ impl Tracking {
     }
 
     /// Applies the current options, database and login. Shards that were tracked before remain tracked.
-    pub(super) fn renew(&mut self, trackers: &Trackers, caller: &Caller, keyspace: &Keyspace) -> Result<(), ApiError> {
+    pub(super) fn reapply_options(
+        &mut self,
+        trackers: &Trackers,
+        caller: &Caller,
+        keyspace: &Keyspace,
+    ) -> Result<(), ApiError> {
         self.follower.caller = caller.clone();
         // Follow the shard that each prefix refers to, and list the prefix there. Then replace this connection's entry in every tracker.
         for prefix in self.prefixes.clone() {
@@ -95,14 +107,15 @@ impl Tracking {
             }
         }
         let mut shards = self.shards.values();
-        shards.try_for_each(|(tracker, prefixes)| tracker.enter(self.id, self.follower.clone(), prefixes.clone()))
+        shards
+            .try_for_each(|(tracker, prefixes)| tracker.add_follower(self.id, self.follower.clone(), prefixes.clone()))
     }
 
     /// The entry of `shards` for this shard. Joins the shard's tracker if there is none yet.
     fn follow(&mut self, trackers: &Trackers, shard: &ShardId) -> Result<&mut (Arc<Tracker>, Vec<Bytes>), ApiError> {
         if !self.shards.contains_key(shard) && self.shards.len() < SHARDS_MAX {
             let tracker = trackers.of(shard, &self.follower.caller)?;
-            tracker.enter(self.id, self.follower.clone(), Vec::new())?;
+            tracker.add_follower(self.id, self.follower.clone(), Vec::new())?;
             self.shards.insert(shard.clone(), (tracker, Vec::new()));
         }
         let too_many = || ApiError::Busy(format!("a connection may track keys of {SHARDS_MAX} namespaces"));
@@ -110,11 +123,11 @@ impl Tracking {
     }
 
     /// Records keys that are about to be read by the command with this number, or by the transaction that began with it.
-    pub(super) fn remember(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
+    pub(super) fn record_reads(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
         let is_wanted = match self.mode {
             TrackingMode::AllReads => true,
-            TrackingMode::OptIn => command == self.marked,
-            TrackingMode::OptOut => command != self.marked,
+            TrackingMode::OptIn => command == self.caching_command_number,
+            TrackingMode::OptOut => command != self.caching_command_number,
             TrackingMode::Broadcast => false,
         };
         if is_wanted && keys.len() > KEYS_MAX {
@@ -131,13 +144,13 @@ impl Tracking {
     }
 
     /// Processes the trackers' pending changes now, so that the reply to a write is sent together with its invalidation.
-    pub(super) fn catch_up(&self) {
+    pub(super) fn flush_changes(&self) {
         self.shards.values().for_each(|(tracker, _)| tracker.catch_up());
     }
 }
 
 impl Drop for Tracking {
     fn drop(&mut self) {
-        self.shards.values().for_each(|(tracker, _)| tracker.leave(self.id));
+        self.shards.values().for_each(|(tracker, _)| tracker.remove_follower(self.id));
     }
 }

@@ -12,7 +12,7 @@ use super::interests::Interests;
 use super::invalidations::Invalidations;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
-use crate::api::admission::pool::Share;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::store::feed::{Cut, Watch};
 use crate::types::{Key, ShardId};
@@ -66,7 +66,7 @@ impl Trackers {
             shard: shard.clone(),
             interests,
             followers,
-            share: caller.service().pools.tracking.share_for(&shard.org),
+            share: caller.service().pools.tracking.reservation_for(&shard.org),
         };
         let tracker = Arc::new(Tracker { watch, notifier: Arc::clone(&notifier), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
@@ -100,7 +100,7 @@ struct TrackerState {
     /// By client id.
     followers: BTreeMap<i64, Follower>,
     /// The memory that is reserved for `interests`.
-    share: Share,
+    share: Reservation,
 }
 
 impl TrackerState {
@@ -114,7 +114,7 @@ impl TrackerState {
 
 impl Tracker {
     /// Adds a follower, or replaces the entry with the same id.
-    pub(super) fn enter(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
+    pub(super) fn add_follower(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
         let mut state = self.state.lock();
         if state.interests.prefixes_of_others(id) + prefixes.len() > PREFIXES_MAX {
             let why = format!("the connections to a namespace may track {PREFIXES_MAX} prefixes together; use fewer");
@@ -126,7 +126,7 @@ impl Tracker {
         Ok(())
     }
 
-    pub(super) fn leave(&self, id: i64) {
+    pub(super) fn remove_follower(&self, id: i64) {
         let mut state = self.state.lock();
         state.interests.remove_prefixes(id);
         state.followers.remove(&id);

@@ -24,7 +24,7 @@ use crc::{CRC_64_REDIS, Crc, Table};
 pub use self::input::DecodeError;
 use self::input::FileInput;
 use self::object::ObjectReader;
-pub use self::parts::{Omission, PartId, ValuePart};
+pub use self::parts::{EntryId, Omission, ValuePart};
 
 /// The checksum of files and of dumps.
 pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);

@@ -8,16 +8,16 @@ use crate::collections::stream::{STREAM_FIELDS_MAX, STREAM_NAME_BYTES_MAX};
 
 /// The id of a stream's entry: milliseconds, and a number within them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct PartId(pub u64, pub u64);
+pub struct EntryId(pub u64, pub u64);
 
-impl PartId {
+impl EntryId {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let (millis, sequence) = str::from_utf8(text).ok()?.split_once('-')?;
         Some(Self(millis.parse().ok()?, sequence.parse().ok()?))
     }
 }
 
-impl fmt::Display for PartId {
+impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.0, self.1)
     }
@@ -36,22 +36,22 @@ pub enum ValuePart {
     /// A member of a sorted set, and its score.
     Scored(Vec<u8>, f64),
     /// An entry of a stream, with its fields and values alternating.
-    Entry(PartId, Vec<Vec<u8>>),
+    Entry(EntryId, Vec<Vec<u8>>),
     /// Follows the entries. The counters exist since Redis 7: how many entries were ever added, and the highest id that was deleted.
     StreamEnd {
-        last_id: PartId,
-        counters: Option<(u64, PartId)>,
+        last_id: EntryId,
+        counters: Option<(u64, EntryId)>,
     },
     /// A consumer group. Its consumers follow, and then its pending entries by id.
     Group {
         name: Vec<u8>,
-        last_id: PartId,
+        last_id: EntryId,
         entries_read: Option<u64>,
     },
     Consumer(Vec<u8>),
     /// An entry that was delivered to a consumer, and is not acknowledged. `delivered_at` is in Unix milliseconds.
     Pending {
-        id: PartId,
+        id: EntryId,
         consumer: Vec<u8>,
         delivered_at: i64,
         deliveries: u64,
@@ -77,7 +77,7 @@ impl ValuePart {
     }
 
     /// The approximate size in memory.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
     }
 

@@ -8,7 +8,7 @@ use std::io::Read;
 
 use super::input::{DecodeError, FileInput};
 use super::object::{ObjectReader, parsed};
-use super::parts::{Omission, PartId, ValuePart};
+use super::parts::{EntryId, Omission, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
 use crate::collections::rdb::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
 
@@ -34,7 +34,7 @@ pub(super) fn dump_type_byte(type_byte: u8) -> u8 {
 
 /// A pending entry: one that was delivered `count` times, last at `at`, and is not acknowledged.
 struct Delivered {
-    id: PartId,
+    id: EntryId,
     at: i64,
     count: u64,
     /// The owner's index among the consumers.
@@ -65,21 +65,21 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> 
 }
 
 /// Reads an id that is stored as two numbers: milliseconds and sequence.
-fn id(input: &mut FileInput<impl Read>) -> Result<PartId, DecodeError> {
-    Ok(PartId(input.number()?, input.number()?))
+fn id(input: &mut FileInput<impl Read>) -> Result<EntryId, DecodeError> {
+    Ok(EntryId(input.number()?, input.number()?))
 }
 
 /// Decodes an id that is stored as 16 big-endian bytes.
-fn raw_id(bytes: [u8; 16]) -> PartId {
+fn raw_id(bytes: [u8; 16]) -> EntryId {
     let both = u128::from_be_bytes(bytes);
-    PartId((both >> 64) as u64, both as u64)
+    EntryId((both >> 64) as u64, both as u64)
 }
 
 /// Decodes one node. It begins with the counts of its live and deleted entries, the number and names of the fields that its entries may
 /// share, and a zero. Ids are stored as differences from `base`.
 fn entries<'a, R: Read>(
     reader: &mut ObjectReader<'_, R>,
-    base: PartId,
+    base: EntryId,
     mut items: impl ExactSizeIterator<Item = &'a [u8]>,
 ) -> Result<(), DecodeError> {
     if items.len() == 0 {
@@ -105,7 +105,7 @@ fn entries<'a, R: Read>(
         // Skip the entry's count of items, which Redis uses for reading backward.
         next()?;
         if flags & DELETED == 0 {
-            let id = PartId(base.0.wrapping_add_signed(millis), base.1.wrapping_add_signed(sequence));
+            let id = EntryId(base.0.wrapping_add_signed(millis), base.1.wrapping_add_signed(sequence));
             reader.emit(ValuePart::Entry(id, fields))?;
         }
     }

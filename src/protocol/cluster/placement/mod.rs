@@ -61,7 +61,7 @@ impl Membership {
     /// The sets of replicas of `shard` that make a quorum: a majority, or during a change a majority of both the old and the new ones.
     #[must_use]
     pub fn quorums_on(&self, shard: &ShardId) -> Quorums {
-        self.deciding(|placement| self.replicas_in(placement, shard))
+        self.quorums_among(|placement| self.replicas_in(placement, shard))
     }
 
     /// True for a member that has, or will have, a vote on the keys of `shard`.

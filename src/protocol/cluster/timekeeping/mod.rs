@@ -39,7 +39,7 @@ pub struct Reading {
     /// also in a reading that has been sent. Otherwise two nodes that once followed a clock 9 s ahead would then follow each other's old
     /// readings, and stay 9 s ahead for ever.
     #[serde(rename = "past")]
-    pub past: i64,
+    pub extra_nanos: i64,
     #[serde(rename = "lead")]
     pub clock_offset: ClockOffset,
     /// Whether it has found the cluster's time since it started.
@@ -52,7 +52,7 @@ impl Reading {
         let passed = nanos(passed);
         Self {
             time: self.time.saturating_add(passed),
-            past: self.past.saturating_sub(passed / SLOWER_BY_ONE_IN).max(0),
+            extra_nanos: self.extra_nanos.saturating_sub(passed / SLOWER_BY_ONE_IN).max(0),
             ..self
         }
     }
@@ -71,7 +71,7 @@ pub struct TimeEvidence {
     /// How far the ballots on the voters' disks have advanced, in nanoseconds. It is ahead of the clocks if they once were ahead.
     pub horizon: i64,
     /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date.
-    pub has_older: bool,
+    pub has_older_node: bool,
 }
 
 impl TimeEvidence {
@@ -110,7 +110,7 @@ impl Timekeeper {
         let slewed_time = self.last.wall.saturating_add(passed - passed / SLOWER_BY_ONE_IN);
         Reading {
             time,
-            past: slewed_time.saturating_sub(time).max(0),
+            extra_nanos: slewed_time.saturating_sub(time).max(0),
             clock_offset: self.clock_offset,
             is_agreed: self.is_agreed,
         }
@@ -130,9 +130,9 @@ impl Timekeeper {
     }
 
     /// Updates this node's view from what it knows of the others, and returns the cluster's time.
-    pub fn look(&mut self, date: Now, evidence: &TimeEvidence) -> Now {
+    pub fn update(&mut self, date: Now, evidence: &TimeEvidence) -> Now {
         let passed = self.passed(date);
-        let mut time = if evidence.has_older {
+        let mut time = if evidence.has_older_node {
             (self.clock_offset, self.is_agreed) = (ClockOffset::NONE, false);
             date.wall
         } else if self.is_agreed {
@@ -154,7 +154,7 @@ impl Timekeeper {
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
     pub fn is_too_far_ahead(&self, date: Now, evidence: &TimeEvidence) -> bool {
-        if self.is_agreed || evidence.has_older {
+        if self.is_agreed || evidence.has_older_node {
             return false;
         }
         // A voter admits this node's ballots if its time is at most `max_skew` behind.
@@ -245,7 +245,7 @@ impl Timekeeper {
         let latest_admitted = median.saturating_add(self.max_skew);
         let others = evidence.voters.iter().chain(&evidence.observers);
         let admitted = others.filter(|other| other.is_agreed && self.is_near(other.time, median));
-        admitted.map(|other| other.time.saturating_add(other.past).min(latest_admitted)).fold(own, i64::max)
+        admitted.map(|other| other.time.saturating_add(other.extra_nanos).min(latest_admitted)).fold(own, i64::max)
     }
 
     /// Moves `time` towards the `fastest` clock, `passed` nanoseconds after the last update. It jumps forward, and also back by more than

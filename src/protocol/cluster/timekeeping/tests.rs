@@ -90,7 +90,7 @@ impl SimulatedVoters {
             ..TimeEvidence::default()
         };
         let date = self.date(n);
-        self.timekeepers[n].look(date, &evidence).wall - self.true_time()
+        self.timekeepers[n].update(date, &evidence).wall - self.true_time()
     }
 
     /// How many seconds each node's time is ahead of the true time after this many seconds.
@@ -268,5 +268,8 @@ fn beside_an_older_node_time_is_the_date() {
     cluster.set_clock(0, HOUR);
     assert_eq!(cluster.run(1), [0]);
     let date = cluster.date(0);
-    assert_eq!(cluster.timekeepers[0].look(date, &TimeEvidence { has_older: true, ..TimeEvidence::default() }), date);
+    assert_eq!(
+        cluster.timekeepers[0].update(date, &TimeEvidence { has_older_node: true, ..TimeEvidence::default() }),
+        date
+    );
 }

@@ -36,7 +36,7 @@ pub struct Replay {
 
 impl Replay {
     /// Applies the next entries of the journal.
-    pub fn take(&mut self, entries: &[Entry]) {
+    pub fn apply(&mut self, entries: &[Entry]) {
         for entry in entries {
             match entry {
                 Entry::Ceiling(ceiling) => self.ceiling = self.ceiling.max(*ceiling),

@@ -84,7 +84,7 @@ pub fn unanswered() -> Rejection {
 }
 
 /// The rejection of a request that rivals kept from its keys: until its deadline, or, with [`OnLoss::Return`], until it gave up.
-pub fn crowded_out() -> Rejection {
+pub fn contention_error() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }
 

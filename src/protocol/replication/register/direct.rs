@@ -20,7 +20,7 @@ use super::message::Address;
 use super::proposer::Proposer;
 use super::record::Record;
 use super::round::Round;
-use super::tries::Attempt;
+use super::tries::TryHistory;
 use super::updates::fold;
 use crate::clock::Now;
 use crate::types::{Ballot, RoundKind, Value};
@@ -77,7 +77,7 @@ impl Proposer {
     /// nothing, as after a failed condition. Such a round needs a Prepare, because without a vote this node cannot know that its record is
     /// still the latest.
     pub(super) fn try_begin_direct(&mut self, now: Now, address: &Address, round: &mut Round, ballot: Ballot) -> bool {
-        let Some(base) = round.held.as_ref().map(Base::chosen) else { return false };
+        let Some(base) = round.local_record.as_ref().map(Base::chosen) else { return false };
         // Ballots that are issued from now on must be above this one.
         let _ = self.clock.merge(ballot, now.wall);
         // `fold` applies the updates in order, and yields the row to write and the outcome of each update.
@@ -87,7 +87,7 @@ impl Proposer {
         round.updates.clear();
         round.ballot = ballot;
         let record = Record { ballot, upd, op, lineage: base.child_lineage() };
-        self.send_new_try(now, address, round, record, Attempt::default(), folded.outcomes);
+        self.send_new_try(now, address, round, record, TryHistory::default(), folded.outcomes);
         true
     }
 

@@ -68,11 +68,11 @@ mod tests {
         acceptor.lose(&shard).unwrap();
         // A later, lower refusal must not undo the loss.
         acceptor.refuse_upto(&shard, Ballot(6));
-        disk.take(&acceptor.take_entries().0);
+        disk.apply(&acceptor.take_entries().0);
         let mut acceptor = restarted(&disk);
         assert_eq!(acceptor.lost(), BTreeSet::from([shard.clone()]));
         acceptor.regain(&shard, Ballot(7));
-        disk.take(&acceptor.take_entries().0);
+        disk.apply(&acceptor.take_entries().0);
         // With or without a restart, the shard is no longer lost, and the refusal up to 7 is kept when the journal is compacted.
         for acceptor in [acceptor, restarted(&disk)] {
             assert!(!acceptor.has_lost(&shard));

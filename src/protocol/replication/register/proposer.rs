@@ -22,8 +22,8 @@ use super::contention::{OnLoss, check_quorum};
 use super::message::{Address, Body, Message};
 use super::proposer_config::ProposerConfig;
 use super::record::{Record, Vote};
-use super::round::{Carried, KeyQueue, Phase, RecordInVote, Round, RoundStatus};
-use super::tries::{Attempt, Try, TrySearch};
+use super::round::{KeyQueue, Phase, RecordInVote, Round, RoundStatus, WaitingClients};
+use super::tries::{Try, TryHistory, TrySearch};
 use super::updates::{OpId, Pending, decisions, fold, min_chosen_ballot};
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
@@ -86,7 +86,7 @@ impl Proposer {
     }
 
     /// Takes the request that [`Proposer::start`] has just queued for this key, ahead of the other actions.
-    pub fn take_question(&mut self, address: &Address) -> Option<(Ballot, Message)> {
+    pub fn take_request(&mut self, address: &Address) -> Option<(Ballot, Message)> {
         match self.actions.pop_if(|last| matches!(last, Action::Ask { message, .. } if message.address == *address)) {
             Some(Action::Ask { ballot, message }) => Some((ballot, message)),
             _ => None,
@@ -175,7 +175,7 @@ impl Proposer {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        queue.waiting.push_back(Pending { id, update, deadline, settles: None, on_loss });
+        queue.waiting.push_back(Pending { id, update, deadline, settles_vote_of: None, on_loss });
         if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
             self.actions.push(Action::Start(address));
         }
@@ -225,8 +225,8 @@ impl Proposer {
             ballot: Ballot::ZERO,
             phase: Phase::BackingOff,
             updates,
-            attempt: None,
-            held: local_record,
+            earlier_tries: None,
+            local_record,
             retries: 0,
             timeouts: 0,
             was_outbid: false,
@@ -294,7 +294,7 @@ impl Proposer {
     /// Starts the round over with a new ballot.
     pub(super) fn begin_prepare(&mut self, now: Now, address: &Address, round: &mut Round) {
         self.counts.prepared += 1;
-        if let Some(local_record) = &round.held {
+        if let Some(local_record) = &round.local_record {
             // The ballot has to exceed that record's. If that is too far ahead to follow, the other replicas would refuse it too.
             let _ = self.clock.merge(local_record.ballot, now.wall);
         }
@@ -327,7 +327,7 @@ impl Proposer {
         let required_replica = round.required_replica();
         let Phase::Reading(tally) = &mut round.phase else { return RoundStatus::Running };
         tally.add(voter, vote);
-        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.held.as_ref()) else {
+        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
         // A read made by `Update::read_above` names the least ballot that the record must have.
@@ -348,10 +348,10 @@ impl Proposer {
         let required_replica = round.required_replica();
         let Phase::Preparing(tally) = &mut round.phase else { return RoundStatus::Running };
         tally.add(voter, vote);
-        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.held.as_ref()) else {
+        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
-        let history = round.attempt.take().unwrap_or_default();
+        let history = round.earlier_tries.take().unwrap_or_default();
         // If the base includes an earlier try, that try stands. Evaluating again would apply the updates twice.
         let found = history.search(&base);
         match found {
@@ -375,7 +375,7 @@ impl Proposer {
         address: &Address,
         round: &mut Round,
         base: &Base,
-        history: Attempt,
+        history: TryHistory,
     ) -> RoundStatus {
         let updates = if history.tries.is_empty() { std::mem::take(&mut round.updates) } else { history.updates() };
         let mut history = history.cleared_if_ruled_out_by(base);
@@ -398,13 +398,13 @@ impl Proposer {
                 RoundStatus::Ended
             }
             WithoutWrite::AnswerOnceChosen(record) => {
-                self.send_accept(now, address, round, record, Carried::Answers(outcomes));
+                self.send_accept(now, address, round, record, WaitingClients::Answers(outcomes));
                 RoundStatus::Running
             }
             WithoutWrite::SupersedeTries(record) => {
                 let index = history.tries.len();
                 history.tries.push(Try { upd: ballot, ballots: vec![ballot], outcomes });
-                self.send_accept(now, address, round, record, Carried::Write(history, index));
+                self.send_accept(now, address, round, record, WaitingClients::Write(history, index));
                 RoundStatus::Running
             }
         }
@@ -417,14 +417,14 @@ impl Proposer {
         address: &Address,
         round: &mut Round,
         base: &Base,
-        mut history: Attempt,
+        mut history: TryHistory,
         index: usize,
     ) -> RoundStatus {
         let Some(record) = base.reproposed_at(round.ballot) else { return RoundStatus::Ended };
         if let Some(tried) = history.tries.get_mut(index) {
             tried.ballots.push(round.ballot);
         }
-        self.send_accept(now, address, round, record, Carried::Write(history, index));
+        self.send_accept(now, address, round, record, WaitingClients::Write(history, index));
         RoundStatus::Running
     }
 
@@ -435,23 +435,19 @@ impl Proposer {
         address: &Address,
         round: &mut Round,
         record: Record,
-        mut history: Attempt,
+        mut history: TryHistory,
         outcomes: Vec<(Pending, Outcome)>,
     ) {
         let index = history.tries.len();
         history.tries.push(Try { upd: record.upd, ballots: vec![record.ballot], outcomes });
-        self.send_accept(now, address, round, record, Carried::Write(history, index));
+        self.send_accept(now, address, round, record, WaitingClients::Write(history, index));
     }
 
     /// Sends the Accept for `record`. The `waiters` are answered once it is chosen.
-    fn send_accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, waiters: Carried) {
+    fn send_accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, waiters: WaitingClients) {
         let body = Body::Accept { record: record.clone(), next: None };
-        round.phase = Phase::Accepting(RecordInVote {
-            record,
-            votes: BTreeSet::new(),
-            refused: BTreeMap::new(),
-            carried: waiters,
-        });
+        round.phase =
+            Phase::Accepting(RecordInVote { record, votes: BTreeSet::new(), refused: BTreeMap::new(), waiters });
         self.send_request(now, address, round, body);
     }
 
@@ -461,9 +457,9 @@ impl Proposer {
         let completes_majority = |round: &mut Box<Round>| round.ballot == ballot && round.count_vote(voter);
         let Some(round) = queue.get_mut().round.take_if(completes_majority) else { return };
         let Phase::Accepting(in_vote) = round.phase else { return };
-        let outcomes = match in_vote.carried {
-            Carried::Write(history, index) => history.into_outcomes(index),
-            Carried::Answers(outcomes) => outcomes,
+        let outcomes = match in_vote.waiters {
+            WaitingClients::Write(history, index) => history.into_outcomes(index),
+            WaitingClients::Answers(outcomes) => outcomes,
         };
         // The key's queue stays if further updates wait in it, and is removed otherwise.
         let next_start = (!queue.get().waiting.is_empty()).then(|| queue.key().clone());

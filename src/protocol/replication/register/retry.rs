@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::action::Action;
-use super::contention::{REFUSED_AS_AHEAD, crowded_out, unanswered};
+use super::contention::{REFUSED_AS_AHEAD, contention_error, unanswered};
 use super::message::{Address, Refusal};
 use super::proposer::Proposer;
 use super::round::{Phase, Round, RoundStatus};
@@ -93,7 +93,7 @@ impl Proposer {
         }
         let rejected = round.remove_non_retrying();
         let were_last_clients = !rejected.is_empty() && round.is_idle();
-        self.actions.extend(rejected.into_iter().map(|id| Action::Decide(id, Decision::Reject(crowded_out()))));
+        self.actions.extend(rejected.into_iter().map(|id| Action::Decide(id, Decision::Reject(contention_error()))));
         if were_last_clients { RoundStatus::Ended } else { RoundStatus::Running }
     }
 
@@ -138,7 +138,7 @@ impl Proposer {
     /// Ends the key's updates whose deadline has passed: as a timeout if their write may take effect, and otherwise as a rejection.
     fn end_expired_updates(&mut self, now: Now, address: &Address) {
         let rejection = Decision::Reject(match self.keys.get(address).and_then(|queue| queue.round.as_ref()) {
-            Some(round) if round.was_outbid => crowded_out(),
+            Some(round) if round.was_outbid => contention_error(),
             round => {
                 let was_refused = round.is_some_and(|round| matches!(round.phase, Phase::BackingOff));
                 self.deadline_rejection(&address.shard, was_refused)

@@ -13,7 +13,7 @@ pub(super) use super::base::VoteTally;
 use super::contention::OnLoss;
 use super::message::Refusal;
 use super::record::Record;
-pub(super) use super::tries::Attempt;
+pub(super) use super::tries::TryHistory;
 use super::updates::OpId;
 pub(super) use super::updates::Pending;
 use crate::cluster::placement::Electors;
@@ -40,14 +40,14 @@ pub(super) struct ExpiredClients {
 /// The clients that wait for a record, and how to answer them once it is chosen.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) enum Carried {
+pub(super) enum WaitingClients {
     /// They wrote. Once the record is chosen, the try with this index has taken effect.
-    Write(Attempt, usize),
+    Write(TryHistory, usize),
     /// They wrote nothing, and their answers are valid once the record is chosen.
     Answers(Vec<(Pending, Outcome)>),
 }
 
-impl Carried {
+impl WaitingClients {
     /// The updates of the waiting clients.
     fn clients(&self) -> &[(Pending, Outcome)] {
         match self {
@@ -65,7 +65,7 @@ pub(super) struct RecordInVote {
     /// The replicas that said yes.
     pub(super) votes: BTreeSet<usize>,
     pub(super) refused: BTreeMap<usize, Refusal>,
-    pub(super) carried: Carried,
+    pub(super) waiters: WaitingClients,
 }
 
 /// The current step of a round.
@@ -105,9 +105,9 @@ pub(super) struct Round {
     /// Updates not yet evaluated, or to be evaluated again.
     pub(super) updates: Vec<Pending>,
     /// The tries of abandoned Accepts, which may yet take effect. During an Accept they are in `phase` instead.
-    pub(super) attempt: Option<Attempt>,
+    pub(super) earlier_tries: Option<TryHistory>,
     /// This node's record of the key when the round began.
-    pub(super) held: Option<Record>,
+    pub(super) local_record: Option<Record>,
     /// How often the round has started over.
     pub(super) retries: u32,
     /// How many of those retries were caused by missing answers.
@@ -131,12 +131,12 @@ impl Round {
 
     /// The version of the key that this node already has. Requests name it, so that the replicas need not send its value.
     pub(super) fn local_version(&self) -> Option<Ballot> {
-        self.held.as_ref().map(|record| record.upd)
+        self.local_record.as_ref().map(|record| record.upd)
     }
 
     /// The replica whose open vote this round settles, if any. Its answer is needed in addition to a majority.
     pub(super) fn required_replica(&self) -> Option<usize> {
-        self.updates.iter().find_map(|pending| pending.settles)
+        self.updates.iter().find_map(|pending| pending.settles_vote_of)
     }
 
     /// Counts a replica's vote for the round's record. Returns true once the record is chosen.
@@ -149,9 +149,9 @@ impl Round {
     /// Abandons the current step, so that a new ballot can be tried. A record that was sent may still be chosen, so its try is kept.
     pub(super) fn abandon_step(&mut self) {
         let Phase::Accepting(in_vote) = std::mem::replace(&mut self.phase, Phase::BackingOff) else { return };
-        match in_vote.carried {
-            Carried::Write(history, _) => self.attempt = Some(history),
-            Carried::Answers(outcomes) => self.updates.extend(outcomes.into_iter().map(|(pending, _)| pending)),
+        match in_vote.waiters {
+            WaitingClients::Write(history, _) => self.earlier_tries = Some(history),
+            WaitingClients::Answers(outcomes) => self.updates.extend(outcomes.into_iter().map(|(pending, _)| pending)),
         }
     }
 
@@ -159,7 +159,7 @@ impl Round {
     /// stays if one of its tries took effect, or still may.
     pub(super) fn remove_non_retrying(&mut self) -> Vec<OpId> {
         let is_non_retrying = |pending: &Pending| pending.on_loss == OnLoss::Return;
-        let mut ids = match &mut self.attempt {
+        let mut ids = match &mut self.earlier_tries {
             Some(history) if history.took_effect.is_none() && !history.has_open_try() => {
                 history.remove_updates(is_non_retrying)
             }
@@ -172,8 +172,8 @@ impl Round {
     /// Notes what a chosen record of the key proves about the round's tries.
     pub(super) fn on_chosen(&mut self, chosen: &Record) {
         let history = match &mut self.phase {
-            Phase::Accepting(RecordInVote { carried: Carried::Write(history, _), .. }) => Some(history),
-            _ => self.attempt.as_mut(),
+            Phase::Accepting(RecordInVote { waiters: WaitingClients::Write(history, _), .. }) => Some(history),
+            _ => self.earlier_tries.as_mut(),
         };
         if let Some(history) = history {
             history.on_chosen(&Base::chosen(chosen));
@@ -207,10 +207,10 @@ impl Round {
     /// abandoned Accepts.
     fn clients(&self) -> impl Iterator<Item = &Pending> {
         let in_vote = match &self.phase {
-            Phase::Accepting(in_vote) => in_vote.carried.clients(),
+            Phase::Accepting(in_vote) => in_vote.waiters.clients(),
             _ => &[],
         };
-        let abandoned = self.attempt.as_ref().map(Attempt::clients).unwrap_or_default();
+        let abandoned = self.earlier_tries.as_ref().map(TryHistory::clients).unwrap_or_default();
         self.updates.iter().chain(in_vote.iter().chain(abandoned).map(|(pending, _)| pending))
     }
 
@@ -230,11 +230,11 @@ impl Round {
         let not_evaluated = self.updates.extract_if(.., |pending| is_late(pending));
         let mut unwritten: Vec<OpId> = not_evaluated.map(|pending| pending.id).collect();
         let mut maybe_written =
-            self.attempt.as_mut().map(|history| history.remove_updates(is_late)).unwrap_or_default();
+            self.earlier_tries.as_mut().map(|history| history.remove_updates(is_late)).unwrap_or_default();
         if let Phase::Accepting(in_vote) = &mut self.phase {
-            match &mut in_vote.carried {
-                Carried::Write(history, _) => maybe_written.extend(history.remove_updates(is_late)),
-                Carried::Answers(outcomes) => {
+            match &mut in_vote.waiters {
+                WaitingClients::Write(history, _) => maybe_written.extend(history.remove_updates(is_late)),
+                WaitingClients::Answers(outcomes) => {
                     let late = outcomes.extract_if(.., |(pending, _)| is_late(pending));
                     unwritten.extend(late.map(|(pending, _)| pending.id));
                 }

@@ -48,7 +48,7 @@ impl<T> Sealed<T> {
     }
 
     /// Seals another value until the same position.
-    pub fn beside<U>(&self, inner: U) -> Sealed<U> {
+    pub fn with_same_seal<U>(&self, inner: U) -> Sealed<U> {
         Sealed { after: self.after, inner }
     }
 

@@ -26,7 +26,7 @@ impl Proposer {
             id,
             update: Update::read(),
             deadline,
-            settles: Some(self.config.me),
+            settles_vote_of: Some(self.config.me),
             on_loss: OnLoss::Retry,
         });
         self.actions.push(Action::Start(address));
@@ -50,7 +50,7 @@ impl Proposer {
         let is_free = !self.keys.contains_key(&address) && !self.transactions.is_busy(&address);
         if is_free && self.find_quorum(&address.shard).is_ok() {
             let (update, settles) = (Update::read_above(ballot), Some(voter));
-            let pending = Pending { id, update, deadline, settles, on_loss: OnLoss::Retry };
+            let pending = Pending { id, update, deadline, settles_vote_of: settles, on_loss: OnLoss::Retry };
             self.keys.entry(address.clone()).or_default().waiting.push_back(pending);
             self.actions.push(Action::Start(address));
         }
@@ -62,7 +62,7 @@ impl Round {
     /// open or the replica will ask again, and clients that joined the round must not wait.
     pub(super) fn stop_settling_vote_of(&mut self, voter: usize) -> RoundStatus {
         let count_before = self.updates.len();
-        self.updates.retain(|pending| pending.settles != Some(voter));
+        self.updates.retain(|pending| pending.settles_vote_of != Some(voter));
         let has_removed_last_client = self.updates.len() < count_before && self.is_idle();
         if has_removed_last_client { RoundStatus::Ended } else { RoundStatus::Running }
     }

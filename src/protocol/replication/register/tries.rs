@@ -28,7 +28,7 @@ pub(super) struct Try {
 /// if a minority accepted it, another proposer may still find it and build on it. At most one try takes effect, because
 /// each is built on a base that bypasses the earlier ones.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Attempt {
+pub(super) struct TryHistory {
     pub(super) tries: Vec<Try>,
     /// The index of the try that a chosen record builds on, once that is known.
     pub(super) took_effect: Option<usize>,
@@ -45,7 +45,7 @@ pub(super) enum TrySearch {
     Unknown,
 }
 
-impl Attempt {
+impl TryHistory {
     /// Searches `base` for the tries. Checks every ballot that was sent out, not only the latest (rule 4).
     pub(super) fn search(&self, base: &Base) -> TrySearch {
         if let Some(index) = self.took_effect {
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn the_version_of_a_local_write_does_not_show_which_try_took_effect() {
         let one_try = |upd, ballot| Try { upd: Ballot(upd), ballots: vec![Ballot(ballot)], outcomes: Vec::new() };
-        let history = |upd, ballot| Attempt { tries: vec![one_try(upd, ballot)], took_effect: None };
+        let history = |upd, ballot| TryHistory { tries: vec![one_try(upd, ballot)], took_effect: None };
         let base = |upd, lineage: &[i64]| Base {
             ballot: Ballot(40),
             lineage: Lineage(lineage.iter().copied().map(Ballot).collect()),
@@ -173,7 +173,7 @@ mod tests {
         // lineage no longer reaches back to it. Returns the result, and whether the try still has a ballot that was not bypassed.
         let search_later = |lineage: &[i64]| {
             let tried = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
-            let mut history = Attempt { tries: vec![tried], took_effect: None };
+            let mut history = TryHistory { tries: vec![tried], took_effect: None };
             history.on_chosen(&chosen(40, lineage));
             (history.search(&chosen(900, &[800, 700])), history.has_open_try())
         };

@@ -21,7 +21,7 @@ pub(super) struct Pending {
     /// When its client stops waiting.
     pub(super) deadline: Duration,
     /// Set if there is no client. The update is a read that settles an open vote of the replica in this slot (`settling.rs`).
-    pub(super) settles: Option<usize>,
+    pub(super) settles_vote_of: Option<usize>,
     pub(super) on_loss: OnLoss,
 }
 

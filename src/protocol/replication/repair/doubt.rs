@@ -58,7 +58,7 @@ pub enum Seen {
 
 impl Doubt {
     /// Restarts the timer after which roots that keep changing lead to a comparison.
-    pub fn excuse_moving(&mut self) {
+    pub fn restart_overdue_timer(&mut self) {
         self.differing_since = None;
     }
 

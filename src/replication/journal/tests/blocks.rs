@@ -122,7 +122,7 @@ fn ext4_and_xfs_take_blocks() {
     let kind = rustix::fs::statfs(directory.path()).unwrap().f_type;
     let file = OsDisk.create(&directory.path().join("file")).unwrap();
     file.reserve(BLOCK_BYTES as u64).unwrap();
-    let is_supported = file.write_blocks(LastBlock::default().with(b"batch", 0), 0).unwrap();
+    let is_supported = file.write_blocks(LastBlock::default().padded_write(b"batch", 0), 0).unwrap();
     // The magic numbers of ext4 and XFS.
     assert_eq!(is_supported, matches!(kind, 0xEF53 | 0x5846_5342));
     // An unaligned write must still work after a direct one.

@@ -18,7 +18,7 @@ pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<Shar
     let now = handles.clock.monotonic();
     let due_for_check = handles.suspects.lock().differ(now, differing);
     for shard in due_for_check {
-        let checked = match handles.manager.find(&shard).await {
+        let checked = match handles.store.find(&shard).await {
             Ok(Some(copy)) => repair_digest(&copy).await,
             Ok(None) => continue,
             Err(error) => Err(error.into()),

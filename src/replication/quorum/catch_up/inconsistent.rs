@@ -27,9 +27,9 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
     wait_for_fetches(&handles, Some(&shard)).await;
     // The fetch below begins with another input to the driver, whose inbox is in order. So the driver sees this report first.
     report(RepairProgress::Begins).await;
-    if !handles.holding().is_mine(&shard) {
+    if !handles.holders().is_held_here(&shard) {
         // This node gets no commits for the shard, so a fetch would not keep the copy consistent. The gaps last as long as the file.
-        let has_file = handles.manager.exists(&shard);
+        let has_file = handles.store.exists(&shard);
         return report(if has_file { RepairProgress::Failed } else { RepairProgress::Done }).await;
     }
     // With a lock of its own, the fetch does not queue behind full comparisons.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::rows::RowFetcher;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::input::{Lost, Voters};
+use crate::replication::quorum::input::{RecoveryRequest, Voters};
 use crate::types::ShardId;
 
 /// Delay before a failed attempt is retried.
@@ -50,8 +50,11 @@ pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles
 /// One attempt to restore a shard, in the steps of the diagram above. `handles.ask` sends an input to the driver and awaits its reply.
 async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     // The loss must be durable before the journal may drop what was in the file.
-    handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(HelperError::Stopping)?;
-    let voters = handles.ask(|reply| Input::Voters { reply }).await?;
+    handles
+        .ask(|done| Input::Recovery(RecoveryRequest::AwaitLossesDurable { done }))
+        .await?
+        .ok_or(HelperError::Stopping)?;
+    let voters = handles.ask(|reply| Input::GetVoters { reply }).await?;
     let Voters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
     let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
     let replicas = quorums.replicas();
@@ -59,7 +62,7 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
         // Keep the file as it is: there is no other replica.
         return Err(HelperError::NoOtherReplica);
     }
-    let (store, id) = (handles.manager.clone(), shard.clone());
+    let (store, id) = (handles.store.clone(), shard.clone());
     // Set the unusable file aside, so that a new one is started.
     blocking(move || store.renew(&id)).await?;
     // The slots of the replicas that have sent all their rows, and the last error.
@@ -74,7 +77,8 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
     if !quorums.is_met(|slot| sources.contains(&slot)) {
         return Err(last_error.unwrap_or(HelperError::TooFewAsked));
     }
-    let regained = |done| Input::Lost(Lost::Regained { shard: shard.clone(), epoch, told: sources, done });
+    let regained =
+        |done| Input::Recovery(RecoveryRequest::ShardRestored { shard: shard.clone(), epoch, sources, done });
     handles.ask(regained).await?.ok_or(HelperError::TooFewAsked)
 }
 

@@ -144,9 +144,9 @@ pub(in crate::replication::quorum) async fn fetch_gained_shards(
     handles: &Handles,
     next: &Membership,
 ) -> Result<(), Rejection> {
-    let me = handles.me();
+    let me = handles.own_slot();
     // Record which shards are coming, then wait for any copy that is being dropped, so that none is half removed during the fetch.
-    handles.copies.expect(next.clone());
+    handles.copies.expect_membership(next.clone());
     handles.copies.wait_for_drops().await;
     let next = Arc::new(next.clone());
     let fetch = |peer: NodeId| {
@@ -182,7 +182,7 @@ async fn ask_majority<T>(
     ask: impl Fn(NodeId) -> BoxFuture<'static, Result<T, HelperError>>,
 ) -> Result<Vec<T>, Rejection> {
     let stopping = || Rejection::Busy("this node is shutting down".to_owned());
-    let voters = handles.ask(|reply| Input::Voters { reply }).await.ok().flatten();
+    let voters = handles.ask(|reply| Input::GetVoters { reply }).await.ok().flatten();
     let Voters { me, peers, membership } = voters.ok_or_else(stopping)?;
     // How many voters may be missing while every shard still has a majority, before and after a change in progress.
     let missing_max = membership.placement().spare().min(membership.next_placement().spare());
@@ -223,5 +223,5 @@ async fn ask_majority<T>(
 
 /// Waits until every record of `shard` that this node has accepted so far is committed and visible here.
 pub(in crate::replication::quorum) async fn settle(handles: &Handles, shard: ShardId) -> Result<(), HelperError> {
-    handles.settled(|done| Input::Settle { shard, done }, HelperError::RequestDropped).await
+    handles.wait_settled(|done| Input::Settle { shard, done }, HelperError::RequestDropped).await
 }

@@ -28,14 +28,14 @@ pub(in crate::replication::quorum) async fn common_root(handles: &Handles, peer:
 }
 
 async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
-    let store = handles.manager.clone();
+    let store = handles.store.clone();
     blocking(move || store.summaries()).await
 }
 
 /// The root of those `shards` that the peer holds too.
 fn common_root_of(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId) -> Root {
-    let holders = handles.holding();
-    shards.iter().filter(|(shard, _)| holders.is_mine(shard) && holders.is_of(peer, shard)).collect()
+    let holders = handles.holders();
+    shards.iter().filter(|(shard, _)| holders.is_held_here(shard) && holders.is_held_by(peer, shard)).collect()
 }
 
 /// Periodically asks the peers whose gossiped root cannot be compared with this node's. Ends with the driver.
@@ -56,10 +56,10 @@ pub(in crate::replication::quorum) async fn compare_periodically(handles: Handle
 
 /// The peers to ask in this round. The cost of a round hardly grows with the fleet.
 fn peers_due(handles: &Handles, round: usize) -> Vec<NodeId> {
-    let holders = handles.holding();
+    let holders = handles.holders();
     let connected = handles.transport.links().into_iter().map(|link| link.node);
     // If both nodes hold all shards, their gossiped roots can be compared, so there is no need to ask.
-    let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.is_even(peer)).collect();
+    let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.both_hold_all_shards(peer)).collect();
     let (voters, observers): (Vec<_>, Vec<_>) = to_ask.into_iter().partition(|peer| holders.membership.has_vote(peer));
     // A period is the number of rounds between two requests to the same peer.
     let observer_period = holders.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
@@ -83,7 +83,7 @@ async fn compare_with(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, pe
     match tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
             // The send fails only during shutdown.
-            let _ = handles.inputs.send(Input::CompareRoot { peer: peer.clone(), mine, theirs }).await;
+            let _ = handles.inputs.send(Input::CommonRoots { peer: peer.clone(), mine, theirs }).await;
         }
         Ok(Err(error)) => tracing::debug!(%peer, %error, "asking for the root of what both hold"),
         Err(_) => tracing::debug!(%peer, "asking for the root of what both hold took too long"),

@@ -74,7 +74,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
         match compared.await {
             Ok(same) => {
                 count_outcome(if same { "same" } else { "different" });
-                let _ = handles.inputs.send(Input::Compared { peer, task, same }).await;
+                let _ = handles.inputs.send(Input::ComparisonEnded { peer, task, same }).await;
                 return;
             }
             Err(error) => {
@@ -113,12 +113,13 @@ impl<'a> RowFetcher<'a> {
     /// this node has everything that the peer had at the start.
     async fn compare(&mut self, on_caught_up: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         // Subscribe first to the shards that this node uses but does not replicate, so that no commit after the comparison is missed.
-        self.peer.follow(&self.handles.followed(), true).await?;
+        self.peer.follow(&self.handles.followed_shards(), true).await?;
         let mut comparison = Comparison::default();
         // Only shards that both nodes hold are compared.
         let differing = {
-            let holders = self.handles.holding();
-            self.differing_shards(|shard| holders.is_mine(shard) && holders.is_of(self.peer.node, shard)).await?
+            let holders = self.handles.holders();
+            self.differing_shards(|shard| holders.is_held_here(shard) && holders.is_held_by(self.peer.node, shard))
+                .await?
         };
         let mut next = self.run_pass(&mut comparison, differing).await?;
         on_caught_up(self.fetched_rows).await;
@@ -165,7 +166,7 @@ impl<'a> RowFetcher<'a> {
         let mut answers = self.peer.ask(&Request::Raised(shard.clone())).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
-            let copy = self.handles.manager.get(shard).await?;
+            let copy = self.handles.store.get(shard).await?;
             let find_outdated = move || {
                 let mut outdated = Vec::new();
                 for (key, ballot) in pairs {
@@ -194,7 +195,7 @@ impl<'a> RowFetcher<'a> {
     /// The selected shards whose summaries differ between the two nodes, or whose GC floor is higher on the peer.
     async fn differing_shards(&self, is_selected: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
         let mut theirs = self.peer.shards().await?;
-        let store = self.handles.manager.clone();
+        let store = self.handles.store.clone();
         let mut mine = blocking(move || store.summaries()).await?;
         theirs.retain(|shard, _| is_selected(shard));
         mine.retain(|shard, _| is_selected(shard));
@@ -241,9 +242,9 @@ impl<'a> RowFetcher<'a> {
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
         wait_for_fetches(self.handles, Some(shard)).await;
-        let _fetching = FetchGuard::begin(&self.handles.fetches, shard);
+        let _fetching = FetchGuard::begin(&self.handles.shards_being_fetched, shard);
         // Open the shard only now, so that merely asking for a shard that no node stores does not create it.
-        let copy = self.handles.manager.get(shard).await?;
+        let copy = self.handles.store.get(shard).await?;
         if !buckets.is_empty() {
             self.fetch_missed(&copy, shard, buckets.clone()).await?;
         }
@@ -290,7 +291,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Takes the fetch lock, because other comparisons may be fetching the same rows. `None` after a timeout: the caller goes on without.
     async fn lock_fetches(&self) -> Option<OwnedMutexGuard<()>> {
-        tokio::time::timeout(FETCH_LOCK_TIMEOUT, self.handles.fetching.clone().lock_owned()).await.ok()
+        tokio::time::timeout(FETCH_LOCK_TIMEOUT, self.handles.fetch_lock.clone().lock_owned()).await.ok()
     }
 
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
@@ -321,7 +322,7 @@ impl<'a> RowFetcher<'a> {
 
     /// How many rows' versions a comparison keeps in memory.
     fn versions_max(&self) -> usize {
-        self.handles.manager.memory().compared_versions / VERSION_BYTES
+        self.handles.store.memory().compared_versions / VERSION_BYTES
     }
 
     /// Fetches the peer's rows of these keys, and passes them to the driver. They may not be durable yet on return.
@@ -337,7 +338,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
-        while self.handles.manager.apply_backlog() > store::GATHERED_FRAMES_MAX {
+        while self.handles.store.apply_backlog() > store::GATHERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
         self.wait_installed(INSTALLS_MAX - 1).await?;
@@ -365,7 +366,7 @@ pub(in crate::replication::quorum) async fn own_digest(
     handles: &Handles,
     shard: &ShardId,
 ) -> Result<Digest, HelperError> {
-    match handles.manager.find(shard).await? {
+    match handles.store.find(shard).await? {
         Some(copy) => blocking(move || copy.digest()).await,
         None => Ok(Digest::new(Ballot::ZERO)),
     }
@@ -404,7 +405,7 @@ fn deleted_since(copy: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
 
 /// Waits until no rows of this shard (or of any shard) are being fetched, at most for the timeout of the fetch lock.
 pub(in crate::replication::quorum) async fn wait_for_fetches(handles: &Handles, shard: Option<&ShardId>) {
-    let mut fetches = handles.fetches.subscribe();
+    let mut fetches = handles.shards_being_fetched.subscribe();
     let have_ended = |fetching: &Vec<ShardId>| shard.map_or(fetching.is_empty(), |shard| !fetching.contains(shard));
     let _ = tokio::time::timeout(FETCH_LOCK_TIMEOUT, fetches.wait_for(have_ended)).await;
 }

@@ -29,8 +29,8 @@ pub(super) async fn drop_unneeded_copies(handles: &Handles, membership: &Members
     if handles.copies.holds_every_shard() {
         return;
     }
-    let Ok(Some(epochs)) = handles.ask(|reply| Input::Epochs { reply }).await else { return };
-    let store = handles.manager.clone();
+    let Ok(Some(epochs)) = handles.ask(|reply| Input::GetPeerEpochs { reply }).await else { return };
+    let store = handles.store.clone();
     let Ok(stored) = blocking(move || stored_shards(&store)).await else { return };
     for shard in unneeded_among(stored, handles, membership, &epochs) {
         let _dropping = handles.copies.drop_lock.lock().await;
@@ -41,7 +41,7 @@ pub(super) async fn drop_unneeded_copies(handles: &Handles, membership: &Members
                 // The shard may have been used again in the meantime.
                 let is_still_unneeded =
                     || !unneeded_among(vec![shard.clone()], &handles, &membership, &epochs).is_empty();
-                handles.manager.discard(&shard, is_still_unneeded)
+                handles.store.discard(&shard, is_still_unneeded)
             }
         };
         match blocking(discard).await {
@@ -62,13 +62,14 @@ fn unneeded_among(
     membership: &Membership,
     epochs: &PeerEpochs,
 ) -> Vec<ShardId> {
-    let holders = handles.holding();
+    let holders = handles.holders();
     let Some(me) = holders.me else { return Vec::new() };
     if holders.membership != *membership || membership.is_joint() {
         return Vec::new();
     }
-    let upcoming = handles.copies.expected.read();
-    shards.retain(|shard| !holders.is_mine(shard) && is_redundant(shard, me, membership, epochs, upcoming.as_ref()));
+    let upcoming = handles.copies.expected_membership.read();
+    shards
+        .retain(|shard| !holders.is_held_here(shard) && is_redundant(shard, me, membership, epochs, upcoming.as_ref()));
     shards
 }
 

@@ -44,11 +44,11 @@ pub(in crate::replication::quorum) struct CopyRequest {
 
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
-    handles.copies.set_replicates_all(&handles.holding());
+    handles.copies.set_replicates_all(&handles.holders());
     if !handles.handshake.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
         // This disk has not caught up in the current epoch, so it may lack most rows. For example, it has got its vote just before the
         // restart, or it is an empty disk that has taken a voter's place.
-        handles.copies.has_gained();
+        handles.copies.mark_new_shards_incomplete();
     }
     mark_stored_as_used(handles).await;
 }
@@ -56,7 +56,7 @@ pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
 /// Marks the shards on disk that this node does not replicate as just used, so that they are kept for now. After a forced recovery
 /// (`cluster recover`) that left this node out, they may hold records that no other node has.
 async fn mark_stored_as_used(handles: &Handles) {
-    let store = handles.manager.clone();
+    let store = handles.store.clone();
     let listed = match blocking(move || stored_shards(&store)).await {
         Ok(listed) => listed,
         Err(error) => {
@@ -64,11 +64,11 @@ async fn mark_stored_as_used(handles: &Handles) {
         }
     };
     let kept: Vec<ShardId> = {
-        let holders = handles.holding();
+        let holders = handles.holders();
         listed.into_iter().filter(|shard| !holders.replicates(holders.me, shard)).collect()
     };
     for shard in kept {
-        let (store, id, disk) = (handles.manager.clone(), shard.clone(), handles.handshake.disk_id());
+        let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
         // Read whether the copy was marked as complete ("whole"). If that fails, it is fetched again when it is used.
         let is_complete = blocking(move || store.is_whole(&id, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
@@ -154,8 +154,8 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                     return;
                 }
                 let before = std::mem::replace(&mut membership, changes.borrow_and_update().clone());
-                handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected(node).is_some());
-                handles.copies.set_replicates_all(&handles.holding());
+                handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected_disk(node).is_some());
+                handles.copies.set_replicates_all(&handles.holders());
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
                 let has_missed_a_step = !membership.follows_on(&before);
                 if has_missed_a_step {
@@ -164,14 +164,14 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 // This node may replicate other shards than before, so send every peer the full list of followed
                 // shards.
                 if membership.epoch() != before.epoch() && !handles.copies.holds_every_shard() {
-                    subscribe_on_peers(&handles, &handles.followed()).await;
+                    subscribe_on_peers(&handles, &handles.followed_shards()).await;
                 }
             }
-            _ = unused_timer.tick() => handles.copies.release_unused(|shard| handles.manager.feed().is_watched(shard)),
+            _ = unused_timer.tick() => handles.copies.release_unused(|shard| handles.store.feed().is_watched(shard)),
             _ = recheck_timer.tick() => {
                 // A watched shard counts as used for as long as the watch lasts.
-                let watched = handles.manager.feed().watched().into_iter().filter(|shard| !shard.is_system());
-                watched.filter(|shard| !handles.copies.is_complete(shard)).for_each(|shard| prefetch(&requests, &shard));
+                let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
+                watched.filter(|shard| !handles.copies.use_and_check_complete(shard)).for_each(|shard| prefetch(&requests, &shard));
                 // Use the configuration that was handled above: a newer one may leave shards here that have to be kept.
                 drop_unneeded_copies(&handles, &membership).await;
             }
@@ -196,7 +196,7 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
 async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
     let (replicates, is_alone) = {
-        let holders = handles.holding();
+        let holders = handles.holders();
         if shard.is_system() || handles.copies.holds_every_shard() {
             return Ok(());
         }
@@ -208,7 +208,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
     }
     // Hold the shard from before the comparison, so that its file cannot be replaced. A complete copy that went unused is compared
     // too, because peers did not have to announce its commits since then.
-    let _held = handles.manager.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
+    let _held = handles.store.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_caught_up = is_alone || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
         // A reader waits for this fetch, so it must not queue behind comparisons of all shards.
@@ -218,7 +218,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
         })?;
     }
     // The store calls a complete copy "whole".
-    let (store, id, disk) = (handles.manager.clone(), shard.clone(), handles.handshake.disk_id());
+    let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
     blocking(move || store.mark_whole(&id, disk)).await.map_err(|error| no_copy(error.to_string()))
 }
 

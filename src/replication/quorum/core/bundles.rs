@@ -266,8 +266,8 @@ impl Core {
                 if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
                     // The reply waits for the same journal position as the commits. It does not wait for the bundle's `Settled` entry: if
                     // that is lost, a restart settles the keys before they are read.
-                    let answer =
-                        completed.map(|(id, transacted)| group.beside(Effect::ReplyToTransaction(id, transacted)));
+                    let answer = completed
+                        .map(|(id, transacted)| group.with_same_seal(Effect::ReplyToTransaction(id, transacted)));
                     self.run_when_durable(now, group);
                     if let Some(answer) = answer {
                         self.run_when_durable(now, answer);
@@ -288,7 +288,7 @@ impl Core {
     /// Commits the bundles that a chosen bundle builds on, if their announcement has not arrived yet. Otherwise the copy would hold only
     /// part of a transaction.
     fn commit_predecessors(&mut self, now: Now, chosen: &Bundle) {
-        for predecessor in self.rounds.acceptor().known_beneath_all(chosen) {
+        for predecessor in self.rounds.acceptor().chosen_predecessors(chosen) {
             self.commit_bundle(now, predecessor, None);
         }
     }

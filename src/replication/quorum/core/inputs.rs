@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::{Core, Task, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::replication::Decision;
-use crate::replication::quorum::input::{Floors, Input, Lost};
+use crate::replication::quorum::input::{GcRequest, Input, RecoveryRequest};
 use crate::replication::register::{Address, Record};
 use crate::types::{Ballot, ShardId};
 
@@ -29,7 +29,7 @@ impl Core {
                     }
                 });
             }
-            Input::Accept { proposal, reply } => {
+            Input::WriteLocally { proposal, reply } => {
                 if let Some(task) = requests.admit_local_write(now, proposal, reply, members, rounds, files) {
                     self.run_task(now, task);
                 }
@@ -44,45 +44,51 @@ impl Core {
             // The results of file work on other threads.
             Input::ReadAhead { shard, result } => self.on_file_read(now, &shard, result),
             // A directory failed to sync. That concerns more than one shard, and it is not retried.
-            Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.fence(error.without_path()),
-            Input::Synced { before: first_kept_batch, result } => files.on_synced(now, first_kept_batch, result),
+            Input::ShardFilesSynced { result: Err(error), .. } if error.is_of_disk() => {
+                self.fence(error.without_path())
+            }
+            Input::ShardFilesSynced { before: first_kept_batch, result } => {
+                files.on_synced(now, first_kept_batch, result)
+            }
 
             // Comparing rows with peers, and fetching the missed ones.
             Input::Install { rows, done } => self.install_fetched_rows(now, rows, done),
             Input::CaughtUp { peer, task, rows } => members.on_caught_up(peer, task, rows, files),
-            Input::Compared { peer, task, same } => members.on_compared(peer, task, same),
-            Input::CompareRoots { mine, theirs } => members.compare_roots(now, mine, &theirs, files),
-            Input::CompareRoot { peer, mine, theirs } => {
+            Input::ComparisonEnded { peer, task, same } => members.on_compared(peer, task, same),
+            Input::GossipedRoots { mine, theirs } => members.compare_roots(now, mine, &theirs, files),
+            Input::CommonRoots { peer, mine, theirs } => {
                 members.compare_root(now, &peer, Some(mine), Some(theirs), files);
             }
-            Input::Records { shard, rows, reply } => drop(reply.send(rounds.with_lineages(&shard, rows, files))),
+            Input::AddLineages { shard, rows, reply } => drop(reply.send(rounds.with_lineages(&shard, rows, files))),
             Input::RepairProgress(shard, progress) => {
                 rounds.on_repair_progress(now, &shard, progress, &members.reachable(), handles);
             }
             Input::Settle { shard, done } => self.notify_when_shard_settled(&shard, done),
 
             // Changes of voters, garbage collection and lost files.
-            Input::Inherited { epoch, slot, done } => self.notify_when_pre_joint_votes_settled(epoch, slot, done),
+            Input::AwaitOldEpochVotes { epoch, slot, done } => {
+                self.notify_when_pre_joint_votes_settled(epoch, slot, done)
+            }
             Input::PromiseAbove { ballot, done } => {
                 if let Some(sealed) = rounds.raise_promise_floor(now, ballot, self.ceiling_lead, done) {
                     self.run_when_durable(now, sealed);
                 }
             }
-            Input::Floors(request) => self.on_gc_request(now, request),
-            Input::Lost(request) => self.on_loss_request(request),
+            Input::Gc(request) => self.on_gc_request(now, request),
+            Input::Recovery(request) => self.on_loss_request(request),
 
             // The peers.
             Input::Chunked { from, batch } => self.on_chunked_batch(now, &from, batch),
-            Input::AwaitPeer { peer, met: done } => members.notify_when_connected(&peer, done, rounds, files),
-            Input::Epochs { reply } => drop(reply.send(members.epochs())),
-            Input::Voters { reply } => drop(reply.send(members.voters())),
-            Input::Connected { reply } => drop(reply.send(members.connected_slots().chain(members.me()).collect())),
+            Input::AwaitPeer { peer, done } => members.notify_when_connected(&peer, done, rounds, files),
+            Input::GetPeerEpochs { reply } => drop(reply.send(members.epochs())),
+            Input::GetVoters { reply } => drop(reply.send(members.voters())),
+            Input::GetConnected { reply } => drop(reply.send(members.connected_slots().chain(members.me()).collect())),
             // Raise the protocol level, if this node has never had a peer.
-            Input::RaiseIfLone(level, reply) => {
-                let _ = reply.send(handles.handshake.raise_if_lone(level));
+            Input::RaiseIfSingleNode(level, reply) => {
+                let _ = reply.send(handles.handshake.raise_if_single_node(level));
                 members.enforce_protocol_level(files);
             }
-            Input::Avoid(nodes) => members.set_leaving_peers(&nodes),
+            Input::StopForwardingTo(nodes) => members.set_leaving_peers(&nodes),
             Input::FlushTo(node) => members.flush_to(now, &node),
 
             // Shutdown.
@@ -128,14 +134,14 @@ impl Core {
 
     /// This replica's part in garbage-collecting tombstones (rule 10 of docs/protocol.md). Before a shard's GC floor is raised, each
     /// replica refuses all ballots up to the new `floor`, settles its votes up to there, and confirms both.
-    fn on_gc_request(&mut self, now: Now, request: Floors) {
+    fn on_gc_request(&mut self, now: Now, request: GcRequest) {
         let Self { files, rounds, members, requests, .. } = self;
         match request {
-            Floors::Replicas { shard, reply } => {
+            GcRequest::GetReplicas { shard, reply } => {
                 drop(reply.send(members.replicas_for_gc(&shard, rounds).filter(|_| !requests.is_leaving())));
             }
             // A collection in this epoch asks whether this replica agrees to the floor.
-            Floors::Refuse { shard, floor, epoch: Some(epoch), done } => {
+            GcRequest::Refuse { shard, floor, epoch: Some(epoch), done } => {
                 // A local write up to the floor would lose to a deletion that no replica remembers.
                 let is_outbox_clear = requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
                 let has_all_records = !rounds.acceptor().has_lost(&shard);
@@ -144,12 +150,12 @@ impl Core {
                 }
             }
             // This node adopts a floor that a peer has already, so there is nothing to agree on.
-            Floors::Refuse { shard, floor, epoch: None, done } => {
+            GcRequest::Refuse { shard, floor, epoch: None, done } => {
                 if !files.is_journal_dead() {
                     rounds.refuse_upto(now, &shard, floor, done);
                 }
             }
-            Floors::Confirm { shard, floor, epoch, done } => {
+            GcRequest::Confirm { shard, floor, epoch, done } => {
                 let still_votes = epoch == members.epoch() && members.fence_reason().is_none();
                 let has_all_records = !rounds.acceptor().has_lost(&shard);
                 if still_votes && has_all_records && rounds.acceptor().is_settled(&shard, floor) {
@@ -157,28 +163,28 @@ impl Core {
                 }
             }
             // Asks for the shards in which ballots are refused for a floor that their file does not have yet.
-            Floors::Refusals { reply } => drop(reply.send(rounds.acceptor().refusing())),
-            Floors::Raised { shard, floor } => rounds.on_gc_floor_raised(&shard, floor),
+            GcRequest::GetRefusals { reply } => drop(reply.send(rounds.acceptor().refusing())),
+            GcRequest::FloorRaised { shard, floor } => rounds.on_gc_floor_raised(&shard, floor),
         }
     }
 
     /// Handles requests about lost files and disks (rule 13 of docs/protocol.md).
-    fn on_loss_request(&mut self, request: Lost) {
+    fn on_loss_request(&mut self, request: RecoveryRequest) {
         let Self { files, rounds, members, .. } = self;
         match request {
             // The caller waits until the journal has recorded which files are lost.
-            Lost::Noted { done } => rounds.notify_when_durable(done),
+            RecoveryRequest::AwaitLossesDurable { done } => rounds.notify_when_durable(done),
             // The replicas in `sources` have sent all their rows of a lost shard. That suffices if they still vote, in the same epoch.
-            Lost::Regained { shard, epoch, told: sources, done } => {
+            RecoveryRequest::ShardRestored { shard, epoch, sources, done } => {
                 if epoch == members.epoch() && sources.iter().all(|slot| members.peer_can_vote(*slot)) {
                     rounds.resume_voting_on_shard(&shard, files);
                     rounds.notify_when_durable(done);
                 }
             }
             // The journal's files have disappeared.
-            Lost::Journal { why } => members.stop_voting(why, rounds),
+            RecoveryRequest::JournalGone { why } => members.stop_voting(why, rounds),
             // The operator has declared these old voters lost. Stop waiting for earlier votes on shards that have lost their majority.
-            Lost::Voters { epoch, slots } => {
+            RecoveryRequest::VotersLost { epoch, slots } => {
                 if epoch == members.epoch() {
                     rounds.give_up_pre_joint_votes(|address| {
                         members.membership().has_lost_majority(&address.shard, &slots)
@@ -186,7 +192,7 @@ impl Core {
                 }
             }
             // The operator has declared that the local rows of the lost shards are all that is left.
-            Lost::TakenAsIs { done } => {
+            RecoveryRequest::AcceptLosses { done } => {
                 for shard in rounds.acceptor().lost() {
                     tracing::warn!(%shard, "what is here of this shard counts as all there is, as it was told to");
                     rounds.resume_voting_on_shard(&shard, files);

@@ -39,7 +39,7 @@ impl Core {
 
     /// Decodes and handles what a peer has sent: a batch, with optional patches (delta-compressed messages) or an optional trailer.
     fn on_peer_message(&mut self, now: Now, node: &NodeId, bytes: &Bytes) {
-        let (patches, mut batch) = match patch::open(bytes) {
+        let (patches, mut batch) = match patch::decode_batch(bytes) {
             Ok(decoded) => decoded,
             Err(malformed) => {
                 self.metrics.malformed.increment(1);
@@ -291,7 +291,7 @@ impl Core {
         if self.requests.is_leaving() && self.members.is_configuration(address) {
             return self.rounds.is_replica(self.members.me(), &address.shard);
         }
-        self.gets_all_commits(&address.shard) || self.handles.copies.is_used(&address.shard)
+        self.gets_all_commits(&address.shard) || self.handles.copies.is_in_use(&address.shard)
     }
 
     /// Whether this node gets all commits of the shard, whether or not it is used here.

@@ -145,7 +145,7 @@ impl Core {
     }
 
     /// Restores a local write from the journal. `stored` is the version of the key's row.
-    pub(super) fn restore(&mut self, address: &Address, write: LocalWrite, stored: Ballot) {
+    pub(super) fn restore_local_write(&mut self, address: &Address, write: LocalWrite, stored: Ballot) {
         self.requests.restore_local_write(address, write, stored, &self.rounds, &mut self.files);
     }
 
@@ -166,7 +166,7 @@ impl Core {
     }
 
     /// The number of updates in flight.
-    pub(super) fn under_way(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.requests.in_flight()
     }
 
@@ -191,7 +191,7 @@ impl Core {
     }
 
     /// Whether announcements of commits to observers wait for [`Core::flush_paced`].
-    pub(super) fn has_paced(&self) -> bool {
+    pub(super) fn has_paced_announcements(&self) -> bool {
         self.members.has_paced_announcements()
     }
 
@@ -201,7 +201,7 @@ impl Core {
     }
 
     /// True if the node's readiness may have changed since the last call.
-    pub(super) fn take_news(&mut self) -> bool {
+    pub(super) fn take_readiness_changed(&mut self) -> bool {
         self.members.take_readiness_changed() | self.files.take_readiness_changed()
     }
 
@@ -235,7 +235,7 @@ impl Core {
     }
 
     /// Handles a report of the journal's thread.
-    pub(super) fn on_writer(&mut self, now: Now, event: WriterEvent) {
+    pub(super) fn on_journal_event(&mut self, now: Now, event: WriterEvent) {
         match event {
             WriterEvent::Durable { durable, position, rotated_at, closed_segments } => {
                 let released = self.rounds.on_durable(durable);
@@ -291,7 +291,7 @@ impl Core {
         members.save_peer_memory_if_due(now, files);
         files.on_slow_tick(now);
         members.announce_if_disk_full(now, files);
-        for (shard, failure) in self.handles.manager.failures() {
+        for (shard, failure) in self.handles.store.failures() {
             self.on_file_failed(&shard, &failure);
         }
         self.traced.end_overdue_votes(now.monotonic);

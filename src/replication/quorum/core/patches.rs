@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Core;
 use crate::clock::Now;
 use crate::replication::patch::{
-    AnyMessage, Enclosure, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchedMessage,
+    AnyMessage, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchPrefix, PatchedMessage,
 };
 use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Vote};
 use crate::replication::wire::Batch;
@@ -127,7 +127,7 @@ impl Core {
 
     /// Handles the `enclosure` of a member's batch, a prefix with its patches and its reports. Expands the patches into `batch`, and
     /// resends in full the messages whose bases the member lacked.
-    pub(super) fn expand_patches(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
+    pub(super) fn expand_patches(&mut self, now: Now, from: usize, enclosure: &PatchPrefix, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
         let has_journal_backlog = rounds.acceptor().entries_bytes() >= JOURNAL_BACKLOG_BYTES_MAX;
         // Finds a base among this node's votes and rows.
@@ -142,10 +142,10 @@ impl Core {
         let is_still_needed = |round| rounds.proposer().awaits_votes(round);
         let unexpanded_here = patcher.restore(enclosure, batch, find_base, is_still_needed);
         members.report_unexpanded_patches(from, unexpanded_here);
-        let unexpanded_there = &enclosure.lacked;
+        let unexpanded_there = &enclosure.unrestored;
         members.resend_in_full(now, from, unexpanded_there);
         // The member reports that commits for this node were lost, so rows have to be compared.
-        if enclosure.has_missed {
+        if enclosure.must_compare_rows {
             members.on_missed_commits(files);
         }
     }

@@ -168,7 +168,7 @@ impl Core {
             "the file of this shard is lost: this node does not vote on the shard until it has from others what was in it"
         );
         // This node no longer has all rows that it fetched for a change of voters, so it forgets with which peers it has caught up.
-        self.handles.caught_up_with.lock().with.clear();
+        self.handles.caught_up_with.lock().old_voters.clear();
         self.files.publish_lost_shards();
     }
 

@@ -29,7 +29,7 @@ impl Core {
         let Some(request) = self.traced.has_updates().then(request).flatten() else { return };
         self.end_answered_traces();
         let (replica_set, members) = (self.rounds.replica_set(shard), &self.members);
-        self.traced.on_question(now.monotonic, request, &replica_set, || {
+        self.traced.on_request(now.monotonic, request, &replica_set, || {
             let reachable = members.reachable();
             let asked = |&slot: &usize| {
                 let node = members.membership().member(slot)?.node.clone();

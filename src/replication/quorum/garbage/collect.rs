@@ -136,12 +136,12 @@ struct Collector {
 impl Collector {
     /// Counts this node's tombstones and updates the metrics.
     async fn count(&mut self) {
-        let with_tombstones = self.handles.manager.remembering();
+        let with_tombstones = self.handles.store.remembering();
         // The schedule forgets all other shards, and returns those whose tombstones have changed since they were last counted.
         let to_recount = self.schedule.keep(&with_tombstones);
         for shard in to_recount {
             let tombstone_checksum = with_tombstones.get(&shard).map_or(0, |summary| summary.sum.dead);
-            let counted = match self.handles.manager.find(&shard).await {
+            let counted = match self.handles.store.find(&shard).await {
                 Ok(Some(copy)) => blocking(move || copy.tombstones()).await,
                 Ok(None) => continue,
                 Err(error) => Err(error.into()),

@@ -171,7 +171,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         tokio::select! {
             biased;
             _ = handles.idle.next_tick_if_idle().then(|()| check_timer.tick()) => {
-                handles.manager.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
+                handles.store.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
             }
             Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
             Some((result, shard)) = running_first_turns.next() => queues.end_first_turn(shard, result),
@@ -213,10 +213,10 @@ async fn backlog_turn(
 
 /// Scans for up to `limit` expired values, and keeps those whose home is this node.
 pub(super) async fn scan_expired(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
-    let Some(copy) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
+    let Some(copy) = handles.store.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let mut expired = blocking(move || copy.expired(limit)).await?;
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
-    let age = Duration::from_nanos(u64::try_from(handles.manager.time().saturating_sub(first.expires.0)).unwrap_or(0));
+    let age = Duration::from_nanos(u64::try_from(handles.store.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
     let (connected_slots, membership) = (connected(handles).await, handles.handshake.membership());
     expired.retain(|value| {
@@ -240,13 +240,13 @@ pub(super) async fn delete(
         |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), on_loss: OnLoss::Retry, reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
-    handles.manager.removed().expired.fetch_add(count as u64, Ordering::Relaxed);
+    handles.store.removed().expired.fetch_add(count as u64, Ordering::Relaxed);
     Ok(Some(handles.clock.monotonic().saturating_sub(began)))
 }
 
 /// Sleeps, unless disk space is tight.
 async fn sleep_unless_disk_is_tight(handles: &Handles, duration: Duration) {
-    if handles.manager.free_space() == FreeSpace::Plenty {
+    if handles.store.free_space() == FreeSpace::Plenty {
         tokio::time::sleep(duration).await;
     }
 }

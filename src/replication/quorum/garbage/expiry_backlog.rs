@@ -48,7 +48,7 @@ pub(in crate::replication::quorum) async fn drain_backlogs(handles: Handles) {
                 in_progress.remove(&shard);
             }
             _ = check_timer.tick() => {
-                let shards = handles.manager.shards_with_expired().into_iter();
+                let shards = handles.store.shards_with_expired().into_iter();
                 waiting.extend(shards.filter(|shard| !in_progress.contains(shard) && is_growing(handles, shard)));
             }
         }
@@ -57,7 +57,7 @@ pub(in crate::replication::quorum) async fn drain_backlogs(handles: Handles) {
 
 /// Whether the shard has recently got a value with a time to live. A shard that is not in memory has not.
 fn is_growing(handles: &Handles, shard: &ShardId) -> bool {
-    handles.manager.resident(shard).is_some_and(|shard| shard.has_got_expiring_within(ADDED_WITHIN))
+    handles.store.loaded_shard(shard).is_some_and(|shard| shard.had_ttl_write_within(ADDED_WITHIN))
 }
 
 /// Deletes the shard's expired values without pausing, while it has a backlog and gets more.
@@ -65,14 +65,14 @@ async fn drain_backlog(handles: &Handles, shard: &ShardId) -> Result<(), HelperE
     let mut throttle = None;
     while is_growing(handles, shard) {
         // Go on only while the shard's file is open. It is while the shard is being written.
-        let Some(copy) = handles.manager.cached(shard) else { break };
+        let Some(copy) = handles.store.cached(shard) else { break };
         let shared_copy = Arc::clone(&copy);
         let (backlog_values, backlog_bytes) = blocking(move || shared_copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
         let times_threshold = (backlog_values / BACKLOG_VALUES).max(backlog_bytes / BACKLOG_BYTES);
         match times_threshold {
             0 => break,
             1 => throttle = None,
-            _ => drop(throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard))),
+            _ => drop(throttle.get_or_insert_with(|| handles.store.throttles().begin(shard))),
         }
         let own_keys = scan_expired(handles, shard, SCANNED_MAX).await?;
         if own_keys.groups.is_empty() {

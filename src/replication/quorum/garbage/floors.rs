@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::input::{Floors, Replicas};
+use crate::replication::quorum::input::{GcRequest, Replicas};
 use crate::replication::wire::{Collection as GcRound, Refused};
 use crate::store::Shard;
 use crate::store::digest::Digest;
@@ -28,14 +28,14 @@ pub(in crate::replication::quorum) async fn refuse_old_ballots(
     GcRound { shard, floor, epoch }: &GcRound,
 ) -> Result<Refused, HelperError> {
     refuse_upto(handles, shard, *floor, Some(*epoch)).await?;
-    let floor = handles.manager.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
+    let floor = handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
     Ok(Refused { floor, storage_id: handles.handshake.disk_id() })
 }
 
 /// Has the driver make the refusal durable and settle the open votes. If an `epoch` is given, it must be the current one.
 async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
-    let request = |done| Input::Floors(Floors::Refuse { shard: shard.clone(), floor, epoch, done });
-    handles.settled(request, HelperError::FloorNotPromised).await
+    let request = |done| Input::Gc(GcRequest::Refuse { shard: shard.clone(), floor, epoch, done });
+    handles.wait_settled(request, HelperError::FloorNotPromised).await
 }
 
 /// Step 2: the digest of the local rows with versions up to the new floor. Tombstones with versions up to `highest_floor` are left out.
@@ -46,7 +46,7 @@ pub(in crate::replication::quorum) async fn old_rows_digest(
 ) -> Result<Digest, HelperError> {
     confirm(handles, gc_round).await?;
     let upto = gc_round.floor;
-    match handles.manager.find(&gc_round.shard).await? {
+    match handles.store.find(&gc_round.shard).await? {
         Some(copy) => blocking(move || copy.digest_of_old(highest_floor, upto)).await,
         None => Ok(Digest::new(highest_floor)),
     }
@@ -62,7 +62,7 @@ pub(in crate::replication::quorum) async fn raise_gc_floor(
     if storage_id != handles.handshake.disk_id() {
         return Err(HelperError::FloorNotPromised);
     }
-    let copy = handles.manager.get(&gc_round.shard).await?;
+    let copy = handles.store.get(&gc_round.shard).await?;
     if copy.gc_floor() < gc_round.floor {
         confirm(handles, gc_round).await?;
         write_floor(handles, copy, gc_round.floor, Vec::new()).await?;
@@ -88,7 +88,7 @@ pub(in crate::replication::quorum) async fn adopt(
 
 /// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
 async fn confirm(handles: &Handles, GcRound { shard, floor, epoch }: &GcRound) -> Result<(), HelperError> {
-    let request = |done| Input::Floors(Floors::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
+    let request = |done| Input::Gc(GcRequest::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
 }
 
@@ -107,9 +107,9 @@ async fn write_floor(
 
 /// After a restart, drops the journal's refusals that a GC floor already covers.
 pub(super) async fn drop_covered_refusals(handles: &Handles) -> Result<(), HelperError> {
-    let refusals = handles.ask(|reply| Input::Floors(Floors::Refusals { reply })).await?;
+    let refusals = handles.ask(|reply| Input::Gc(GcRequest::GetRefusals { reply })).await?;
     for shard in refusals.ok_or(HelperError::Stopping)? {
-        if let Some(copy) = handles.manager.find(&shard).await? {
+        if let Some(copy) = handles.store.find(&shard).await? {
             report_floor(handles, shard, copy.gc_floor()).await?;
         }
     }
@@ -118,11 +118,11 @@ pub(super) async fn drop_covered_refusals(handles: &Handles) -> Result<(), Helpe
 
 /// Reports the file's floor to the driver, which then no longer has to keep a refusal that the floor covers.
 async fn report_floor(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), HelperError> {
-    handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| HelperError::Stopping)
+    handles.inputs.send(Input::Gc(GcRequest::FloorRaised { shard, floor })).await.map_err(|_| HelperError::Stopping)
 }
 
 /// All other replicas, if this node is to collect the shard and all of them are reachable.
 pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
-    let request = |reply| Input::Floors(Floors::Replicas { shard: shard.clone(), reply });
+    let request = |reply| Input::Gc(GcRequest::GetReplicas { shard: shard.clone(), reply });
     handles.ask(request).await?.ok_or(HelperError::Stopping)
 }

@@ -76,7 +76,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
     loop {
         if now() >= planned_at + CHECK_EVERY {
             planned_at = now();
-            plan.update(planned_at, handles.manager.take_shards_to_sweep());
+            plan.update(planned_at, handles.store.take_shards_to_sweep());
         }
         let Some(shard) = plan.begin() else {
             handles.idle.sleep(CHECK_EVERY).await;
@@ -87,7 +87,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
             SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) }
         });
         plan.end(now(), shard, outcome);
-        if !outcome.has_backlog() && handles.manager.free_space() == FreeSpace::Plenty {
+        if !outcome.has_backlog() && handles.store.free_space() == FreeSpace::Plenty {
             tokio::time::sleep((outcome.scan_took * SCAN_PAUSE_FACTOR).min(SCAN_PAUSE_MAX)).await;
         }
     }
@@ -96,15 +96,15 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
 /// Runs one time slice for a shard: scans for orphaned anchors, and sweeps those whose home is this node.
 async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let without_scan = |again_after| Ok(SweepOutcome { scan_took: Duration::ZERO, again_after });
-    if !handles.manager.exists(shard) {
+    if !handles.store.exists(shard) {
         return without_scan(None);
     }
     let membership = handles.handshake.membership();
     // Only a replica can be a home, and so sweep. Any other node only throttles its writers.
-    if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
+    if !handles.own_slot().is_some_and(|me| membership.is_replica(shard, me)) {
         return throttle_writers(handles, shard).await;
     }
-    let Some(copy) = handles.manager.find(shard).await? else { return without_scan(None) };
+    let Some(copy) = handles.store.find(shard).await? else { return without_scan(None) };
     let (connected_slots, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
     let is_home = {
         let shard = shard.clone();
@@ -117,7 +117,7 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
     let shared_copy = Arc::clone(&copy);
     let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.orphans(ANCHORS_MAX, is_home)).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
-    let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.manager.throttles().begin(shard));
+    let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.store.throttles().begin(shard));
     let (throttle, copy) = (throttle.as_ref(), &copy);
     let sweep = |Item { key, value, upd }| {
         let sweep = Sweep { handles, copy, throttle, anchor: (key, upd), owner: None };
@@ -146,7 +146,7 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
 async fn throttle_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
     let mut outcome = SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) };
-    while let Some(copy) = handles.manager.cached(shard) {
+    while let Some(copy) = handles.store.cached(shard) {
         let (shared_copy, scan_began) = (Arc::clone(&copy), handles.clock.monotonic());
         let (orphans, _) = blocking(move || shared_copy.orphans(ANCHORS_MAX, |_| true)).await?;
         outcome.scan_took = handles.clock.monotonic().saturating_sub(scan_began);
@@ -156,7 +156,7 @@ async fn throttle_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOut
         if scan_began >= began + TIME_SLICE_MAX {
             return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..outcome });
         }
-        let throttle = throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard));
+        let throttle = throttle.get_or_insert_with(|| handles.store.throttles().begin(shard));
         credit_remote_deletions(&copy, throttle, DeletedRows::Pages, PAGE_BYTES_USUAL).await;
     }
     Ok(outcome)
@@ -286,7 +286,7 @@ impl Sweep<'_> {
         if let Some(throttle) = self.throttle {
             throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES);
         }
-        if self.throttle.is_none() && self.handles.manager.free_space() == FreeSpace::Plenty {
+        if self.throttle.is_none() && self.handles.store.free_space() == FreeSpace::Plenty {
             tokio::time::sleep(
                 (self.handles.clock.monotonic().saturating_sub(began) * DELETION_PAUSE_FACTOR).min(DELETION_PAUSE_MAX),
             )

@@ -104,7 +104,7 @@ impl HandshakeState {
         }
         // The first voters, and nodes that are joining, connect before the peer memory has their disks. So record their versions now.
         for (peer, ConnectedPeer { disk, version }) in &self.connected {
-            let is_new_version = self.memory.spoke(peer, *disk, *version);
+            let is_new_version = self.memory.record_version(peer, *disk, *version);
             self.must_save_memory |= is_new_version && membership.has_vote(peer);
         }
         self.require_protocol_level(membership.protocol_level());
@@ -200,7 +200,7 @@ impl NodeHandshake {
     }
 
     /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
-    pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
+    pub(super) fn set_time_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
         let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
         let mut state = self.state.lock();
         state.reading = Some((reading, monotonic));
@@ -236,17 +236,17 @@ impl NodeHandshake {
     }
 
     /// The evidence that this node had another disk before, if there is any.
-    pub(super) fn displaced(&self) -> Option<String> {
+    pub(super) fn replaces_earlier_disk(&self) -> Option<String> {
         self.state.lock().replaces_earlier_disk.clone()
     }
 
     /// Why this disk has no slot yet, if a peer was asked for one.
-    pub(super) fn unregistered(&self) -> Option<String> {
+    pub(super) fn why_no_slot(&self) -> Option<String> {
         self.state.lock().why_no_slot.clone()
     }
 
     /// Records the outcome of a request for a slot.
-    pub(super) fn set_unregistered(&self, why: Option<String>) {
+    pub(super) fn set_why_no_slot(&self, why: Option<String>) {
         self.state.lock().why_no_slot = why;
     }
 
@@ -291,18 +291,18 @@ impl NodeHandshake {
     }
 
     /// A peer's report that this disk has lost state, if there was one.
-    pub(super) fn accused(&self) -> Option<String> {
+    pub(super) fn reported_data_loss(&self) -> Option<String> {
         self.state.lock().reported_data_loss.clone()
     }
 
     /// The peer memory that must be saved before the votes of newly met peers count. `None` if it is already saved.
-    pub(super) fn take_unsaved(&self) -> Option<PeerMemory> {
+    pub(super) fn take_memory_to_save(&self) -> Option<PeerMemory> {
         let mut state = self.state.lock();
         std::mem::take(&mut state.must_save_memory).then(|| state.memory_to_save())
     }
 
     /// All that is remembered of the voters, if it differs from `saved`.
-    pub(super) fn memory_unless(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
+    pub(super) fn memory_if_changed(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
         let memory = self.state.lock().memory_to_save();
         (saved != Some(&memory)).then_some(memory)
     }
@@ -313,7 +313,7 @@ impl NodeHandshake {
     }
 
     /// The highest known ceiling of `peer` on the given disk, or on any disk if none is given.
-    pub(super) fn ceiling(&self, peer: &NodeId, disk: Option<StorageId>) -> Ballot {
+    pub(super) fn peer_ceiling(&self, peer: &NodeId, disk: Option<StorageId>) -> Ballot {
         let remembered = self.state.lock().memory.remembered(peer);
         match remembered {
             Some(seen) if disk.is_none_or(|disk| disk == seen.storage_id) => seen.ceiling,
@@ -322,16 +322,16 @@ impl NodeHandshake {
     }
 
     /// `peer` has voted from this disk, up to this ballot.
-    pub(super) fn voted(&self, peer: &NodeId, disk: StorageId, at: Ballot) {
+    pub(super) fn on_vote(&self, peer: &NodeId, disk: StorageId, at: Ballot) {
         self.state.lock().memory.voted(peer, disk, at);
     }
 
     /// Records that `peer` has connected with this hello.
-    pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
+    pub(super) fn on_connected(&self, peer: &NodeId, hello: &Hello) {
         let (disk, version) = (hello.storage_id, SeenVersion(hello.boot, hello.versions.max));
         let mut state = self.state.lock();
         state.connected.insert(peer.clone(), ConnectedPeer { disk, version });
-        let is_new_version = state.memory.spoke(peer, disk, version);
+        let is_new_version = state.memory.record_version(peer, disk, version);
         state.must_save_memory |= is_new_version && state.local.membership.has_vote(peer);
         if hello.is_new {
             state.peers_on_new_disks.insert(peer.clone());
@@ -361,12 +361,12 @@ impl NodeHandshake {
     }
 
     /// The disk with which `peer` is connected, or `None` if it is not connected.
-    pub(super) fn connected(&self, peer: &NodeId) -> Option<StorageId> {
+    pub(super) fn connected_disk(&self, peer: &NodeId) -> Option<StorageId> {
         self.state.lock().connected.get(peer).map(|connected| connected.disk)
     }
 
     /// `peer` is connected no more.
-    pub(super) fn lost(&self, peer: &NodeId) {
+    pub(super) fn on_disconnected(&self, peer: &NodeId) {
         self.state.lock().connected.remove(peer);
     }
 

@@ -59,8 +59,9 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
     for (version, clock_offset, is_agreed, is_admitted) in
         [(2, -3600, true, false), (1, 60, true, false), (3, 60, true, true), (2, 1, true, true), (2, 60, false, true)]
     {
-        let reading = Reading { time: 0, past: 0, clock_offset: ClockOffset::of_seconds(clock_offset), is_agreed };
-        a.set_reading(reading, Duration::ZERO, Duration::from_secs(1));
+        let reading =
+            Reading { time: 0, extra_nanos: 0, clock_offset: ClockOffset::of_seconds(clock_offset), is_agreed };
+        a.set_time_reading(reading, Duration::ZERO, Duration::from_secs(1));
         let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
         assert_eq!(checked.is_ok(), is_admitted, "version {version}, offset {clock_offset}: {checked:?}");
     }
@@ -88,13 +89,13 @@ fn observers_do_not_fill_the_node_header_or_the_metrics() {
     for pod in (0..OBSERVERS_MAX).map(pod) {
         let hello = handshake_of(pod.clone()).hello(&a);
         handshake.check(&pod, &hello).unwrap();
-        handshake.met(&pod, &Hello::decode(&hello).unwrap());
+        handshake.on_connected(&pod, &Hello::decode(&hello).unwrap());
     }
     let check = |node: NodeId| handshake.check(&node, &handshake_of(node.clone()).hello(&a));
     assert!(check(pod(OBSERVERS_MAX)).is_err() && check(NodeId::parse("b").unwrap()).is_ok());
     assert_eq!((0..OBSERVERS_MAX).filter_map(|n| handshake.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
-    journal.header_mut().set_peers(handshake.memory_unless(None).unwrap()).unwrap();
-    handshake.lost(&pod(0));
+    journal.header_mut().set_peers(handshake.memory_if_changed(None).unwrap()).unwrap();
+    handshake.on_disconnected(&pod(0));
     handshake.set_membership(first);
     assert_eq!(handshake.disk_of(&pod(0)), None);
 }

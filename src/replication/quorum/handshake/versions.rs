@@ -13,7 +13,7 @@ impl NodeHandshake {
 
     /// Raises the protocol level of a single-node cluster locally, because writing a configuration would tie the node
     /// to its name and disk. Returns false for any other node.
-    pub(in crate::replication::quorum) fn raise_if_lone(&self, level: ProtocolLevel) -> bool {
+    pub(in crate::replication::quorum) fn raise_if_single_node(&self, level: ProtocolLevel) -> bool {
         let mut state = self.state.lock();
         if state.is_single_node() {
             state.require_protocol_level(level);
@@ -23,7 +23,7 @@ impl NodeHandshake {
     }
 
     /// The connected nodes that do not know the protocol level that is now required.
-    pub(in crate::replication::quorum) fn outdated(&self) -> Vec<NodeId> {
+    pub(in crate::replication::quorum) fn outdated_peers(&self) -> Vec<NodeId> {
         let state = self.state.lock();
         let outdated = state.connected.iter().filter(|(_, peer)| !peer.version.knows(state.memory.required));
         outdated.map(|(peer, _)| peer.clone()).collect()
@@ -45,7 +45,7 @@ impl NodeHandshake {
             } else if let Some(peer) = state.connected.get(node) {
                 Some((peer.disk, peer.version))
             } else if state.local.membership.has_vote(node) {
-                state.memory.spoken(node)
+                state.memory.version_of(node)
             } else {
                 None
             }

@@ -61,7 +61,7 @@ impl Scrubber {
         // The last key of the previous chunk.
         let mut after: Option<Key> = None;
         loop {
-            let Some(copy) = self.handles.manager.find(shard).await? else { return Ok(false) };
+            let Some(copy) = self.handles.store.find(shard).await? else { return Ok(false) };
             let floor = copy.gc_floor();
             let chunk = self.read_chunk(copy.clone(), after.clone()).await?;
             let answers = self.ask_replicas(shard, others, after.as_ref(), &chunk).await?;

@@ -230,13 +230,13 @@ impl Scrubber {
     }
 
     async fn read_scrubbed(&self, shard: &ShardId) -> Option<i64> {
-        let copy = self.handles.manager.find(shard).await.ok()??;
+        let copy = self.handles.store.find(shard).await.ok()??;
         blocking(move || copy.scrubbed()).await.ok()
     }
 
     /// The shards on this disk that this node is to hold.
     async fn held_shards(&self) -> Vec<ShardId> {
-        let store = self.handles.manager.clone();
+        let store = self.handles.store.clone();
         let shards = blocking(move || {
             let mut shards = Vec::new();
             for org in store.orgs()? {
@@ -248,8 +248,8 @@ impl Scrubber {
             tracing::warn!(%error, "the shards to scrub could not be listed");
             Vec::new()
         });
-        let holders = self.handles.holding();
-        shards.retain(|shard| holders.is_mine(shard));
+        let holders = self.handles.holders();
+        shards.retain(|shard| holders.is_held_here(shard));
         shards
     }
 
@@ -323,7 +323,7 @@ impl Scrubber {
     /// Stops counting unclear rows that were rewritten: all replicas take the new version.
     async fn forget_rewritten_rows(&mut self) {
         for (shard, problems) in self.problems.iter_mut().filter(|(_, problems)| !problems.unclear_rows.is_empty()) {
-            let Ok(Some(copy)) = self.handles.manager.find(shard).await else { continue };
+            let Ok(Some(copy)) = self.handles.store.find(shard).await else { continue };
             let is_newer = move |key: &Key, upd| copy.stored(key).is_ok_and(|row| row.is_some_and(|row| row.upd > upd));
             let rows = problems.unclear_rows.clone().into_iter();
             let remaining = blocking(move || Ok(rows.filter(|(key, upd)| !is_newer(key, *upd)).collect::<Vec<_>>()));
@@ -345,14 +345,14 @@ impl Scrubber {
     /// Scrubs one shard. Returns `None` if the shard is no longer on this node.
     async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, HelperError> {
         let mut findings = Findings::default();
-        let Some(copy) = self.handles.manager.find(shard).await? else { return Ok(None) };
+        let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
         let bytes = copy.bytes_on_disk();
         let shared_copy = copy.clone();
         // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
         if let Some(damage) = blocking(move || shared_copy.damage()).await? {
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
-                self.handles.manager.give_up(shard, damage);
+                self.handles.store.give_up(shard, damage);
                 self.altered_files.increment();
                 return Ok(None);
             }
@@ -378,19 +378,19 @@ impl Scrubber {
         if !self.compare_rows(shard, &other_replicas, &mut findings).await? {
             return Ok(None);
         }
-        let Some(copy) = self.handles.manager.find(shard).await? else { return Ok(None) };
+        let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
         let now = self.now();
         blocking(move || copy.set_scrubbed(now)).await?;
         Ok(Some(findings))
     }
 
     async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {
-        let voters = self.handles.ask(|reply| Input::Voters { reply }).await?.ok_or(HelperError::Stopping)?;
+        let voters = self.handles.ask(|reply| Input::GetVoters { reply }).await?.ok_or(HelperError::Stopping)?;
         if voters.membership.is_joint() {
             return Err(HelperError::Change("a change of voters is under way".to_owned()));
         }
         let replicas = voters.membership.new_replicas(shard);
-        let is_replica_here = self.handles.me().is_some_and(|me| replicas.contains(&me));
+        let is_replica_here = self.handles.own_slot().is_some_and(|me| replicas.contains(&me));
         let peers =
             voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node).collect();
         Ok(OtherReplicas { peers, replicas: replicas.len(), is_replica_here })

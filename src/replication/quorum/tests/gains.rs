@@ -163,7 +163,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
     waiting.wait_for_config(|membership| membership.epoch() == 2).await;
-    wait_until("level", async || !waiting.replicator.copies.awaits_catch_up()).await;
+    wait_until("level", async || !waiting.replicator.copies.has_incomplete_shards()).await;
     // Node c has caught up once, in the joint epoch. Now let the change complete, and keep c from comparing again.
     deaf.are(&["c"]);
     waiting.wait_for_config(|membership| membership.epoch() == 3).await;

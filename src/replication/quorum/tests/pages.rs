@@ -67,7 +67,7 @@ async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     commit(&cluster, Ballot(1), puts(&rows));
     // The reader registers with the shard, and then names the generations whose pages it needs: all but the first.
     let old_pages = cluster.nodes[0].open_shard().await.keep_replaced().unwrap();
-    generations.skip(1).for_each(|generation| old_pages.cover(generation));
+    generations.skip(1).for_each(|generation| old_pages.retain_generation(generation));
     // Delete all rows.
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
     // The old value is kept for exactly the pages of the covered generations, and for no head or anchor.

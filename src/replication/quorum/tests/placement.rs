@@ -254,7 +254,7 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     // Run the periodic check for unused copies by hand; the closure says that no shard is watched. The first run only clears the flag of
     // the recent use, and the second marks the copy as unused.
     (0..2).for_each(|_| copies.release_unused(|_| false));
-    assert!(!copies.is_used(&shard()));
+    assert!(!copies.is_in_use(&shard()));
     for n in 0..20 {
         cluster.nodes[replicas[0]].update_ok("k", put(&n.to_string())).await;
     }
@@ -274,7 +274,7 @@ async fn to_watch_a_shard_is_to_use_it() {
     wait_until("fetched", async || follower.stored("k").await.is_some()).await;
     // Three times as long as an unused copy is kept.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(follower.replicator.copies.is_used(&shard()) && follower.holds_file());
+    assert!(follower.replicator.copies.is_in_use(&shard()) && follower.holds_file());
     cluster.nodes[replicas[0]].update_ok("later", put("w")).await;
     wait_until("told", async || follower.stored("later").await.is_some()).await;
     drop(watch);

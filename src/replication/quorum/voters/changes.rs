@@ -57,7 +57,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<V
     loop {
         // Nothing is due on an observer until the configuration changes.
         let membership = installed.borrow_and_update().clone();
-        let is_observer = handles.me().is_some_and(|me| !membership.is_voter(me));
+        let is_observer = handles.own_slot().is_some_and(|me| !membership.is_voter(me));
         let should_poll = recovering.is_empty() && !is_observer;
         // A reply fails only if its caller has gone, so those errors are ignored.
         tokio::select! {

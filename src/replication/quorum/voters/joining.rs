@@ -70,14 +70,14 @@ pub(super) async fn request_slot(handles: &Handles, membership: &Membership) {
     for peer in connected_voters(handles, membership) {
         let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).register(disk)).await {
             Ok(Ok(())) => {
-                handles.handshake.set_unregistered(None);
+                handles.handshake.set_why_no_slot(None);
                 return tracing::info!(%peer, "registered as a member");
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it took too long".to_owned(),
         };
         tracing::debug!(%peer, why, "registering as a member");
-        handles.handshake.set_unregistered(Some(format!("{peer} was asked: {why}")));
+        handles.handshake.set_why_no_slot(Some(format!("{peer} was asked: {why}")));
     }
 }
 

@@ -45,7 +45,7 @@ impl Maintenance {
     /// Does the work that is due now, if any.
     pub(super) async fn poll(&mut self, handles: &Handles) {
         let membership = handles.membership.borrow().clone();
-        let Some(me) = handles.me() else {
+        let Some(me) = handles.own_slot() else {
             self.pending = None;
             return self.become_member(handles, &membership).await;
         };

@@ -106,7 +106,7 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
         return Ok(());
     }
     // A single-node cluster raises its level locally. Any other surveys its members, and then writes the level into the configuration.
-    let answer = handles.ask(|reply| Input::RaiseIfLone(level, reply)).await;
+    let answer = handles.ask(|reply| Input::RaiseIfSingleNode(level, reply)).await;
     let was_raised_locally = matches!(answer, Ok(Some(true)));
     if !was_raised_locally {
         let survey = survey_versions(handles, level).await?;
@@ -133,7 +133,7 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
         (handles.handshake.membership(), handles.handshake.node(), VersionSurvey::default());
     HellosSeen::local(handles).add_to(&mut survey, &membership);
     // A node's slot, if it is connected with a disk that has one.
-    let connected_slot = |node: &NodeId| membership.slot_of(node, handles.handshake.connected(node)?);
+    let connected_slot = |node: &NodeId| membership.slot_of(node, handles.handshake.connected_disk(node)?);
     let others = membership.members().iter().map(|member| &member.node).filter(|node| **node != me);
     let (connected, disconnected): (BTreeSet<_>, BTreeSet<_>) = others.partition(|node| connected_slot(node).is_some());
     check_support(&survey, connected, level)?;
@@ -146,7 +146,7 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
         let seen = tokio::time::timeout(SURVEY_TIMEOUT, HellosSeen::fetch_from(&voter.node, handles));
         requests.push(async move { (voter.replica(), seen.await) });
     }
-    let mut answered_slots: BTreeSet<usize> = handles.me().into_iter().collect();
+    let mut answered_slots: BTreeSet<usize> = handles.own_slot().into_iter().collect();
     while let Some((slot, seen)) = requests.next().await {
         let Ok(Some(seen)) = seen else { continue };
         seen.add_to(&mut survey, &membership);
@@ -170,7 +170,7 @@ fn required_members<'a>(membership: &'a Membership, survey: &VersionSurvey) -> B
 
 /// Refuses unless all of `nodes` have shown that they support `level`.
 fn check_support(survey: &VersionSurvey, nodes: BTreeSet<&NodeId>, level: ProtocolLevel) -> Result<(), Rejection> {
-    let objections: Vec<_> = nodes.into_iter().filter_map(|node| survey.obstacle(node, level)).collect();
+    let objections: Vec<_> = nodes.into_iter().filter_map(|node| survey.blocker(node, level)).collect();
     if objections.is_empty() {
         return Ok(());
     }

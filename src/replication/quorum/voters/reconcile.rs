@@ -160,7 +160,7 @@ impl Reconciler {
         let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(own_slot).collect();
         state.record_read(&pod_count);
         let wanted =
-            WantedVoters { set: &self.set, replicas: state.pod_count, membership: &membership, connected: &connected };
+            WantedVoters { set: &self.set, pod_count: state.pod_count, membership: &membership, connected: &connected };
         self.publish_status(&pod_count, &wanted);
 
         let Some(me) = own_slot.and_then(|slot| membership.member(slot)) else { return false };

@@ -29,7 +29,7 @@ use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::RowFetcher;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::quorum::input::{Lost, Voters};
+use crate::replication::quorum::input::{RecoveryRequest, Voters};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId};
@@ -62,7 +62,7 @@ pub(in crate::replication::quorum) struct LostVoters {
 impl LostVoters {
     /// Passes this on to the local driver.
     pub(in crate::replication::quorum) async fn pass_to_driver(self, handles: &Handles) -> Result<(), HelperError> {
-        let input = Input::Lost(Lost::Voters { epoch: self.epoch, slots: self.slots });
+        let input = Input::Recovery(RecoveryRequest::VotersLost { epoch: self.epoch, slots: self.slots });
         handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
     }
 }
@@ -115,7 +115,7 @@ impl Recovery<'_> {
 
     /// Chooses the kind of recovery, or refuses if the cluster can do without one.
     async fn choose_plan(&self, voters: &Voters) -> Result<RecoveryPlan, ChangeError> {
-        let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.away());
+        let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.unavailable());
         // This node has a slot but may not vote: it is fenced.
         if voters.me.is_none() && handshake.slot().is_some() {
             return Err(ChangeError::NotLost(FENCED));
@@ -133,7 +133,7 @@ impl Recovery<'_> {
         }
         // Every shard has a majority, so only files can be lost. A voter that is away may return, unless it is here with a new disk.
         let has_other_disk =
-            |voter: &Member| handshake.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
+            |voter: &Member| handshake.connected_disk(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
         let voter_may_return = membership.voters().any(|voter| !can_vote(voter.replica()) && !has_other_disk(voter));
         let has_failed_files = !self.handles.lost.borrow().is_empty();
         // If the shards tolerate one more failure, damage that is not yet detected would be repaired without loss (rule 13 of
@@ -148,14 +148,14 @@ impl Recovery<'_> {
     }
 
     async fn voters(&self) -> Result<Voters, ChangeError> {
-        let voters = self.handles.ask(|reply| Input::Voters { reply }).await.map_err(unavailable)?;
+        let voters = self.handles.ask(|reply| Input::GetVoters { reply }).await.map_err(unavailable)?;
         voters.ok_or_else(|| unavailable(HelperError::Stopping))
     }
 
     /// The connected nodes with a voter's name. One whose disk has no vote may still have its rows.
     fn survivors(&self, voters: &Voters) -> BTreeSet<NodeId> {
         let names = voters.membership.voters().map(|voter| voter.node.clone());
-        names.filter(|node| self.handles.handshake.connected(node).is_some()).collect()
+        names.filter(|node| self.handles.handshake.connected_disk(node).is_some()).collect()
     }
 
     /// Shows the operator what the recovery is doing now.
@@ -172,10 +172,10 @@ impl Recovery<'_> {
     /// Marks damaged files as lost, because no new voter could copy them. Then waits until the driver lists them all in `handles.lost`.
     async fn find_damage(&self) -> Result<(), ChangeError> {
         self.report("checking this node's files".to_owned());
-        let store = self.handles.manager.clone();
-        blocking(move || store.give_up_damaged()).await.map_err(unavailable)?;
+        let store = self.handles.store.clone();
+        blocking(move || store.poison_damaged_shards()).await.map_err(unavailable)?;
         for _ in 0..POLLS_MAX {
-            if self.handles.manager.failures().iter().all(|(shard, _)| self.handles.lost.borrow().contains(shard)) {
+            if self.handles.store.failures().iter().all(|(shard, _)| self.handles.lost.borrow().contains(shard)) {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -191,7 +191,7 @@ impl Recovery<'_> {
         let alone = alone.ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
         self.set_aside_failed_files().await?;
         // Keep the shards that are about to be fetched from being dropped as unneeded copies, and wait for a drop that is under way.
-        handles.copies.expect(alone.clone());
+        handles.copies.expect_membership(alone.clone());
         handles.copies.wait_for_drops().await;
         for peer in &self.survivors(voters) {
             self.report(format!("fetching what {peer} has"));
@@ -201,7 +201,7 @@ impl Recovery<'_> {
         }
         // Install the configuration without a vote: the operator's decision takes its place.
         install_without_vote(handles, &alone, handles.clock.now().wall).await?;
-        let mut away = voters.membership.names_of(&voters.away());
+        let mut away = voters.membership.names_of(&voters.unavailable());
         away.retain(|node| *node != handles.handshake.node());
         let away = listed(away);
         self.record_loss(format!(
@@ -212,10 +212,11 @@ impl Recovery<'_> {
 
     /// Removes the unreachable voters, even though some shards have no majority without them.
     async fn remove_lost_voters(&mut self, voters: &Voters) -> Result<(), ChangeError> {
-        let (handles, lost) = (self.handles, voters.away());
+        let (handles, lost) = (self.handles, voters.unavailable());
         let connected = connected(handles).await;
         let joint =
-            update_membership(handles, |current| Ok(current.without(&lost, |slot| connected.contains(&slot)))).await?;
+            update_membership(handles, |current| Ok(current.begin_recovery(&lost, |slot| connected.contains(&slot))))
+                .await?;
         let shards = self.shards_without_majority(voters).await;
         self.record_loss(format!(
             "The disks of {} are given up. Shards that had no majority without them may lack writes, or parts of transactions: \
@@ -236,9 +237,9 @@ impl Recovery<'_> {
     /// Refuses if another voter can reach a missing disk. A node that has just started, or is partly cut off, must not
     /// give up live disks.
     async fn refuse_if_others_reach_lost_disk(&self, voters: &Voters) -> Result<(), ChangeError> {
-        for lost in voters.away().iter().filter_map(|slot| voters.membership.member(*slot)) {
+        for lost in voters.unavailable().iter().filter_map(|slot| voters.membership.member(*slot)) {
             let handshake = &self.handles.handshake;
-            if lost.node == handshake.node() || handshake.connected(&lost.node).is_some() {
+            if lost.node == handshake.node() || handshake.connected_disk(&lost.node).is_some() {
                 // This node knows for itself that the disk has no vote.
                 continue;
             }
@@ -258,7 +259,7 @@ impl Recovery<'_> {
 
     /// The shards that have lost a majority of their replicas, as far as the survivors know of them. The log names each.
     async fn shards_without_majority(&self, voters: &Voters) -> BTreeSet<ShardId> {
-        let (store, lost) = (self.handles.manager.clone(), voters.away());
+        let (store, lost) = (self.handles.store.clone(), voters.unavailable());
         let mut shards = BTreeSet::from_iter(blocking(move || store.all_shards()).await.unwrap_or_default());
         for (_, peer) in &voters.peers {
             shards.extend(PeerClient::new(peer, self.handles).shards().await.unwrap_or_default().into_keys());
@@ -280,7 +281,7 @@ impl Recovery<'_> {
                 // Another node has ended it.
                 return Ok(());
             }
-            if current.membership.epoch() > epoch || !current.away().is_subset(lost) {
+            if current.membership.epoch() > epoch || !current.unavailable().is_subset(lost) {
                 return Err(unavailable("another voter went away meanwhile; start it, and recover again"));
             }
             self.resume_lost_shards(&current).await?;
@@ -313,7 +314,11 @@ impl Recovery<'_> {
         for peer in &self.survivors(voters) {
             RowFetcher::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
         }
-        let taken = self.handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
+        let taken = self
+            .handles
+            .ask(|done| Input::Recovery(RecoveryRequest::AcceptLosses { done }))
+            .await
+            .map_err(unavailable)?;
         taken.ok_or_else(|| unavailable(HelperError::Stopping))?;
         self.record_loss(format!(
             "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
@@ -327,11 +332,14 @@ impl Recovery<'_> {
     async fn set_aside_failed_files(&self) -> Result<BTreeSet<ShardId>, ChangeError> {
         let lost = self.handles.lost.borrow().clone();
         // The loss must be durable before the journal may drop what was in the files.
-        self.handles.ask(|done| Input::Lost(Lost::Noted { done })).await.map_err(unavailable)?;
+        self.handles
+            .ask(|done| Input::Recovery(RecoveryRequest::AwaitLossesDurable { done }))
+            .await
+            .map_err(unavailable)?;
         for shard in &lost {
             for polls_left in (0..POLLS_MAX).rev() {
-                let (store, shard) = (self.handles.manager.clone(), shard.clone());
-                match blocking(move || store.renew_if_damaged(&shard)).await {
+                let (store, shard) = (self.handles.store.clone(), shard.clone());
+                match blocking(move || store.replace_file_if_damaged(&shard)).await {
                     Ok(_) => break,
                     Err(HelperError::Store(store::Error::Rejected(Rejection::Busy(_)))) if polls_left > 0 => {
                         tokio::time::sleep(POLL_INTERVAL).await;

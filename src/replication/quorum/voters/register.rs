@@ -37,7 +37,7 @@ pub(super) async fn install_without_vote(
     let slot = membership.slot_of(&handles.handshake.node(), handles.handshake.disk_id());
     let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
     let address = configuration_address();
-    let stored_ballot = match handles.manager.find(&address.shard).await.map_err(unavailable)? {
+    let stored_ballot = match handles.store.find(&address.shard).await.map_err(unavailable)? {
         Some(copy) => copy.stored(&address.key).map_err(unavailable)?.map_or(Ballot::ZERO, |row| row.ballot),
         None => Ballot::ZERO,
     };

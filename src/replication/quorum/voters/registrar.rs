@@ -93,7 +93,7 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let (known, now) = (handles.handshake.membership(), handles.clock.monotonic());
-        if !handles.me().is_some_and(|me| known.is_voter(me)) {
+        if !handles.own_slot().is_some_and(|me| known.is_voter(me)) {
             absences = Absences::default();
             continue;
         }
@@ -115,7 +115,7 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
 /// The members that this node or a voter in reach is connected to. None if one of those voters is silent.
 async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<BTreeSet<usize>> {
     let mut present = connected(handles).await;
-    let is_other = |voter: &&Member| present.contains(&voter.replica()) && handles.me() != Some(voter.replica());
+    let is_other = |voter: &&Member| present.contains(&voter.replica()) && handles.own_slot() != Some(voter.replica());
     let ask = |voter: &Member| tokio::time::timeout(ASK_TIMEOUT, present_at(voter.node.clone(), handles));
     let asked: Vec<_> = membership.voters().filter(is_other).map(ask).collect();
     for slots in join_all(asked).await {
@@ -136,7 +136,7 @@ async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
 pub(in crate::replication::quorum) async fn leave(mut shutdown: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
     let Some(_done) = shutdown.recv().await else { return };
     let membership = handles.handshake.membership();
-    if membership.has_vote(&handles.handshake.node()) || handles.me().is_none() {
+    if membership.has_vote(&handles.handshake.node()) || handles.own_slot().is_none() {
         return;
     }
     let request = MemberRequest::Leave(handles.handshake.disk_id());

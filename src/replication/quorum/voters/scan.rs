@@ -37,13 +37,13 @@ pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Han
     loop {
         let membership = changes.borrow_and_update().clone();
         lost_files.mark_unchanged();
-        let me = handles.me();
+        let me = handles.own_slot();
         let compare_then_wait = async {
             compare_with_old_voters(&membership, me, &handles).await;
             std::future::pending::<()>().await;
         };
         // Start over only if the epoch or this node's slot changes. An observer that joins changes the configuration, but neither of these.
-        let must_start_over = |current: &Membership| current.epoch() != membership.epoch() || handles.me() != me;
+        let must_start_over = |current: &Membership| current.epoch() != membership.epoch() || handles.own_slot() != me;
         tokio::select! {
             () = compare_then_wait => {}
             // If a file has failed, the rows compared into it are gone, so start over.
@@ -59,14 +59,14 @@ pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Han
 /// unless the epoch is joint and this node is among the new voters.
 async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
-    *handles.caught_up_with.lock() = CaughtUpWith { epoch, with: BTreeSet::new() };
+    *handles.caught_up_with.lock() = CaughtUpWith { epoch, old_voters: BTreeSet::new() };
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     // Wait until no copy of a shard is in the middle of being dropped.
     handles.copies.wait_for_drops().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare_until_done(old, membership, me, handles)).collect();
     while let Some(slot) = comparing.next().await {
-        handles.caught_up_with.lock().with.insert(slot);
+        handles.caught_up_with.lock().old_voters.insert(slot);
         tracing::info!(epoch, slot, "rows compared with a voter of the old epoch");
     }
 }
@@ -116,7 +116,9 @@ pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
     epoch: u64,
     slot: usize,
 ) -> Result<(), HelperError> {
-    handles.settled(|done| Input::Inherited { epoch, slot, done }, HelperError::OtherEpoch { epoch, slot }).await
+    handles
+        .wait_settled(|done| Input::AwaitOldEpochVotes { epoch, slot, done }, HelperError::OtherEpoch { epoch, slot })
+        .await
 }
 
 /// Promises nothing up to this ballot from now on, also after a restart.
@@ -147,7 +149,7 @@ async fn progress_of(handles: &Handles, new: &Member) -> Option<(usize, CaughtUp
 
 /// Whether, according to `progress`, the new voter in slot `new` has compared with the old voter in slot `old` in this epoch.
 pub(super) fn has_compared(progress: &BTreeMap<usize, CaughtUpWith>, epoch: u64, new: usize, old: usize) -> bool {
-    progress.get(&new).is_some_and(|reported| reported.epoch == epoch && reported.with.contains(&old))
+    progress.get(&new).is_some_and(|reported| reported.epoch == epoch && reported.old_voters.contains(&old))
 }
 
 #[cfg(test)]
@@ -161,7 +163,7 @@ mod tests {
     fn a_new_voter_is_caught_up_after_comparing_with_an_old_majority_in_this_epoch() {
         let four = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
-        let with = |epoch, slots: &[usize]| CaughtUpWith { epoch, with: slots.iter().copied().collect() };
+        let with = |epoch, slots: &[usize]| CaughtUpWith { epoch, old_voters: slots.iter().copied().collect() };
         // By slot: the epoch, and the old voters compared with. The joint epoch is 2. Slots 0 and 3 have two of the three old voters. Slot
         // 1 has too few, slot 2 reports an earlier epoch, and slot 9 is no voter.
         let caught_up_with = BTreeMap::from([

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
-use crate::api::resp::numbers::leading;
+use crate::api::resp::numbers::parse_float_prefix;
 use crate::api::resp::parse::parse_i64;
 
 pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
@@ -71,7 +71,9 @@ pub(super) fn lenient_double(word: &[u8]) -> Option<f64> {
 
 /// Parses a word that is a number from its first byte to its last. NaN is refused.
 fn whole_double(word: &[u8]) -> Option<f64> {
-    leading(word).filter(|(number, length)| *length == word.len() && !number.is_nan()).map(|(number, _)| number)
+    parse_float_prefix(word)
+        .filter(|(number, length)| *length == word.len() && !number.is_nan())
+        .map(|(number, _)| number)
 }
 
 /// Whether digits that are not all 0 were rounded to 0 or to infinity.

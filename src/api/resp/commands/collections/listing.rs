@@ -65,7 +65,7 @@ pub(super) fn write_bounded_element(
     let length = element.map_or(0, <[u8]>::len);
     check_reply_bytes(reply.bytes() + length)?;
     // Account for the reply's memory, and charge the work to the command's CPU budget.
-    workspace.hold(MemoryUse::Reply, reply.bytes() + length)?;
+    workspace.reserve_memory(MemoryUse::Reply, reply.bytes() + length)?;
     workspace.budget.pay(ELEMENT_STEPS + copy_steps(length))?;
     reply.bulk_or_nil(element);
     Ok(())

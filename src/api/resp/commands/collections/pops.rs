@@ -230,7 +230,7 @@ fn pop_request<C: Poppable>(
         }
         None => Request::atomic(keys.into_iter().chain(target).collect(), move |workspace, reply| {
             // The command only removes or moves data, so a full quota does not refuse it.
-            workspace.buffer.set_freeing(true);
+            workspace.buffer.set_only_removes_or_moves(true);
             run(workspace, reply).map(drop)
         }),
     })

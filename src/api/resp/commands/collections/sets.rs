@@ -64,7 +64,7 @@ fn move_member(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let is_member = source.contains(member);
         if is_member && from != to {
             // These writes only move data, so a full quota allows them.
-            workspace.buffer.set_freeing(true);
+            workspace.buffer.set_only_removes_or_moves(true);
             if !target.contains(member) {
                 workspace.save(&to, &target.with([member]), "sadd")?;
             }

@@ -172,7 +172,7 @@ fn look_up(pattern: &[u8], element: &[u8], workspace: &mut Workspace<'_>) -> Res
     };
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
-    let value = workspace.load(&[before, element, after].concat())?;
+    let value = workspace.load_undeclared(&[before, element, after].concat())?;
     if workspace.buffer.used_keys().len() > TRANSACTION_KEYS_MAX {
         return Err(ApiError::Invalid(format!(
             "SORT touches at most {TRANSACTION_KEYS_MAX} keys, with those that BY and GET name. Nothing was written: BY reads a key \

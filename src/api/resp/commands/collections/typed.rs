@@ -151,7 +151,7 @@ impl Workspace<'_> {
             ))
             .into());
         }
-        Ok(self.hold(MemoryUse::Elements, bytes)?)
+        Ok(self.reserve_memory(MemoryUse::Elements, bytes)?)
     }
 
     /// Stores a changed collection, which keeps its expiry. `event` is the name of its keyspace event.
@@ -166,7 +166,7 @@ impl Workspace<'_> {
             let value = self.encode_collection(collection.form(), C::KIND, is_first_change)?;
             self.buffer.replace(key, value);
         }
-        self.buffer.note(key, event);
+        self.buffer.add_keyspace_event(key, event);
         Ok(())
     }
 
@@ -279,7 +279,7 @@ pub(super) fn check_reply_size(reply: &Reply<'_>) -> Result<(), ApiError> {
 
 /// The cost in steps of going through a command's arguments.
 pub(super) fn argument_steps(owned_args: &OwnedArgs) -> usize {
-    owned_args.weight() + ARGUMENT_STEPS * owned_args.args().from(2).len()
+    owned_args.memory_bytes() + ARGUMENT_STEPS * owned_args.args().from(2).len()
 }
 
 /// Answers from the collection that the first argument names.

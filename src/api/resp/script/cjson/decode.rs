@@ -6,7 +6,7 @@ use mlua::{LuaString, Table, Value};
 
 use super::super::native::{CallArguments, DEPTH_MAX};
 use super::settings::Settings;
-use crate::api::resp::numbers::{leading, starts_with_ignore_case};
+use crate::api::resp::numbers::{parse_float_prefix, starts_with_ignore_case};
 
 enum JsonToken {
     /// One of `{}[],:`.
@@ -192,7 +192,7 @@ fn number(text: &[u8], reads_any: bool) -> (JsonToken, usize) {
     if !(matches!(text, [b'-' | b'0'..=b'9', ..]) || is_non_json && reads_any) {
         return (JsonToken::Invalid("invalid token"), 0);
     }
-    match leading(text).filter(|_| reads_any || !is_non_json) {
+    match parse_float_prefix(text).filter(|_| reads_any || !is_non_json) {
         Some((number, length)) => (JsonToken::Scalar(Value::Number(number)), length),
         None => (JsonToken::Invalid("invalid number"), 0),
     }

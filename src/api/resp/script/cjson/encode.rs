@@ -101,7 +101,7 @@ impl Encoder<'_> {
             return Err(self.args.error(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         // The highest index and the number of entries. Both are 0 if any key is not a positive integer.
-        let (length, count) = self.args.places(&table)?.unwrap_or_default();
+        let (length, count) = self.args.array_extent(&table)?.unwrap_or_default();
         let is_sparse = sparse_ratio > 0 && length > sparse_safe.max(count.saturating_mul(sparse_ratio));
         if is_sparse && !converts_sparse {
             return Err(self.serialise_error("table", "excessively sparse array"));

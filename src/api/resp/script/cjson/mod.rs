@@ -17,7 +17,7 @@ use super::native::{CallArguments, Library, PerRun};
 /// Adds the library's functions. Each gets the `args` of its call.
 ///
 /// Each instance of the library, such as one from `cjson.new()`, has its own settings. They last for one run of a script.
-pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
+pub(super) fn register(library: &Library<'_>) -> mlua::Result<()> {
     let settings = PerRun::new();
     library.add("encode", {
         let settings = Rc::clone(&settings);
@@ -35,7 +35,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
         let settings = Rc::clone(&settings);
         library.add(name, move |args| {
             if args.values.len() > arguments_max {
-                return Err(args.bad(arguments_max + 1, "found too many arguments"));
+                return Err(args.argument_error(arguments_max + 1, "found too many arguments"));
             }
             let mut changed = current_settings(&settings, args);
             let result = setter(args, &mut changed);
@@ -43,7 +43,7 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
             result
         })?;
     }
-    library.add("new", |args| args.library(fill))?;
+    library.add("new", |args| args.new_library(register))?;
     library.table.raw_set("null", Value::NULL)?;
     library.table.raw_set("_NAME", "cjson")?;
     library.table.raw_set("_VERSION", "2.1.0")
@@ -58,6 +58,6 @@ fn current_settings(settings: &PerRun<Settings>, args: CallArguments<'_>) -> Set
 fn single_argument(args: CallArguments<'_>) -> mlua::Result<&Value> {
     match args.values {
         [value] => Ok(value),
-        _ => Err(args.bad(1, "expected 1 argument")),
+        _ => Err(args.argument_error(1, "expected 1 argument")),
     }
 }

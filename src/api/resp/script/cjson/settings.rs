@@ -4,7 +4,7 @@
 use mlua::{IntoLuaMulti as _, MultiValue, Value};
 
 use super::super::native::{CallArguments, DEPTH_MAX};
-use crate::api::resp::args::shown;
+use crate::api::resp::args::excerpt;
 
 const COUNT_MAX: usize = i32::MAX as usize;
 const PRECISION_MAX: usize = 14;
@@ -56,9 +56,11 @@ type Setter = fn(CallArguments<'_>, &mut Settings) -> mlua::Result<MultiValue>;
 /// `set_integer` takes the position of its argument, from 1, and the allowed range.
 pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
     ("encode_sparse_array", 3, sparse),
-    ("encode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),
-    ("decode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.decode_depth_max)?.into_lua_multi(g.lua)),
-    ("encode_number_precision", 1, |g, s| count(g, 1, (1, PRECISION_MAX), &mut s.precision)?.into_lua_multi(g.lua)),
+    ("encode_max_depth", 1, |g, s| set_integer(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),
+    ("decode_max_depth", 1, |g, s| set_integer(g, 1, (1, COUNT_MAX), &mut s.decode_depth_max)?.into_lua_multi(g.lua)),
+    ("encode_number_precision", 1, |g, s| {
+        set_integer(g, 1, (1, PRECISION_MAX), &mut s.precision)?.into_lua_multi(g.lua)
+    }),
     ("encode_keep_buffer", 1, |g, s| set_bool(g, &mut s.keeps_buffer)?.into_lua_multi(g.lua)),
     ("encode_invalid_numbers", 1, not_finite),
     ("decode_invalid_numbers", 1, |g, s| set_bool(g, &mut s.reads_any_number)?.into_lua_multi(g.lua)),
@@ -66,8 +68,8 @@ pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
 
 fn sparse(args: CallArguments<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
     let converts = set_bool(args, &mut settings.converts_sparse)?;
-    let ratio = count(args, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
-    let safe = count(args, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
+    let ratio = set_integer(args, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
+    let safe = set_integer(args, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
     (converts, ratio, safe).into_lua_multi(args.lua)
 }
 
@@ -99,12 +101,12 @@ fn is_on(args: CallArguments<'_>) -> mlua::Result<bool> {
     match &*args.text(1)?.as_bytes() {
         b"on" => Ok(true),
         b"off" => Ok(false),
-        other => Err(args.bad(1, format!("invalid option '{}'", shown(other)))),
+        other => Err(args.argument_error(1, format!("invalid option '{}'", excerpt(other)))),
     }
 }
 
 /// Sets a numeric setting from the argument at `position`, if that is given. Returns the setting.
-fn count(
+fn set_integer(
     args: CallArguments<'_>,
     position: usize,
     (min, max): (usize, usize),
@@ -113,7 +115,7 @@ fn count(
     if args.at(position).is_some() {
         let count = usize::try_from(args.integer(position)?).ok().filter(|count| (min..=max).contains(count));
         // Redis blames the first argument, whichever it was.
-        *setting = count.ok_or_else(|| args.bad(1, format!("expected integer between {min} and {max}")))?;
+        *setting = count.ok_or_else(|| args.argument_error(1, format!("expected integer between {min} and {max}")))?;
     }
     Ok(*setting)
 }

@@ -68,7 +68,7 @@ impl Acceptor {
     /// Learns that the shard holds a record as new as `ballot`, and drops the older state of the key. After a restart,
     /// this is what removes a pending record whose commit reached the shard file but not the journal.
     pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
-        self.lift(address, ballot);
+        self.remove_intent_up_to(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
         if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
             let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.weight());

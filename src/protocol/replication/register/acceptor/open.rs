@@ -63,7 +63,7 @@ impl Acceptor {
     /// The key and ballot of every pending record, chosen or not, and of every write intent.
     fn pending_keys(&self) -> impl Iterator<Item = (&Address, Ballot)> {
         let pending = |(address, state): (_, &KeyState)| Some((address, state.pending.as_ref()?.record.ballot));
-        self.keys.iter().filter_map(pending).chain(self.covered())
+        self.keys.iter().filter_map(pending).chain(self.keys_with_intents())
     }
 
     /// The entries that the journal has to write again before it deletes its old segments: every pending record, every unsettled bundle,

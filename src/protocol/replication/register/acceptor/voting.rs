@@ -31,7 +31,7 @@ impl Acceptor {
         if self.has_write_intent(address, stored) {
             return Ok(refuse(ballot, Refusal::Bundled, Ballot::ZERO));
         }
-        let to_beat = self.effective(address, stored);
+        let to_beat = self.ballot_to_beat(address, stored);
         if ballot > to_beat || self.is_repeated_prepare(address, ballot, stored) {
             self.promise(address, ballot)?;
         } else if !self.may_answer_below_floor(now, ballot, std::iter::once((address, stored))) {
@@ -63,7 +63,7 @@ impl Acceptor {
         stored: &Stored,
     ) -> bool {
         let is_chosen = stored.ballot() == last || self.pending_vote(address).is_some_and(|pending| pending.chosen);
-        is_chosen && self.effective(address, stored) == last && self.promise(address, next).is_ok()
+        is_chosen && self.ballot_to_beat(address, stored) == last && self.promise(address, next).is_ok()
     }
 
     /// Handles an Accept (rule 3): votes for the record.
@@ -85,7 +85,7 @@ impl Acceptor {
             return Ok(refuse(ballot, Refusal::Bundled, Ballot::ZERO));
         }
         // The ballot must exceed everything known of the key, or be exactly the one that was promised last.
-        let to_beat = self.effective(address, stored);
+        let to_beat = self.ballot_to_beat(address, stored);
         let is_promised = to_beat == ballot
             && self.keys.get(address).is_some_and(|state| state.promised == ballot)
             && ballot > self.refused_upto(address, stored);
@@ -140,7 +140,7 @@ impl Acceptor {
     }
 
     /// The ballot that a new round on the key has to exceed.
-    pub(in crate::replication::register) fn effective(&self, address: &Address, stored: &Stored) -> Ballot {
+    pub(in crate::replication::register) fn ballot_to_beat(&self, address: &Address, stored: &Stored) -> Ballot {
         self.ballot_to_beat_ignoring_floor(address, stored).max(self.floor)
     }
 

@@ -98,10 +98,10 @@ impl Acceptor {
         let addresses: Vec<Address> = keys.iter().map(|key| address(shard, key)).collect();
         // First drop the intents that the key's row has caught up with, so that they are not reported.
         for (address, stored) in addresses.iter().zip(stored) {
-            self.lift(address, stored.ballot());
+            self.remove_intent_up_to(address, stored.ballot());
         }
         // The ballot must exceed all that is promised, accepted or refused on any key.
-        let per_key = addresses.iter().zip(stored).map(|(address, stored)| self.effective(address, stored));
+        let per_key = addresses.iter().zip(stored).map(|(address, stored)| self.ballot_to_beat(address, stored));
         let to_beat = per_key.max().unwrap_or_default();
         if ballot > to_beat {
             self.promise_all(now, &addresses, ballot)?;

@@ -47,13 +47,13 @@ pub struct Claims {
 impl Claims {
     /// Whether a Prepare of `ballot` has to be refused, because another round has claimed one of its keys. Every ballot includes its
     /// proposer's *slot*, the node's number in the cluster. If two nodes claim a key, the lower slot wins on every acceptor.
-    pub fn refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
+    pub fn should_refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
         let outranks = |held: &Ballot| ballot.kind() == RoundKind::Claim && ballot.slot() <= held.slot();
         self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
     }
 
     /// Whether this node should delay its own claim. Otherwise the lowest slot would interrupt every large round of the other nodes.
-    pub fn defers(&self, now: Duration, shard: &ShardId, keys: &[Key], own: Ballot) -> bool {
+    pub fn should_defer(&self, now: Duration, shard: &ShardId, keys: &[Key], own: Ballot) -> bool {
         own.kind() == RoundKind::Claim && self.active_on(now, shard, keys).any(|held| held.slot() != own.slot())
     }
 
@@ -113,7 +113,10 @@ mod tests {
         let (mut claims, [own, other]) = (Claims::default(), [0, 1].map(|slot| ballot(RoundKind::Claim, slot)));
         // Another node claims the key. This node defers at first, but no longer once `ACTIVE_FOR` has passed.
         claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
-        assert!(claims.defers(Duration::ZERO, &shard, &keys, own) && !claims.defers(ACTIVE_FOR, &shard, &keys, own));
+        assert!(
+            claims.should_defer(Duration::ZERO, &shard, &keys, own)
+                && !claims.should_defer(ACTIVE_FOR, &shard, &keys, own)
+        );
         // A step that arrives after the release does not bring the claim back.
         claims.release(other);
         claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
@@ -130,7 +133,8 @@ mod tests {
             claims.on_step(Duration::ZERO, &shard, keys(&["k", "l"]), ballot(kind, 1), 40 << 20);
             claims
         };
-        let refuses = |claims: &Claims, key, kind, slot| claims.refuse(&shard, &keys(&[key]), ballot(kind, slot));
+        let refuses =
+            |claims: &Claims, key, kind, slot| claims.should_refuse(&shard, &keys(&[key]), ballot(kind, slot));
         // An ordinary bundle claims nothing. A claim refuses ordinary rounds of any slot, but only on its own keys.
         assert!(!refuses(&after(RoundKind::Bundle), "k", RoundKind::Single, 0));
         let claims = after(RoundKind::Claim);

@@ -61,7 +61,7 @@ pub(super) fn slowest_transfer(bytes: usize) -> Duration {
 
 /// Rejects an oversized transaction before any value is sent. `local_value_bytes` gives the size of a key's value on this node, if known.
 /// The check is skipped if the transaction has too few keys to exceed the limit.
-pub fn weigh(
+pub fn check_transaction_size(
     transaction: &Transaction,
     value_bytes_max: usize,
     local_value_bytes: impl Fn(&Key) -> Option<usize>,
@@ -111,7 +111,7 @@ mod tests {
                 |n| (Key::parse(&format!("k{n}")).unwrap(), if n < reads { Change::Read } else { Change::Del });
             let transaction =
                 Transaction { then: (0..reads + deletions).map(change).collect(), ..Transaction::default() };
-            weigh(&transaction, bytes, |_| Some(bytes)).is_ok()
+            check_transaction_size(&transaction, bytes, |_| Some(bytes)).is_ok()
         };
         // Values that are only read may total 72 MiB. Deleted values do not count towards that.
         assert!(passes(71, 57, 1 << 20) && !passes(73, 1, 1 << 20));

@@ -35,7 +35,7 @@ mod tries;
 mod waiting;
 
 pub use claims::Claims;
-pub use heavy::weigh;
+pub use heavy::check_transaction_size;
 pub(super) use index::Bundles;
 pub(super) use round::Transactions;
 

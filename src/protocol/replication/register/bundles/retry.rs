@@ -14,7 +14,7 @@ use super::round::{BundlePhase, BundleRound, Purpose, RoundJob};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
-use crate::replication::register::contention::{OnLoss, check_quorum, crowded_out};
+use crate::replication::register::contention::{OnLoss, check_quorum, contention_error};
 use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::store::transaction::{Transacted, Transaction};
@@ -71,7 +71,7 @@ impl Proposer {
         let has_rival = round.retries > 0 || is_rival_ballot;
         let has_open_try = round.tries.iter().any(|tried| tried.took_effect != Some(false));
         if has_rival && round.job.on_loss == OnLoss::Return && !has_open_try {
-            return self.end_job(now, &round, Some(Decision::Reject(crowded_out())));
+            return self.end_job(now, &round, Some(Decision::Reject(contention_error())));
         }
         self.back_off_bundle(now, ballot, round);
     }
@@ -117,7 +117,7 @@ impl Proposer {
         self.transactions.waiting = waiting;
         for job in late {
             if let Purpose::Client(id) = job.purpose {
-                let why = self.find_quorum(&job.shard).err().unwrap_or_else(crowded_out);
+                let why = self.find_quorum(&job.shard).err().unwrap_or_else(contention_error);
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
             }
         }
@@ -130,7 +130,7 @@ impl Proposer {
         }
         Decision::Reject(match round.quorum_error.take() {
             Some(no_quorum) => no_quorum,
-            None if round.was_outbid => crowded_out(),
+            None if round.was_outbid => contention_error(),
             None => self.deadline_rejection(&round.job.shard, round.is_backing_off()),
         })
     }

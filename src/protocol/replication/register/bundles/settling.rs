@@ -41,7 +41,7 @@ impl Acceptor {
     }
 
     /// `known_beneath` for all keys of a chosen bundle: the other bundles that it was built on, each once, in ballot order.
-    pub fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
+    pub fn chosen_predecessors(&self, chosen: &Bundle) -> Vec<Bundle> {
         let proven_settled =
             chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
         let others: BTreeMap<_, _> =
@@ -87,7 +87,7 @@ impl Acceptor {
     }
 
     /// Learns that the key's own record is as new as `ballot`, which removes an intent that is no newer.
-    pub(in crate::replication::register) fn lift(&mut self, address: &Address, ballot: Ballot) {
+    pub(in crate::replication::register) fn remove_intent_up_to(&mut self, address: &Address, ballot: Ballot) {
         self.bundles.remove_intent_up_to(address, ballot);
     }
 
@@ -110,12 +110,12 @@ impl Acceptor {
     /// The keys of at most `limit` bundles that have been unsettled here since the monotonic time `before` or longer. A bundle with many
     /// keys or bytes takes longer to complete, so it gets extra time, its `grace`.
     pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
-        self.unattended_bundles(before, limit, |_, _| false)
+        self.stale_bundles_without_round(before, limit, |_, _| false)
     }
 
     /// Like `stale_bundles`, but skips a bundle if a round is already running on its first key. That saves listing its keys, which is
     /// expensive, and this is called often.
-    pub fn unattended_bundles(
+    pub fn stale_bundles_without_round(
         &self,
         before: Duration,
         limit: usize,
@@ -129,12 +129,12 @@ impl Acceptor {
     }
 
     /// The ballot of the bundle that has an intent on the key, if any.
-    pub fn bundled_at(&self, address: &Address) -> Option<Ballot> {
+    pub fn write_intent_ballot(&self, address: &Address) -> Option<Ballot> {
         self.bundles.with_intent_on(address).map(|unsettled| unsettled.bundle.ballot)
     }
 
     /// Every key that has a write intent, with the intent's ballot.
-    pub(in crate::replication::register) fn covered(&self) -> impl Iterator<Item = (&Address, Ballot)> {
+    pub(in crate::replication::register) fn keys_with_intents(&self) -> impl Iterator<Item = (&Address, Ballot)> {
         self.bundles.intents.keys().map(|address| (address, self.bundles.intent_ballot(address)))
     }
 

@@ -76,14 +76,14 @@ impl Gap {
 
 /// Tracks the gaps of one copy across fetches of all its rows. The copy is *inconsistent* while it has any.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Gaps {
+pub struct GapTracker {
     /// Gaps from before the last fetch began. Their bundles were chosen by then, so that fetch brings them.
     before_fetch: Gap,
     /// Gaps that opened after the last fetch began.
     after_fetch: Gap,
 }
 
-impl Gaps {
+impl GapTracker {
     pub fn is_inconsistent(&self) -> bool {
         !self.before_fetch.is_empty() || !self.after_fetch.is_empty()
     }
@@ -146,7 +146,7 @@ impl Acceptor {
     /// A record that was built on an absent key ends its lineage with the GC floor of a replica. So some replica has already set this
     /// floor, which it does only once all replicas have everything up to it (rule 10 of docs/protocol.md). The record then skips nothing
     /// up to the floor.
-    pub fn floor_named_by(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
+    pub fn pending_floor_in_lineage(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
         // Before a replica sets a floor, it refuses all ballots up to it.
         let pending_floor = self.refused.get(shard).copied()?;
         (record.lineage.0.last() == Some(&pending_floor)).then_some(pending_floor)

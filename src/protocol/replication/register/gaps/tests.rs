@@ -43,7 +43,7 @@ struct ShardCopyState {
     chosen: usize,
     /// The ballot of each key's row in this copy.
     rows: [Ballot; KEYS],
-    gaps: Gaps,
+    gaps: GapTracker,
     /// Set while a fetch is under way: how many writes were chosen when it began.
     fetching: Option<usize>,
 }

@@ -107,7 +107,7 @@ pub(super) fn next_epoch(world: &World) -> Option<u8> {
 /// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
 fn have_enough_compared(world: &World) -> bool {
     let compared: Vec<u8> = world.compared.iter().map(|nodes| nodes.bits()).collect();
-    voters(&world.scenario, JOINT).is_level(&compared)
+    voters(&world.scenario, JOINT).has_caught_up(&compared)
 }
 
 /// Whether `new` may compare with `old`: everything that was chosen in the old epoch with the vote of `old` is a row on that node.

@@ -37,9 +37,9 @@ impl World {
         // Whether the receiver may yet lose state: the scenario has crashes left, or a fault that makes it forget.
         let may_lose_state = self.budget.crashes > 0 || self.scenario.fault.is_some_and(Fault::may_accept_later);
         let node = &self.nodes[*to];
-        // `effective` is the highest ballot that the acceptor has promised, voted on or stored for the key.
+        // `ballot_to_beat` is the highest ballot that the acceptor has promised, voted on or stored for the key.
         let refuses = |ballot: Ballot| {
-            !may_lose_state && node.acceptor.effective(&message.address, &node.stored_state()) > ballot
+            !may_lose_state && node.acceptor.ballot_to_beat(&message.address, &node.stored_state()) > ballot
         };
         let is_current_round = |ballot: Ballot| {
             let round = self.nodes[*from].proposer.keys.values().next().and_then(|queue| queue.round.as_ref());

@@ -178,7 +178,7 @@ impl World {
         let node = self.node(n);
         let entries = std::mem::take(&mut node.unsynced);
         // `disk` replays the entries, so it always holds what a restart would find.
-        node.disk.take(&entries);
+        node.disk.apply(&entries);
         let durable = Durable::synced(node.lsn);
         node.acceptor.on_durable(durable);
         let effects: Vec<Effect> = node.sealed.release(durable).collect();

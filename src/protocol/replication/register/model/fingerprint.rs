@@ -13,7 +13,7 @@ use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::acceptor::{Acceptor, KeyState};
 use crate::replication::register::proposer::Proposer;
-use crate::replication::register::round::{Attempt, Carried, KeyQueue, Pending, Phase, Round, VoteTally};
+use crate::replication::register::round::{KeyQueue, Pending, Phase, Round, TryHistory, VoteTally, WaitingClients};
 use crate::replication::register::{Address, Entry, Lsn};
 use crate::store::StoredRow;
 use crate::store::update::{Outcome, Row};
@@ -131,7 +131,7 @@ pub(super) fn of_node(node: &Node) -> u128 {
     by_key(&node.disk.pending, &mut into, |record, into| record.hash(into));
     by_key(&node.disk.chosen, &mut into, |record, into| record.hash(into));
     by_key(&node.disk.outbox, &mut into, |write, into| write.hash(into));
-    node.outbox.print(&mut into);
+    node.outbox.hash_state(&mut into);
     for entry in &node.unsynced {
         hash_entry(entry, &mut into);
     }
@@ -203,15 +203,15 @@ fn proposer(proposer: &Proposer, into: &mut Fingerprint) {
 }
 
 fn hash_pending(pending: &Pending, into: &mut Fingerprint) {
-    (pending.id, pending.settles).hash(into);
+    (pending.id, pending.settles_vote_of).hash(into);
 }
 
 fn hash_round(round: &Round, into: &mut Fingerprint) {
-    (round.ballot, &round.held, round.updates.len()).hash(into);
+    (round.ballot, &round.local_record, round.updates.len()).hash(into);
     for pending in &round.updates {
         hash_pending(pending, into);
     }
-    if let Some(attempt) = &round.attempt {
+    if let Some(attempt) = &round.earlier_tries {
         hash_attempt(attempt, into);
     }
     match &round.phase {
@@ -220,12 +220,12 @@ fn hash_round(round: &Round, into: &mut Fingerprint) {
         Phase::Preparing(tally) => hash_tally(2, tally, into),
         Phase::Accepting(in_vote) => {
             (3_u8, &in_vote.record, &in_vote.votes, &in_vote.refused).hash(into);
-            match &in_vote.carried {
-                Carried::Write(attempt, index) => {
+            match &in_vote.waiters {
+                WaitingClients::Write(attempt, index) => {
                     index.hash(into);
                     hash_attempt(attempt, into);
                 }
-                Carried::Answers(outcomes) => hash_outcomes(outcomes, into),
+                WaitingClients::Answers(outcomes) => hash_outcomes(outcomes, into),
             }
         }
     }
@@ -235,7 +235,7 @@ fn hash_tally(phase: u8, tally: &VoteTally, into: &mut Fingerprint) {
     (phase, &tally.votes, &tally.refused).hash(into);
 }
 
-fn hash_attempt(attempt: &Attempt, into: &mut Fingerprint) {
+fn hash_attempt(attempt: &TryHistory, into: &mut Fingerprint) {
     attempt.took_effect.hash(into);
     attempt.tries.len().hash(into);
     for one in &attempt.tries {

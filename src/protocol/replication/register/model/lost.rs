@@ -51,7 +51,7 @@ impl World {
         let keeps_voting = self.scenario.fault == Some(Fault::VotesWithoutFile);
         let node = self.node(n);
         // The highest of the node's promise, vote, row and floors.
-        let upto = node.acceptor.effective(&address(), &node.stored_state());
+        let upto = node.acceptor.ballot_to_beat(&address(), &node.stored_state());
         node.stored.clear();
         node.gc_floor = Ballot::ZERO;
         // The journal has forgotten what was in the file.

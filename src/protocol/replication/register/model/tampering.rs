@@ -125,11 +125,11 @@ pub(super) fn pass_answer(fault: Option<Fault>, proposer: &mut Proposer, now: No
 /// Makes the proposer forget some or all of its earlier tries (the faults of rule 4). Called after anything that may start a retry.
 pub(super) fn forget_tries(fault: Option<Fault>, proposer: &mut Proposer) {
     let Some(round) = proposer.keys.values_mut().next().and_then(|queue| queue.round.as_mut()) else { return };
-    let Some(attempt) = &mut round.attempt else { return };
+    let Some(attempt) = &mut round.earlier_tries else { return };
     match fault {
         Some(Fault::RetryAlwaysReapplies) => {
             round.updates.extend(attempt.updates());
-            round.attempt = None;
+            round.earlier_tries = None;
         }
         // Keep only the last try.
         Some(Fault::EarlierTriesForgotten) => drop(attempt.tries.drain(..attempt.tries.len() - 1)),

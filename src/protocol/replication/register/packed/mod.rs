@@ -49,7 +49,7 @@ pub struct PackedWriter<'a>(pub &'a mut Vec<u8>);
 
 impl PackedWriter<'_> {
     /// Writes any value through rmp-serde.
-    pub(in crate::replication) fn any(&mut self, value: &impl Serialize) -> Result<(), Error> {
+    pub(in crate::replication) fn via_serde(&mut self, value: &impl Serialize) -> Result<(), Error> {
         rmp_serde::encode::write_named(self.0, value)
     }
 
@@ -74,7 +74,7 @@ impl PackedWriter<'_> {
             Body::Accept { record, next: None } => self.put(ACCEPT[0]).record(record)?.put(ACCEPT[1]),
             Body::Accepted { ballot, granted: false } => self.put(ACCEPTED[0]).ballot(*ballot)?.put(ACCEPTED[1]),
             Body::Commit { ballot } => self.put(COMMIT).ballot(*ballot)?,
-            _ => return self.any(body),
+            _ => return self.via_serde(body),
         };
         Ok(())
     }
@@ -83,7 +83,7 @@ impl PackedWriter<'_> {
         match entry {
             Entry::Accepted(address, record) => self.put(ACCEPTED_ENTRY).address(address)?.record(record)?,
             Entry::Committed(address, ballot) => self.put(COMMITTED_ENTRY).address(address)?.ballot(*ballot)?,
-            _ => return self.any(entry),
+            _ => return self.via_serde(entry),
         };
         Ok(())
     }
@@ -93,7 +93,7 @@ impl PackedWriter<'_> {
     }
 
     fn record(&mut self, Record { ballot, upd, op, lineage }: &Record) -> Result<&mut Self, Error> {
-        self.put(RECORD).ballot(*ballot)?.ballot(*upd)?.any(op)?;
+        self.put(RECORD).ballot(*ballot)?.ballot(*upd)?.via_serde(op)?;
         self.list(lineage.len())?;
         lineage.0.iter().try_fold(self, |writer, ballot| writer.ballot(*ballot))
     }
@@ -102,7 +102,7 @@ impl PackedWriter<'_> {
     fn ballot(&mut self, ballot: Ballot) -> Result<&mut Self, Error> {
         // MessagePack has shorter forms for these, which rmp-serde picks.
         if ballot.0 <= i64::from(u32::MAX) {
-            return self.any(&ballot).map(|()| self);
+            return self.via_serde(&ballot).map(|()| self);
         }
         let mut bytes = [UINT_64; 9];
         bytes[1..].copy_from_slice(&ballot.0.to_be_bytes());
@@ -112,7 +112,7 @@ impl PackedWriter<'_> {
     pub(in crate::replication) fn text(&mut self, text: &str) -> Result<&mut Self, Error> {
         match u8::try_from(text.len()) {
             Ok(length @ ..32) => Ok(self.put(&[FIXSTR + length]).put(text.as_bytes())),
-            _ => self.any(&text).map(|()| self),
+            _ => self.via_serde(&text).map(|()| self),
         }
     }
 
@@ -152,7 +152,7 @@ impl<'a> PackedReader<'a> {
     }
 
     /// Reads any value through rmp-serde. Meant for small values: the bytes of a large one would be copied twice.
-    pub(in crate::replication) fn any<T: DeserializeOwned>(&mut self) -> Option<T> {
+    pub(in crate::replication) fn via_serde<T: DeserializeOwned>(&mut self) -> Option<T> {
         messagepack::decode_next(&mut self.rest).ok()
     }
 
@@ -204,7 +204,7 @@ impl<'a> PackedReader<'a> {
         } else if self.skip(CHOSEN).is_some() {
             Some(Body::Chosen { record: self.record()? })
         } else {
-            self.any()
+            self.via_serde()
         }
     }
 
@@ -222,13 +222,13 @@ impl<'a> PackedReader<'a> {
     /// to its bytes, expiry and causes (the keyspace events that a collection's write stands for), or just the bytes.
     fn op(&mut self) -> Option<Op> {
         if self.skip(PUT).is_none() {
-            return self.any();
+            return self.via_serde();
         }
         Some(Op::Put(if self.skip(PAIR).is_some() {
-            self.value()?.expiring(Some(self.any()?))
+            self.value()?.expiring(Some(self.via_serde()?))
         } else if self.skip(&[FIXMAP + 1]).is_some() {
-            let kind = self.any()?;
-            self.skip(&[FIXARRAY + 3])?.value()?.of_kind(kind).expiring(self.any()?).caused_by(self.any()?)
+            let kind = self.via_serde()?;
+            self.skip(&[FIXARRAY + 3])?.value()?.of_kind(kind).expiring(self.via_serde()?).caused_by(self.via_serde()?)
         } else {
             self.value()?
         }))
@@ -251,7 +251,7 @@ impl<'a> PackedReader<'a> {
                 self.rest = rest;
                 u64::from_be_bytes(number).try_into().map(Ballot).ok()
             }
-            _ => self.any(),
+            _ => self.via_serde(),
         }
     }
 

@@ -38,7 +38,7 @@ impl<T> Disk<T> {
 
     /// Syncs, and returns the effects that waited for that.
     pub(in crate::replication::register) fn sync(&mut self, acceptor: &mut Acceptor) -> Vec<T> {
-        self.synced.take(&std::mem::take(&mut self.unsynced));
+        self.synced.apply(&std::mem::take(&mut self.unsynced));
         let durable = Durable::synced(self.lsn);
         acceptor.on_durable(durable);
         self.sealed.release(durable).collect()
@@ -57,7 +57,7 @@ impl<T> Disk<T> {
     }
 
     /// Hashes everything that a restart would find.
-    pub(in crate::replication::register) fn print(&self, into: &mut Fingerprint) {
+    pub(in crate::replication::register) fn hash_state(&self, into: &mut Fingerprint) {
         fingerprint::replay(&self.synced, into);
     }
 }

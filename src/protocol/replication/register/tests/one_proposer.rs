@@ -187,7 +187,7 @@ fn decisions_while_outbid(promising_replicas: &[usize]) -> Vec<Decision> {
 /// Regression: with one replica paused, a read of a hot key waited for that replica after each refusal, and never counted as outbid.
 #[test]
 fn a_refused_round_counts_as_outbid_once_a_majority_has_answered() {
-    assert_eq!(decisions_while_outbid(&[1]), [Decision::Reject(crowded_out())]);
+    assert_eq!(decisions_while_outbid(&[1]), [Decision::Reject(contention_error())]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl Voters {
 
     /// Whether the change may finish: a majority of the new voters has caught up, each by comparing its rows with some majority of the old
     /// voters. `compared[n]` is the mask of the nodes that node n has compared with.
-    pub(in crate::replication::register) fn is_level(self, compared: &[u8]) -> bool {
+    pub(in crate::replication::register) fn has_caught_up(self, compared: &[u8]) -> bool {
         let (of_old, of_new) = (majority_of(self.old), majority_of(self.new));
         of_new.is_met(|new| of_old.is_met(|old| compared[new] & 1 << old != 0))
     }

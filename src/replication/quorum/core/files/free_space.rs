@@ -71,7 +71,7 @@ impl Files {
 
     /// True while too many frames wait for this shard's file.
     pub(crate) fn shard_has_apply_backlog(&self, shard: &ShardId) -> bool {
-        self.store.is_clogged(shard)
+        self.store.is_over_backlog_share(shard)
     }
 
     /// Whether values of this shard would use up the space that is reserved for deletions.
@@ -92,7 +92,8 @@ impl Files {
 
     /// Returns true, once, if chosen records were dropped and there is space to fetch them now.
     pub(crate) fn take_refetch_due(&mut self) -> bool {
-        let is_due = self.has_dropped_records && !self.refuses_client_values() && !self.store.is_any_clogged();
+        let is_due =
+            self.has_dropped_records && !self.refuses_client_values() && !self.store.is_any_over_backlog_share();
         self.has_dropped_records &= !is_due;
         is_due
     }

@@ -35,7 +35,7 @@ impl Files {
             }
         }
         // The marker keeps older builds, which would serve expired values for ever, from starting on this data directory.
-        self.journal.needs_expiry_marker = self.store.has_met_expiring();
+        self.journal.needs_expiry_marker = self.store.has_seen_ttl();
         self.journal.append(acceptor, kept, now);
     }
 
@@ -64,7 +64,7 @@ impl Files {
             let synced = crate::blocking::spawn(move || store.sync_all_but(&carried)).await;
             let result = synced.unwrap_or(Err(store::Error::Closed));
             // The send fails only during shutdown.
-            let _ = inputs.send(Input::Synced { before: first_kept_batch, result }).await;
+            let _ = inputs.send(Input::ShardFilesSynced { before: first_kept_batch, result }).await;
         });
     }
 

@@ -56,7 +56,7 @@ pub(super) struct Files {
 impl Files {
     pub(crate) fn new(journal: Appender, handles: &Handles) -> Self {
         Self {
-            store: handles.manager.clone(),
+            store: handles.store.clone(),
             subscribers: handles.subscribers.clone(),
             inputs: handles.inputs.clone(),
             journal,

@@ -276,7 +276,7 @@ impl BatchQueue {
 
     /// Drops the queued votes and vote requests when the epoch changes, since they are valid only in the old one.
     pub(super) fn drop_votes(&mut self) {
-        self.patches.forget_votes();
+        self.patches.drop_votes();
         self.bundles.retain(|message| !message.is_of_epoch());
         self.messages.retain(|message| !message.body.is_of_epoch());
     }
@@ -300,7 +300,8 @@ impl BatchQueue {
             _ => is_commit(message),
         };
         // Bundles are never delayed, nor is a report of patches that failed or of commits that were dropped.
-        let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_to_tell();
+        let is_urgent =
+            std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_pending_report();
         if !self.messages.is_empty() && !is_urgent && self.messages.iter().rev().all(may_wait) {
             let delayed_since = *self.delayed_since.get_or_insert(now);
             let expects_more = self.is_lagging && self.messages.len() >= LONG_DELAY_MESSAGES_MIN;
@@ -314,7 +315,7 @@ impl BatchQueue {
 
     /// Sends the queued messages now, as one batch, unless the queue is blocked. If the send fails, it becomes blocked.
     pub(super) fn flush(&mut self, header: BatchHeader, transport: &dyn Transport) {
-        if (self.is_empty() && !self.patches.has_to_tell()) || self.is_blocked {
+        if (self.is_empty() && !self.patches.has_pending_report()) || self.is_blocked {
             return;
         }
         let messages = std::mem::take(&mut self.messages);

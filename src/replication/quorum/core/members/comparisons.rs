@@ -119,7 +119,10 @@ impl Members {
     fn record_caught_up(&mut self, files: &mut Files) {
         let epoch = self.membership().epoch();
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
-        if is_voter && !self.handles.copies.awaits_catch_up() && self.caught_up_epoch.replace(epoch) != Some(epoch) {
+        if is_voter
+            && !self.handles.copies.has_incomplete_shards()
+            && self.caught_up_epoch.replace(epoch) != Some(epoch)
+        {
             files.record_caught_up(epoch);
         }
     }
@@ -188,8 +191,11 @@ impl Members {
     ) {
         // The peers that hold every shard, if this node does too.
         let holding_all: Vec<NodeId> = {
-            let holding = self.handles.holding();
-            self.other_voters().map(|(_, peer)| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
+            let holding = self.handles.holders();
+            self.other_voters()
+                .map(|(_, peer)| peer.node.clone())
+                .filter(|node| holding.both_hold_all_shards(node))
+                .collect()
         };
         for node in holding_all {
             let theirs = theirs.iter().find(|(peer, _)| *peer == node).and_then(|(_, root)| *root);
@@ -215,7 +221,7 @@ impl Members {
         // Under load the roots keep changing and are seldom equal. That alone starts no comparison with an observer: it checks for
         // missed commits itself, and the voters compare with each other.
         if peer.is_observer {
-            peer.recompare.excuse_moving();
+            peer.recompare.restart_overdue_timer();
         }
         let verdict = peer.recompare.look(now.monotonic, peer.is_in_sync, mine, theirs);
         match verdict {

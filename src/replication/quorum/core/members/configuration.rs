@@ -240,7 +240,7 @@ impl Members {
         }
         self.handles.copies.set_caught_up(false);
         if gains {
-            self.handles.copies.has_gained();
+            self.handles.copies.mark_new_shards_incomplete();
         }
         for peer in self.peers.values_mut().filter(|peer| peer.caught_up == CaughtUp::Yes) {
             peer.caught_up = CaughtUp::OnFormerShards;

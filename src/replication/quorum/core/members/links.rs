@@ -42,7 +42,7 @@ impl Members {
 
     /// Stops voting if a peer's hello has shown that this node's own disk has lost state, or is not the one that the cluster knows.
     fn check_own_disk(&mut self, rounds: &mut Rounds, files: &mut Files) {
-        if let Some(proof_of_loss) = self.handles.handshake.accused() {
+        if let Some(proof_of_loss) = self.handles.handshake.reported_data_loss() {
             self.fence(proof_of_loss, rounds, files);
         }
         let has_lost_slot = self.me.is_some() && self.handles.handshake.slot().is_none();
@@ -55,7 +55,7 @@ impl Members {
     fn record_hello(&mut self, node: &NodeId, hello: &Hello, rounds: &mut Rounds, files: &mut Files) {
         self.connected.insert(node.clone(), hello.storage_id);
         self.versions.insert(node.clone(), hello.versions.max);
-        self.handles.handshake.met(node, hello);
+        self.handles.handshake.on_connected(node, hello);
         self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
         self.time.on_peer_up(node, hello.versions);
@@ -84,8 +84,8 @@ impl Members {
     /// Writes the protocol level to the node header, ahead of all later journal batches. Disconnects older nodes whose hello
     /// was accepted before the level was raised.
     pub(crate) fn enforce_protocol_level(&self, files: &mut Files) {
-        files.save_peer_memory(self.handles.handshake.take_unsaved());
-        for node in self.handles.handshake.outdated() {
+        files.save_peer_memory(self.handles.handshake.take_memory_to_save());
+        for node in self.handles.handshake.outdated_peers() {
             // Ends the connection. The next hello is checked against the new level.
             self.handles.transport.greet_again(&node);
         }
@@ -101,13 +101,13 @@ impl Members {
         rounds: &mut Rounds,
         files: &mut Files,
     ) {
-        let pending_save = files.save_peer_memory(self.handles.handshake.take_unsaved());
+        let pending_save = files.save_peer_memory(self.handles.handshake.take_memory_to_save());
         let Some(slot) = self.slot_of(node) else { return };
         let standing = self.handles.handshake.standing(node);
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
-        peer.queue.patches.agree(peer.version >= VERSION_WITH_PATCHES);
+        peer.queue.patches.set_peer_supports_patches(peer.version >= VERSION_WITH_PATCHES);
         peer.label_metrics(&self.handles.handshake);
         match cause {
             LinkCause::NewConnection { peer_date } => {
@@ -146,7 +146,7 @@ impl Members {
         self.connected.remove(node);
         self.versions.remove(node);
         self.configuration.forget_sent(node);
-        self.handles.handshake.lost(node);
+        self.handles.handshake.on_disconnected(node);
         self.handles.reassembly.forget(node);
         self.time.on_peer_down(node);
         let slot = slot?;
@@ -193,7 +193,7 @@ impl Members {
     pub(super) fn remember_peer_votes(&mut self) {
         for peer in self.peers.values_mut() {
             if let (Some(ballot), Some(disk)) = (peer.unrecorded_vote.take(), peer.storage_id) {
-                self.handles.handshake.voted(&peer.node, disk, ballot);
+                self.handles.handshake.on_vote(&peer.node, disk, ballot);
             }
         }
     }
@@ -212,7 +212,7 @@ impl Members {
             return;
         }
         self.remember_peer_votes();
-        if let Some(changed) = self.handles.handshake.memory_unless(self.saved_peer_memory.as_ref()) {
+        if let Some(changed) = self.handles.handshake.memory_if_changed(self.saved_peer_memory.as_ref()) {
             files.save_peer_memory(Some(changed.clone()));
             self.saved_peer_memory = Some(changed);
         }
@@ -221,11 +221,11 @@ impl Members {
     /// Handles the discovery that this disk is not the one that the node's name stands for. The node neither votes nor
     /// proposes until the disk has its own slot.
     fn on_displaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
-        let Some(why) = self.handles.handshake.displaced() else { return };
+        let Some(why) = self.handles.handshake.replaces_earlier_disk() else { return };
         tracing::error!(why, "this node came back on another disk");
         files.record_displaced(why);
         self.find_own_slot(rounds);
-        self.handles.copies.set_replicates_all(&self.handles.holding());
+        self.handles.copies.set_replicates_all(&self.handles.holders());
         self.update_reachable(rounds);
     }
 

@@ -81,7 +81,7 @@ impl Members {
             peer
         };
         Self {
-            me: handles.me(),
+            me: handles.own_slot(),
             fenced: None,
             peers: others.map(|member| (member.replica(), new_peer(member))).collect(),
             configuration: Configuration::new(membership, row),

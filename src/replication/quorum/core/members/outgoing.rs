@@ -67,7 +67,7 @@ impl Members {
     /// Reports to the member which of its patches could not be expanded here.
     pub(crate) fn report_unexpanded_patches(&mut self, member: usize, numbers: Vec<u64>) {
         if let Some(peer) = self.peers.get_mut(&member) {
-            peer.queue.patches.lack(numbers);
+            peer.queue.patches.report_unrestored(numbers);
         }
     }
 
@@ -75,7 +75,7 @@ impl Members {
     pub(crate) fn resend_in_full(&mut self, now: Now, member: usize, numbers: &[u64]) {
         let Some(peer) = self.peers.get_mut(&member).filter(|_| !numbers.is_empty()) else { return };
         peer.queue.patches_resent.increment(numbers.len() as u64);
-        for message in peer.queue.patches.on_lacked(numbers) {
+        for message in peer.queue.patches.on_unrestored(numbers) {
             match message {
                 AnyMessage::OfKey(message) => self.send(now, member, message),
                 AnyMessage::OfBundle(message) => self.send_bundle(now, member, message),

@@ -186,7 +186,7 @@ impl Members {
         if let Some(founding) = self.handles.handshake.founding() {
             return Some(format!("this node's disk is new and knows of no cluster yet: {founding}"));
         }
-        let why = self.handles.handshake.displaced().map(|why| format!(" ({why})")).unwrap_or_default();
+        let why = self.handles.handshake.replaces_earlier_disk().map(|why| format!(" ({why})")).unwrap_or_default();
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
     }
 
@@ -194,7 +194,7 @@ impl Members {
     /// be sent to a peer: peers repeat the reasons that they are sent, so a peer's own words would come back to it.
     pub(crate) fn why_not_joined_for_users(&self) -> Option<String> {
         let why = self.why_not_joined()?;
-        Some(match self.handles.handshake.unregistered() {
+        Some(match self.handles.handshake.why_no_slot() {
             Some(answer) => format!("{why}; {answer}"),
             None => why,
         })

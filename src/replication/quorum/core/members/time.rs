@@ -128,19 +128,19 @@ impl Members {
         let date = self.time.date.now();
         let horizon = self.update_horizon(date, rounds);
         let evidence = self.time_evidence(date, horizon);
-        let now = self.time.timekeeper.look(date, &evidence);
+        let now = self.time.timekeeper.update(date, &evidence);
         let reading = self.time.timekeeper.reading(date);
         let is_too_far_ahead = self.time.timekeeper.is_too_far_ahead(date, &evidence);
 
         // The time is in doubt until the peers agree on it. Nodes of older versions use the plain date, and there is nothing to agree on.
-        let is_in_doubt = !reading.is_agreed && !evidence.has_older;
+        let is_in_doubt = !reading.is_agreed && !evidence.has_older_node;
         self.handles.clock.set(now, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
         if self.time.is_too_far_ahead != is_too_far_ahead {
             self.time.is_too_far_ahead = is_too_far_ahead;
             self.update_reachable(rounds);
         }
-        self.handles.handshake.set_reading(reading, now.monotonic, self.config.max_skew);
+        self.handles.handshake.set_time_reading(reading, now.monotonic, self.config.max_skew);
         self.set_expiry_time(now, Ballot(evidence.horizon), rounds);
         self.publish_clock_offset(reading.clock_offset, evidence.horizon.saturating_sub(date.wall));
         self.announce_time_if_due(now, reading);
@@ -152,7 +152,7 @@ impl Members {
         let own_ballots_are_refused = rounds.proposer().overshoot(now).is_some();
         let reached = if own_ballots_are_refused { voters_reached } else { rounds.proposer().reached() };
         let no_correction = 0;
-        self.handles.manager.set_time(no_correction, reached);
+        self.handles.store.set_time(no_correction, reached);
     }
 
     /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
@@ -176,7 +176,7 @@ impl Members {
             majority: majority(self.membership().voters().count()),
             // The horizon comes from ceilings, which are `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
-            has_older: !self.time.older_nodes.is_empty(),
+            has_older_node: !self.time.older_nodes.is_empty(),
             ..TimeEvidence::default()
         };
         for (node, (reading, at)) in &self.time.readings {
@@ -219,7 +219,7 @@ impl Members {
         let describe = |member: &Member| {
             let slot = member.replica();
             let peer = self.peers.get(&slot);
-            let peer_ceiling = || self.handles.handshake.ceiling(&member.node, member.storage_id);
+            let peer_ceiling = || self.handles.handshake.peer_ceiling(&member.node, member.storage_id);
             let is_me = self.me == Some(slot);
             // What is known of this voter. `is_off` says that its clock is too far from this node's.
             Known {

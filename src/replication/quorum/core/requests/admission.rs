@@ -10,7 +10,7 @@ use super::homes::ForwardIf;
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::register::OnLoss;
-use crate::replication::register::{Address, OpId, REFUSED_AS_AHEAD, weigh};
+use crate::replication::register::{Address, OpId, REFUSED_AS_AHEAD, check_transaction_size};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
@@ -130,7 +130,9 @@ impl Requests {
     ) -> Option<Rejection> {
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
         self.rejection_of_proposal(shard, transaction.may_write(), members, rounds, files)
-            .or_else(|| weigh(transaction, self.value_bytes_max, |key: &Key| files.row_bytes(shard, key)).err())
+            .or_else(|| {
+                check_transaction_size(transaction, self.value_bytes_max, |key: &Key| files.row_bytes(shard, key)).err()
+            })
             .or_else(|| shard.is_system().then(refused))
     }
 }

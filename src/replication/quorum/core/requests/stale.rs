@@ -39,8 +39,8 @@ impl Requests {
         for (shard, keys) in rounds.stale_bundles(now, before) {
             // A peer is asked about one key only: the first on which this node still holds its vote for the bundle.
             let mut addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
-            let vote =
-                addresses.find_map(|address| rounds.acceptor().bundled_at(&address).map(|ballot| (address, ballot)));
+            let vote = addresses
+                .find_map(|address| rounds.acceptor().write_intent_ballot(&address).map(|ballot| (address, ballot)));
             let has_asked_peer =
                 vote.is_some_and(|(address, ballot)| self.ask_peer_to_settle(now, &address, ballot, members, rounds));
             if !has_asked_peer {

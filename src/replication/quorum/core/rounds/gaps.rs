@@ -24,7 +24,7 @@ use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::RepairProgress;
-use crate::replication::register::{Bundle, Commit, Entry, Gap, Gaps, Lsn, Sealed};
+use crate::replication::register::{Bundle, Commit, Entry, Gap, GapTracker, Lsn, Sealed};
 use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -59,7 +59,7 @@ struct InconsistentCopy {
     mark_lsn: Lsn,
     /// The number of groups of commits that may leave a gap and still wait for the journal.
     pending_groups: usize,
-    gaps: Gaps,
+    gaps: GapTracker,
     inconsistency_flag: InconsistencyFlag,
     is_fetching: bool,
     /// The earliest time for the next fetch, on the monotonic clock.
@@ -187,7 +187,7 @@ impl Rounds {
         self.inconsistent.by_shard.entry(shard.clone()).or_insert_with(|| InconsistentCopy {
             mark_lsn: self.acceptor.note_inconsistent(shard),
             pending_groups: 0,
-            gaps: Gaps::default(),
+            gaps: GapTracker::default(),
             inconsistency_flag: files.inconsistency_flag(shard),
             is_fetching: false,
             fetch_after: Duration::ZERO,
@@ -209,7 +209,7 @@ impl Rounds {
             let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
             // A record for an absent key builds on the shard's GC floor. Another replica may have raised that floor before this one.
             // That requires all replicas to have every row up to it, so the higher floor is no sign of a gap.
-            if let Some(coming_floor) = self.acceptor.floor_named_by(&group.shard, record)
+            if let Some(coming_floor) = self.acceptor.pending_floor_in_lineage(&group.shard, record)
                 && self.is_replica(me, &group.shard)
             {
                 stored.floor = coming_floor;

@@ -84,7 +84,7 @@ impl Rounds {
             self.proposer.is_bundling(shard, key)
                 || self.claims.active_on(now.monotonic, shard, std::slice::from_ref(key)).next().is_some()
         };
-        let mut stale = self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, has_active_round);
+        let mut stale = self.acceptor.stale_bundles_without_round(before, BUNDLES_AT_ONCE, has_active_round);
         stale.retain(|(shard, _)| !self.acceptor.has_lost(shard));
         stale
     }
@@ -98,7 +98,7 @@ impl Rounds {
         local: Ballot,
     ) -> Option<(Ballot, Message)> {
         self.proposer.start(now, address, &mut self.acceptor, stored, local);
-        self.proposer.take_question(address)
+        self.proposer.take_request(address)
     }
 
     /// Rejects the updates that wait for the key's next round.

@@ -124,13 +124,13 @@ impl Rounds {
 
     /// Whether another round's claim on one of these keys keeps this ballot out.
     pub(crate) fn is_claimed(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
-        self.claims.refuse(shard, keys, ballot)
+        self.claims.should_refuse(shard, keys, ballot)
     }
 
     /// Makes this node's round back off if it would violate another node's claim. Returns whether it did.
     pub(crate) fn defer_to_claim(&mut self, now: Now, message: &BundleMessage) -> bool {
         let BundleBody::Prepare { ballot, keys } = &message.body else { return false };
-        let defers = self.claims.defers(now.monotonic, &message.shard, keys, *ballot);
+        let defers = self.claims.should_defer(now.monotonic, &message.shard, keys, *ballot);
         if defers {
             self.proposer.defer_bundle(now, *ballot);
         }

@@ -12,7 +12,7 @@ impl ScriptedPeer {
         let bases = Vec::from_iter(PatchBase::new(&message.address.key, base.upd, &base.op));
         let patched = Patcher::default().patch(|| AnyMessage::OfKey(message.clone()), &bases).map(Arc::new);
         let mut link = PatchLink::default();
-        link.agree(true);
+        link.set_peer_supports_patches(true);
         let index_in_batch = 0;
         link.offer(index_in_batch, patched.as_ref());
         let batch = Batch { messages: vec![message], ..empty_batch(self.epoch, now()) };
@@ -26,9 +26,9 @@ impl ScriptedPeer {
             loop {
                 // Such a report comes in a prefix before a batch.
                 if let Some(Event::Message { message, .. }) = self.events.recv().await
-                    && let (Some(prefix), _) = patch::open(&message).unwrap()
+                    && let (Some(prefix), _) = patch::decode_batch(&message).unwrap()
                 {
-                    break prefix.lacked;
+                    break prefix.unrestored;
                 }
             }
         };

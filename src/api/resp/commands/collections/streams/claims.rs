@@ -9,7 +9,7 @@ use super::super::typed::{Editor, QuotaGrowth, RunResult, check_reply_size, edit
 use super::common::{
     ReadingConsumer, clamp_to_usize, id_range, named_group, parse_id, parse_ids, range_start, write_entry, write_id,
 };
-use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::commands::spec::{O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
@@ -251,7 +251,7 @@ fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) ->
         } else if words.take_with_operands("LASTID", 1) {
             last_id = parse_id(words.next_arg())?;
         } else {
-            return refuse(&format!("Unrecognized XCLAIM option '{}'", shown(words.next_arg())));
+            return refuse(&format!("Unrecognized XCLAIM option '{}'", excerpt(words.next_arg())));
         }
     }
     // As in Redis, a delivery time that is negative or in the future is replaced by the current time.

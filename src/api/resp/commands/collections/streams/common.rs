@@ -11,7 +11,7 @@ use std::ops::{ControlFlow, Range, RangeInclusive};
 use super::super::arguments::refuse;
 use super::super::typed::{HELD_ELEMENT_BYTES, RunResult};
 use crate::api::error::ApiError;
-use crate::api::resp::args::{Args, Refusal, shown};
+use crate::api::resp::args::{Args, Refusal, excerpt};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::workspace::Workspace;
 use crate::collections::Collection as _;
@@ -76,7 +76,7 @@ pub(super) fn take_first(indexes: Range<usize>, count: usize) -> Range<usize> {
 
 /// The error for an unknown subcommand, or one with the wrong number of arguments.
 pub(super) fn subcommand_syntax(args: Args<'_>) -> Refusal {
-    let (command, word) = (shown(args.at(0)).to_uppercase(), shown(args.at(1)));
+    let (command, word) = (excerpt(args.at(0)).to_uppercase(), excerpt(args.at(1)));
     Refusal::new(format!("ERR unknown subcommand or wrong number of arguments for '{word}'. Try {command} HELP."))
 }
 
@@ -87,12 +87,12 @@ pub(super) fn named_group(stream: &Stream, args: Args<'_>) -> Result<ConsumerGro
 
 /// The error for a missing key or group. `context` is appended to its text.
 pub(super) fn no_group(key: &[u8], group: &[u8], context: &str) -> Refusal {
-    Refusal::new(format!("NOGROUP No such key '{}' or consumer group '{}'{context}", shown(key), shown(group)))
+    Refusal::new(format!("NOGROUP No such key '{}' or consumer group '{}'{context}", excerpt(key), excerpt(group)))
 }
 
 /// The group that a subcommand names after its key.
 pub(super) fn group_of_subcommand(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
-    let (key, group) = (shown(args.at(2)), shown(args.at(3)));
+    let (key, group) = (excerpt(args.at(2)), excerpt(args.at(3)));
     let missing = || Refusal::new(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"));
     stream.group(args.at(3)).ok_or_else(missing)
 }
@@ -158,7 +158,7 @@ impl Workspace<'_> {
     pub(super) fn apply_delivery(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
         let edit_bytes = edit.bytes();
         let after = edit.changed()?;
-        self.buffer.set_freeing(true);
+        self.buffer.set_only_removes_or_moves(true);
         let (cells_before, cells_after) = (before.len(), after.len());
         if cells_after > cells_before {
             self.buffer.add_overhead(edit_bytes);
@@ -183,8 +183,8 @@ pub(super) fn write_id(id: StreamId, reply: &mut Reply<'_>) {
 pub(super) fn write_entry(entry: StreamEntry<'_>, reply: &mut Reply<'_>) {
     reply.array(2);
     write_id(entry.id, reply);
-    reply.array(entry.words().count());
-    entry.words().for_each(|word| reply.bulk(word));
+    reply.array(entry.fields_and_values().count());
+    entry.fields_and_values().for_each(|word| reply.bulk(word));
 }
 
 /// Writes entries to the reply. Stops once the reply is too long, which the caller has to [check](super::super::typed::check_reply_size).

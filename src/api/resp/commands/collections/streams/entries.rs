@@ -222,7 +222,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let trimmed = trimming.apply(&added).map(|(trimmed, _)| trimmed);
         editor.save(trimmed.as_ref().unwrap_or(&added), "xadd")?;
         if trimmed.is_some() {
-            editor.workspace.buffer.note(editor.key, "xtrim");
+            editor.workspace.buffer.add_keyspace_event(editor.key, "xtrim");
         }
         write_id(id, reply);
         Ok(())

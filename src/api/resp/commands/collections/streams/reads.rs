@@ -19,8 +19,8 @@ use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, synta
 use crate::api::resp::commands::spec::{NO_KEY, O_REPLY_LENGTH, Spec};
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::key_encoding::bytes_of;
-use crate::api::resp::keyspace::several_shards;
-use crate::api::resp::operation::{Several, WAITED_KEYS_MAX};
+use crate::api::resp::keyspace::several_shards_error;
+use crate::api::resp::operation::{MultiKeyOp, WAITED_KEYS_MAX};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -134,7 +134,7 @@ impl StreamRead {
         match block {
             Some(timeout) => Request::blocking(Wait { keys, awaited, target: None, put_back: None, timeout }, program),
             None if awaited.is_read() => {
-                Several::Query(keys, Box::new(move |workspace, reply| program(workspace, reply).map(drop))).into()
+                MultiKeyOp::Query(keys, Box::new(move |workspace, reply| program(workspace, reply).map(drop))).into()
             }
             None => Request::atomic(keys, move |workspace, reply| program(workspace, reply).map(drop)),
         }
@@ -195,7 +195,7 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         for ((key, id_arg), after) in read.streams().zip(&*ids) {
             let key_shard = workspace.keyspace.shard_of(key.as_str())?;
             if *shard.get_or_insert_with(|| key_shard.clone()) != key_shard {
-                return Err(Refusal::from(several_shards()).into());
+                return Err(Refusal::from(several_shards_error()).into());
             }
             let stream: Stream = workspace.open(key)?;
             match id_arg {

@@ -63,7 +63,7 @@ impl VoterChangeProgress {
 
     /// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
     fn have_enough_compared(&self) -> bool {
-        self.voters.is_level(&self.compared)
+        self.voters.has_caught_up(&self.compared)
     }
 }
 

@@ -115,7 +115,7 @@ impl World {
 
     /// Settles the earlier bundles on node `n` that `chosen` was built on.
     pub(super) fn settle_predecessors(&mut self, n: usize, chosen: &Bundle) {
-        for predecessor in self.nodes[n].acceptor.known_beneath_all(chosen) {
+        for predecessor in self.nodes[n].acceptor.chosen_predecessors(chosen) {
             self.settle_bundle(n, predecessor);
         }
     }

@@ -104,7 +104,7 @@ impl State {
         if self.budget.crashes > 0 {
             steps.push(Step::Crash);
         }
-        let node_0_has_intent = self.world.nodes[0].acceptor.covered().next().is_some();
+        let node_0_has_intent = self.world.nodes[0].acceptor.keys_with_intents().next().is_some();
         if self.budget.crashes_ahead > 0 && node_0_has_intent {
             steps.push(Step::CrashAhead);
         }
@@ -239,13 +239,13 @@ impl State {
         let mut hasher = Fingerprint::default();
         for node in &self.world.nodes {
             fingerprint::cores(&node.acceptor, &node.proposer, &mut hasher);
-            node.outbox.print(&mut hasher);
+            node.outbox.hash_state(&mut hasher);
             node.table.rows.len().hash(&mut hasher);
             for (key, row) in &node.table.rows {
                 (key, row.ballot, row.upd, &row.op).hash(&mut hasher);
             }
             if self.budget.crashes + self.budget.crashes_ahead > 0 {
-                node.disk.print(&mut hasher);
+                node.disk.hash_state(&mut hasher);
             }
         }
         // Sums and sets, so that neither the order of packets on different links matters, nor that of rejections.

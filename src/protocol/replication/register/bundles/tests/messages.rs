@@ -140,7 +140,7 @@ impl World {
         let node = &mut self.nodes[to];
         if self.fault == Some(Fault::IntentIgnored) {
             // Removes the key's write intent, whatever its ballot.
-            node.acceptor.lift(&address, Ballot(i64::MAX));
+            node.acceptor.remove_intent_up_to(&address, Ballot(i64::MAX));
         }
         let reply = match body {
             Body::Prepare { ballot, holds } => node.acceptor.on_prepare(now, &address, ballot, holds, &stored).unwrap(),

@@ -279,7 +279,7 @@ impl World {
 
     /// Makes node `helper` settle one write intent of node `n`. For tests in which `n`'s ceiling is ahead of the clock (`crash_ahead`).
     pub(super) fn settle_for(&mut self, helper: usize, n: usize, timeout: Duration) {
-        let intents = self.nodes[n].acceptor.covered();
+        let intents = self.nodes[n].acceptor.keys_with_intents();
         if let Some(vote) = intents.map(|(address, ballot)| (address.clone(), ballot)).min() {
             let now = self.now(helper);
             self.nodes[helper].proposer.settle_for(now, n, vote, SETTLING_OP, now.monotonic + timeout);
