@@ -156,9 +156,8 @@ impl GossipSession {
         // The voter, if any, that this node gossips with in this interval.
         let voter = star.voter_due(self.intervals, |voter| links.iter().any(|link| link.node == *voter));
         // Due in this interval: a fellow voter, that one voter, and any connected peer that gossip does not show as live.
-        let is_due = |link: &Link| {
-            star.opens_exchange_with_voter(&link.node) || voter == Some(&link.node) || !is_live_peer(link, peers)
-        };
+        let is_due =
+            |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_live_peer(link, peers);
         for link in links.iter().filter(|link| is_urgent || (is_interval && is_due(link))) {
             self.shared.channel.send_syn(link, &star.scope(&link.node), chitchat);
         }

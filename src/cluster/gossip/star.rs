@@ -36,14 +36,8 @@ impl ExchangeScope {
 
 impl Star {
     /// Whether both this node and `peer` are voters.
-    fn is_among_voters(&self, peer: &NodeId) -> bool {
+    pub(super) fn is_among_voters(&self, peer: &NodeId) -> bool {
         self.voters.contains(&self.me) && self.voters.contains(peer)
-    }
-
-    /// Whether this voter opens an exchange with the voter `peer` in every interval. An exchange updates both ends, so one for each pair is
-    /// enough: the voter with the smaller name opens it.
-    pub(super) fn opens_exchange_with_voter(&self, peer: &NodeId) -> bool {
-        self.is_among_voters(peer) && self.me < *peer
     }
 
     /// The nodes that an exchange with `peer` is about.

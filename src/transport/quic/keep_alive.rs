@@ -2,7 +2,7 @@
 //!
 //! QUIC's own keep-alive has a timer for each connection, so a voter would wake for each of its observers in turn, and waking costs more
 //! than the packet. So the accepting end sends an empty datagram on all its connections together, a little before those timers are due.
-//! The datagram restarts the peer's timer, and its acknowledgement restarts this node's. Nothing depends on that: if a datagram is late or
+//! Sending the datagram restarts this node's timer, and receiving it restarts the peer's. Nothing depends on that: if a datagram is late or
 //! lost, or the peer is of a version that takes none, QUIC's own keep-alive goes out.
 
 use std::sync::Weak;
@@ -16,7 +16,7 @@ use crate::transport::KEEP_ALIVE;
 
 /// How much earlier than QUIC's own keep-alive the datagram is sent.
 const HEAD_START: Duration = Duration::from_millis(25);
-/// The size of a connection's buffers for datagrams, enough for an empty one. They are never read: each replaces the one before.
+/// The size of a connection's buffers for datagrams, enough for two empty ones. They are never read: the oldest is dropped.
 pub(super) const DATAGRAM_BUFFER_BYTES: usize = 64;
 
 /// Runs until the transport is dropped.
@@ -28,7 +28,7 @@ pub(super) async fn send_together(shared: Weak<QuicState>) {
         ticks.tick().await;
         link_changes.mark_unchanged();
         let Some(accepted_count) = shared.upgrade().map(|shared| send_on_accepted(&shared)) else { return };
-        // An observer accepts no connections, and so never wakes for this.
+        // With no accepted connection, as is usual on an observer, sleep until the connections change.
         if accepted_count == 0 && link_changes.changed().await.is_err() {
             return;
         }
