@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Numbers are big-endian. An *end* is the offset at which a cell ends, counted from the first byte of the first cell. Shard files and
-//! backups hold this form, and docs/guide/collections.md reads it in SQL, so a different layout needs a different first byte.
+//! backups hold this form, and docs/shard-file.md reads it in SQL, so a different layout needs a different first byte.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Injected faults: one switch for each violation that docs/protocol.md warns of. Each breaks a rule from outside the
+//! Injected faults: one switch for each way to break a rule of docs/protocol.md. Each breaks a rule from outside the
 //! register's code, which stays unchanged. A model check that cannot catch these proves nothing.
 //!
 //! The model calls the functions below in place of the acceptor's and the proposer's own. Each makes the real call, and then tampers with
