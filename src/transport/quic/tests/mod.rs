@@ -21,7 +21,7 @@ use super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
 use crate::transport::tests::{Harness, OverQuic, QuicPeer, TEST_TIMEOUT, node, polite, soon, step_the_clock, until};
-use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
+use crate::transport::{Event, INBOX_EVENTS_MAX, KEEP_ALIVE, PEERS_MAX, Transport as _, tls};
 
 /// Settings for node `name`, with `key` as the shared secret in its key file.
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
@@ -112,6 +112,24 @@ async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
         }
         a.up("b").await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_accepting_node_keeps_idle_connections_alive_in_place_of_their_own_timers() {
+    let harness = OverQuic::default();
+    let (mut voter, mut observer) = (harness.start("voter").await, harness.start("observer").await);
+    observer.meets(&mut voter).await;
+    let connection = voter.transport.shared.registry.get(&observer.node).unwrap().connection.clone();
+    let pings = || connection.stats().frame_tx.ping + connection.stats().frame_rx.ping;
+    // A new connection probes its path with pings.
+    tokio::time::sleep(KEEP_ALIVE).await;
+    let pings_before = pings();
+    tokio::time::sleep(20 * KEEP_ALIVE).await;
+    assert!(connection.close_reason().is_none());
+    assert!(connection.stats().frame_tx.datagram >= 20);
+    assert_eq!(connection.stats().frame_rx.datagram, 0, "the dialling node sends none");
+    // QUIC alone would send about 20. A datagram that the kernel delivers late causes one.
+    assert!(pings() - pings_before < 10, "{} pings", pings() - pings_before);
 }
 
 #[tokio::test(start_paused = true)]
