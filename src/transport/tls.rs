@@ -131,7 +131,7 @@ fn client(
 
 /// Checks chain, validity, usage and signatures as webpki does. Instead of a host name, it requires a node's name.
 ///
-/// In its methods, `leaf` is the peer's own certificate, and `intermediates` are the intermediate ones.
+/// In its methods, `leaf` is the peer's own certificate.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

@@ -23,6 +23,7 @@ pub(in crate::api) enum TopicKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::api) struct Topic {
     pub(in crate::api) scope: ShardId,
+    #[serde(rename = "by")]
     pub(in crate::api) kind: TopicKind,
     /// A pattern's prefix before its first wildcard. Patterns are sorted by it, so a message is tried only on those whose prefix fits.
     stem: Bytes,
@@ -30,9 +31,9 @@ pub(in crate::api) struct Topic {
 }
 
 impl Topic {
-    pub(in crate::api) fn new(scope: ShardId, by: TopicKind, name: Bytes) -> Self {
-        let stem = if by == TopicKind::Pattern { glob::literal_prefix(&name).into() } else { Bytes::new() };
-        Self { scope, kind: by, stem, name }
+    pub(in crate::api) fn new(scope: ShardId, kind: TopicKind, name: Bytes) -> Self {
+        let stem = if kind == TopicKind::Pattern { glob::literal_prefix(&name).into() } else { Bytes::new() };
+        Self { scope, kind, stem, name }
     }
 
     /// The approximate memory that a subscription to the topic takes.

@@ -318,14 +318,14 @@ impl Drop for Subscriptions {
         let topics_of_kind = |(by, names): (TopicKind, BTreeMap<_, _>)| {
             names.into_iter().map(move |(name, scope)| Topic::new(scope, by, name))
         };
-        let mut queried_names = std::mem::take(&mut self.scopes).into_iter().flat_map(topics_of_kind);
+        let mut topics = std::mem::take(&mut self.scopes).into_iter().flat_map(topics_of_kind);
         while !slice.is_overdrawn() {
-            let Some(topic) = queried_names.next() else { return };
+            let Some(topic) = topics.next() else { return };
             hub.unsubscribe(&topic, &mailbox, &mut slice);
         }
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
-            for topic in queried_names {
+            for topic in topics {
                 hub.unsubscribe(&topic, &mailbox, &mut slice);
                 slice.spend_and_yield(0).await;
             }

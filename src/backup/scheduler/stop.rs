@@ -99,9 +99,7 @@ pub(super) async fn make_final_backup(
         };
     }
     if let Some((holder, _)) = &record.holder {
-        return Err(no_majority_error(&format!(
-            "node {holder}, which makes the backups, has not confirmed this node's last writes"
-        )));
+        return Err(no_majority_error(&format!("node {holder}, which makes the backups, has not confirmed them")));
     }
     let saved = stream::iter(saver.shards.clone()).map(|shard| saver.save(shard));
     saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>().await?;

@@ -157,7 +157,7 @@ impl<'a> Writer<'a> {
         self.write_chunks(key, read).await.map(drop)
     }
 
-    /// Writes one large value. `read` sends its chunks into the channel, and then returns an `ValueMetadata`: the expiry, and whether the
+    /// Writes one large value. `read` sends its chunks into the channel, and then returns a `ValueMetadata`: the expiry, and whether the
     /// value was absent or changed meanwhile. After a transient failure, `read` is called again from the start.
     /// Returns true if the value changed on the source while it was read, so that the copy may be inconsistent.
     pub(super) async fn write_chunks(

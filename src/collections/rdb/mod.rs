@@ -4,8 +4,8 @@
 //! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
 //!
-//! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `Form::Flat` is unrelated to
-//! `type_byte`: it is Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
+//! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `Form::Flat` is
+//! Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
 
 pub mod file;
 mod input;

@@ -13,7 +13,7 @@ use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
 use crate::collections::form::Form;
 
-/// The changes that a command has made to a stream so far. Indexes, called `index` below, count the cells of the stream before the edit. No
+/// The changes that a command has made to a stream so far. Indexes count the cells of the stream before the edit. No
 /// cell is both set and in a range that is removed.
 pub struct StreamEdit<'a> {
     before: &'a Stream,

@@ -8,7 +8,7 @@
 //!
 //! Differences that are caused by writes in flight, such as a newer row or one above the floor, are left to the comparison of versions.
 //!
-//! Pure. `quorum/scrub.rs` sends the requests and makes the repairs.
+//! Pure. `quorum/scrub/` sends the requests and makes the repairs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

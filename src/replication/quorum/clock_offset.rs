@@ -1,5 +1,5 @@
 //! A helper task that saves the clock offset (cluster time minus date) whenever it changes. See
-//! `store/store/time.rs`.
+//! `store/manager/time.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -61,7 +61,7 @@ pub(crate) fn is_self_contained(disk: &dyn Disk, db: &Path) -> bool {
     companions(db).iter().all(|path| matches!(disk.kind(path), Ok(None | Some(Kind::File(0)))))
 }
 
-/// Removes a shard file that [is alone](is_self_contained) and is not open. Its companion files are durably removed first, so
+/// Removes a shard file that [is self-contained](is_self_contained) and is not open. Its companion files are durably removed first, so
 /// that a later file of this name never picks up a leftover log.
 pub(crate) fn remove(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     let directory = db.parent().unwrap_or(db);

@@ -50,7 +50,6 @@ impl Store {
 
     /// Records that the journal found the disk full.
     pub(crate) fn on_disk_full(&self) {
-        // `true`: a client or a peer waits for the write, so the reserve file is released sooner.
         self.context.budget.on_request_hit_full_disk();
     }
 

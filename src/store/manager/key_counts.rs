@@ -26,7 +26,7 @@ enum RowsFingerprint {
     FileBytes(u64),
 }
 
-/// Each shard's last count of keys, with the mark that its rows had then.
+/// Each shard's last count of keys, with the fingerprint that its rows had then.
 #[derive(Debug, Default)]
 pub(crate) struct KeyCounter(HashMap<ShardId, (Option<RowsFingerprint>, u64)>);
 
@@ -37,13 +37,13 @@ impl KeyCounter {
         for id in store.all_shards()?.into_iter().filter(|id| !id.is_system()) {
             store.context.check_open()?;
             let bytes = files::bytes_on_disk(&*store.context.config.disk, &store.shard_path(&id));
-            let (last_mark, last_keys) = self.0.get(&id).copied().unwrap_or_default();
-            // Take the mark before counting, so that a change during the count is seen the next time.
+            let (last_fingerprint, last_keys) = self.0.get(&id).copied().unwrap_or_default();
+            // Take the fingerprint before counting, so that a change during the count is seen the next time.
             let fingerprint =
                 store.live_sum(&id).or((!store.context.open.has(&id)).then_some(RowsFingerprint::FileBytes(bytes)));
             let (fingerprint, keys) = if bytes == 0 {
                 (None, 0)
-            } else if fingerprint.is_some() && fingerprint == last_mark {
+            } else if fingerprint.is_some() && fingerprint == last_fingerprint {
                 (fingerprint, last_keys)
             } else {
                 store.count_keys_in_file(&id).map_or((None, last_keys), |(sum, keys)| (sum.or(fingerprint), keys))
@@ -58,7 +58,7 @@ impl KeyCounter {
 }
 
 impl Store {
-    /// The shard's mark, if its digest is known.
+    /// The shard's fingerprint, if its digest is known.
     fn live_sum(&self, id: &ShardId) -> Option<RowsFingerprint> {
         self.context.summaries.get(id).map(|summary| RowsFingerprint::LiveSum(summary.sum.live))
     }

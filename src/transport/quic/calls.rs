@@ -30,7 +30,6 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
         error = link.connection.closed() => return Err(broken(link, &CloseCause::of(&error).into_reason())),
     };
     let (mut send, recv) = link.connection.open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
-    // `length_prefix` is the length prefix that precedes every message on a stream.
     let mut chunks = [Bytes::copy_from_slice(&length_prefix(&request)), request];
     send.write_all_chunks(&mut chunks).await.map_err(|error| broken(link, &error.to_string()))?;
     let _ = send.finish();

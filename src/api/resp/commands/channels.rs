@@ -133,10 +133,10 @@ fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(),
         caller.charge_request(&scope.org)?;
         // A reservation in the memory pool for replies. It is resized to the reply's length below.
         let mut share = caller.reply_reservation(&scope.org);
-        let workspace = move |budget: &Budget| {
+        let compute_reply = move |budget: &Budget| {
             CommandResponse::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
-        let response = context.compute_read(SLICE_STEPS, workspace).await?;
+        let response = context.compute_read(SLICE_STEPS, compute_reply).await?;
         share.resize(response.out.len())?;
         Ok(CommandResponse { reservation: Some(share), ..response })
     }))

@@ -1,6 +1,6 @@
 //! `CLIENT`: the name and settings of this connection, and listing, killing and unblocking connections.
 //!
-//! Each parser returns a `Request`: a `question` changes nothing, an `action` changes a connection or the server, and a `setting` changes
+//! Each parser returns a `Request`: a `server_query` changes nothing, an `action` changes a connection or the server, and a `setting` changes
 //! this connection's session and replies `OK`. Arguments are numbered from 0, so the first one after the subcommand is 2.
 
 use bytes::Bytes;

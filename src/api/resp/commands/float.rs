@@ -33,12 +33,12 @@ impl Float {
         Some(Self(if is_negative { -number } else { number }))
     }
 
-    /// Whether the number is *modest*: below 2^128 in magnitude, at most 39 digits before the point, so that it is quick to format.
+    /// Whether the number is *small*: below 2^128 in magnitude, at most 39 digits before the point, so that it is quick to format.
     pub(super) fn is_small(self) -> bool {
         self.0.ilogb() < 128
     }
 
-    /// Estimates without parsing whether a text is a modest number: it is short, and has no letter, so no exponent.
+    /// Estimates without parsing whether a text is a small number: it is short, and has no letter, so no exponent.
     pub(super) fn looks_small(text: &[u8]) -> bool {
         text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
     }

@@ -26,8 +26,8 @@ pub(super) fn list<'a>(
     texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>>,
 ) -> mlua::Result<Table> {
     // Allocate the size to which the table would grow, because the result of `#` on a list with gaps depends on it.
-    let bytes_left = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
-    let table = lua.create_table_with_capacity(bytes_left, 0)?;
+    let capacity = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
+    let table = lua.create_table_with_capacity(capacity, 0)?;
     for (text, index) in texts.zip(1..) {
         meter.charge(VALUE_INSTRUCTIONS + text.len() / 8)?;
         table.raw_set(index, lua.create_string(text)?)?;

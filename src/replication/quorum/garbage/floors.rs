@@ -92,7 +92,7 @@ async fn confirm(handles: &Handles, GcRound { shard, floor, epoch }: &GcRound) -
     handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
 }
 
-/// Writes the floor into the shard's file, which drops the tombstones up to it and the `deleted_keys` keys, and then notifies the driver.
+/// Writes the floor into the shard's file, which drops the tombstones up to it and the `deleted_keys`, and then notifies the driver.
 async fn write_floor(
     handles: &Handles,
     copy: Arc<Shard>,

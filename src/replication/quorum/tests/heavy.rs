@@ -17,7 +17,7 @@ fn large_keys(count: usize) -> impl Iterator<Item = Key> {
 
 impl Cluster {
     /// A cluster whose node `a` is gone. Before that, the nodes with the indexes `accepted_by` accepted its transaction, which read
-    /// this many keys of one megabyte each and set `put_everywhere` to 1.
+    /// this many keys of one megabyte each and set `written` to 1.
     async fn with_abandoned_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
         cluster.stop_all().await;

@@ -1,6 +1,6 @@
 //! Tests of a node that loses one shard's file (rule 13 of docs/protocol.md): it keeps voting on the other shards, and restores this one
 //! from its peers. The test shard's file is `acme/orders.db`. `update_ok` runs an update through a quorum, `wait_for_value` waits for a
-//! local read to return a value, `start_with_skew(n, 0)` starts node `n` again, and `recover` is the operator's `outrigger cluster
+//! local read to return a value, `start_node(n)` starts node `n` again, and `recover` is the operator's `outrigger cluster
 //! recover`.
 
 use super::*;

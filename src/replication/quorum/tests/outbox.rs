@@ -19,7 +19,7 @@ impl Node {
     }
 
     /// Writes through a quorum, and returns the version.
-    async fn put_everywhere(&self, name: &str, value: &str) -> Ballot {
+    async fn put_ok(&self, name: &str, value: &str) -> Ballot {
         self.update_ok(name, put(value)).await.after.unwrap().upd
     }
 
@@ -64,7 +64,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].put_everywhere("old", "1").await;
+    cluster.nodes[0].put_ok("old", "1").await;
     cluster.isolate_first().await;
     let upd = cluster.nodes[0].own("new", Some("mine")).await.unwrap();
     cluster.nodes[0].own("old", None).await.unwrap();
@@ -120,10 +120,10 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     let [alone, other, _] = cluster.nodes.as_slice() else { panic!() };
     for name in ["overtaken", "gone"] {
         alone.own(name, Some("older")).await.unwrap();
-        other.put_everywhere(name, "newer").await;
+        other.put_ok(name, "newer").await;
     }
     other.update_ok("gone", Update::del()).await;
-    other.put_everywhere("wins", "older").await;
+    other.put_ok("wins", "older").await;
     alone.own("wins", Some("newer")).await.unwrap();
     assert_eq!(alone.value("overtaken").await, Some(Value::from("older")));
     cluster.rejoin(0);
@@ -157,9 +157,9 @@ async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
     let node = &cluster.nodes[0];
     for round in 0..50 {
-        let first = node.put_everywhere("k", "granted").await;
+        let first = node.put_ok("k", "granted").await;
         let own = node.own("k", Some("own")).await.unwrap();
-        let after = node.put_everywhere("k", "after").await;
+        let after = node.put_ok("k", "after").await;
         assert!(first < own && own < after, "round {round}: {first} {own} {after}");
         assert_eq!(node.value("k").await, Some(Value::from("after")));
         assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().upd, after);
@@ -191,7 +191,7 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
 #[tokio::test(start_paused = true)]
 async fn a_watcher_is_told_of_a_local_write_once() {
     let cluster = Cluster::start().await;
-    cluster.nodes[0].put_everywhere("k", "before").await;
+    cluster.nodes[0].put_ok("k", "before").await;
     cluster.all_show("k", Some("before")).await;
     cluster.isolate_first().await;
     let (here, there) = (cluster.nodes[0].watch(""), cluster.nodes[2].watch(""));
@@ -207,7 +207,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     cluster.nodes[0].wait_drained().await;
     assert_eq!(next_values(&there).await, [Value::from("own")]);
     // The local write has been committed meanwhile. Its own node's watcher must not get a second event for that.
-    cluster.nodes[0].put_everywhere("k", "after").await;
+    cluster.nodes[0].put_ok("k", "after").await;
     assert_eq!(next_values(&here).await, [Value::from("after")], "not the first one again");
 }
 
@@ -237,7 +237,7 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
 #[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;
-    // Put a local write whose version is an hour ahead into node 0's journal. Fence its disk (`fence`), so that it takes a new disk ID.
+    // Put a local write whose version is an hour ahead into node 0's journal. Fence its disk, so that it takes a new disk ID.
     let upd = Ballot(now() + 3_600_000_000_000);
     let own = LocalWrite { upd, op: Op::Put(Value::from("own")) };
     cluster
@@ -251,7 +251,7 @@ async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_i
     cluster.nodes[0].wait_for_status("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
     // Quorum writes must stay readable. Two are made, because with the bug the local write would have replaced the first by then.
     for value in ["1", "2"] {
-        let written = cluster.nodes[1].put_everywhere("k", value).await;
+        let written = cluster.nodes[1].put_ok("k", value).await;
         let read = cluster.nodes[2].update_ok("k", Update::read()).await.after.unwrap();
         assert_eq!((read.upd, read.value), (written, Value::from(value)));
     }

@@ -3,7 +3,7 @@
 //! The ordinary comparison between nodes looks only at keys and versions. A *scrub* also reads the values, compares them with the other
 //! replicas', and repairs this node's rows by the majority. Its status counts the rows that it repaired (`mended`), and those on which no
 //! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new". `upd` is a row's version, which
-//! the tests move a little up or down. `cluster.written` writes a key and waits until all nodes have it, `update_ok` runs an update through
+//! the tests move a little up or down. `cluster.put_everywhere` writes a key and waits until all nodes have it, `update_ok` runs an update through
 //! a quorum, and `wait_for_value` waits until a local read returns the value.
 
 use super::*;

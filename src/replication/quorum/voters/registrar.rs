@@ -68,7 +68,6 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<Q
         {
             absent.extend(known.observers().filter(|member| !present.contains(&member.replica())).cloned());
         }
-        // `write` applies the closure to the current configuration, `now`, and stores the result.
         let written = update_membership(&handles, |current| Ok(Some(current.with_changes(&changes, &absent)))).await;
         for (change, reply) in changes.iter().zip(replies) {
             // A node that has gone needs no answer.

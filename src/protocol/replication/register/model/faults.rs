@@ -1,4 +1,4 @@
-//! The *faults*: deliberate bugs, one for each violation that docs/protocol.md warns of. A model check that cannot catch them proves
+//! The *faults*: deliberate bugs, one for each way to break a rule of docs/protocol.md. A model check that cannot catch them proves
 //! nothing. The register's own code stays unchanged. The model injects the faults of epochs in `change.rs`, those of rule 10 in `gc.rs`,
 //! of rule 13 in `lost.rs`, of rule 9 in `local.rs`, and most others in `tampering.rs`.
 //!
