@@ -82,7 +82,6 @@ pub struct Membership {
     pub(super) epoch: u64,
     pub(super) members: MemberList,
     /// The voters and their shards.
-    #[serde(rename = "now")]
     pub(super) current: Placement,
     /// While it is joint, the voters to come.
     pub(super) next: Option<Placement>,
