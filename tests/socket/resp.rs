@@ -444,3 +444,30 @@ async fn a_client_that_never_reads_holds_up_no_other() {
     assert!(sent < 2_000, "the node took {sent} rounds of requests from a client that never reads");
     assert_eq!(node.resp(&[&["PING"]]).await, "+PONG\r\n");
 }
+
+#[tokio::test]
+async fn a_refused_client_tracking_leaves_the_previous_options_in_effect() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    client.say(&["CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "old:"], "+OK\r\n").await;
+    // Further connections use up the rest of the 4,096 prefixes that a namespace may have.
+    let mut others = Vec::new();
+    for prefix_count in [256; 15].into_iter().chain([255]) {
+        let mut words = ["CLIENT", "TRACKING", "ON", "BCAST"].map(String::from).to_vec();
+        words.extend((0..prefix_count).flat_map(|number| ["PREFIX".to_owned(), format!("{number}:")]));
+        let mut other = node.connect().await;
+        other.say(&words, "+OK\r\n").await;
+        others.push(other);
+    }
+    others[0].send(&command(&["CLIENT", "ID"])).await;
+    let id_reply = others[0].read_to("\r\n").await;
+    let other_id = id_reply.trim_start_matches(':').trim_end();
+
+    client.send(&command(&["CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "new:", "REDIRECT", other_id])).await;
+    let refusal = client.read_to("\r\n").await;
+    assert!(refusal.contains("4096 prefixes together"), "expected the limit on prefixes, got {refusal:?}");
+    client.say(&["CLIENT", "GETREDIR"], ":0\r\n").await;
+    // `SELECT` applies the prefixes again. If the refused one were among them, it would close the connection.
+    client.say(&["SELECT", "0"], "+OK\r\n").await;
+    client.say(&["PING"], "+PONG\r\n").await;
+}

@@ -9,7 +9,7 @@ use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, excerpt, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
-use crate::api::resp::tracking::{Tracking, TrackingMode};
+use crate::api::resp::tracking::{Tracking, TrackingMode, TrackingOptions};
 
 /// Each entry has the name (`command|subcommand`), the arity (negative for "at least"), a flag, the key positions and the parser.
 #[rustfmt::skip]
@@ -100,17 +100,15 @@ fn switch_on(
     check_prefixes(&prefixes)?;
     let tracking =
         state.get_or_insert_with(|| Tracking::new(session.id, caller.clone(), Arc::clone(&client.invalidations)));
-    let before = std::mem::replace(&mut tracking.prefixes, prefixes);
-    tracking.mode = mode;
-    tracking.set_redirect(redirect);
-    let renewed = tracking.reapply_options(&shared.trackers, caller, &session.keyspace);
-    // After an error, go back to the previous prefixes, or to no tracking if it was off.
-    match renewed {
-        Ok(()) => session.is_tracking = true,
-        Err(_) if session.is_tracking => tracking.prefixes = before,
-        Err(_) => *state = None,
+    let options = TrackingOptions { mode, prefixes, redirect };
+    let result = tracking.change_options(options, &shared.trackers, caller, &session.keyspace);
+    if result.is_ok() {
+        session.is_tracking = true;
+    } else if !session.is_tracking {
+        // Tracking was off, and stays off.
+        *state = None;
     }
-    Ok(renewed?)
+    Ok(result?)
 }
 
 /// Refuses the changes of mode for which Redis wants tracking turned off first.

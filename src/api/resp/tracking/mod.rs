@@ -48,6 +48,17 @@ pub(super) enum TrackingMode {
     Broadcast,
 }
 
+/// The options of `CLIENT TRACKING ON`.
+pub(super) struct TrackingOptions {
+    pub(super) mode: TrackingMode,
+    pub(super) prefixes: BTreeSet<Bytes>,
+    /// The client id and the queue of the connection that gets the invalidations instead.
+    pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
+}
+
+/// The tracker of each shard that a connection follows, and the connection's prefixes there.
+type FollowedShards = BTreeMap<ShardId, (Arc<Tracker>, Vec<Bytes>)>;
+
 /// The tracking state of one connection, while tracking is on.
 pub(super) struct Tracking {
     /// The connection's client id, by which the trackers know it.
@@ -59,8 +70,7 @@ pub(super) struct Tracking {
     pub(super) caching_command_number: u64,
     /// What the trackers get of this connection: its caller, its own queue, and the queue to which it redirects, if any.
     follower: Follower,
-    /// The tracker of each shard that the connection follows, and its prefixes there.
-    shards: BTreeMap<ShardId, (Arc<Tracker>, Vec<Bytes>)>,
+    shards: FollowedShards,
 }
 
 impl fmt::Debug for Tracking {
@@ -87,8 +97,43 @@ impl Tracking {
         self.follower.redirect.as_ref().map(|(id, other)| (*id, other.strong_count() > 0))
     }
 
-    pub(super) fn set_redirect(&mut self, redirect: Option<(i64, Weak<Invalidations>)>) {
-        self.follower.redirect = redirect;
+    /// Replaces the options and applies them. After an error the previous options are in effect again, here and in every tracker.
+    pub(super) fn change_options(
+        &mut self,
+        options: TrackingOptions,
+        trackers: &Trackers,
+        caller: &Caller,
+        keyspace: &Keyspace,
+    ) -> Result<(), ApiError> {
+        let previous_shards = self.shards.clone();
+        let previous_options = self.replace_options(options);
+        let result = self.reapply_options(trackers, caller, keyspace);
+        if result.is_err() {
+            self.replace_options(previous_options);
+            self.restore_shards(previous_shards);
+        }
+        result
+    }
+
+    /// Sets the options without applying them, and returns the previous ones.
+    fn replace_options(&mut self, options: TrackingOptions) -> TrackingOptions {
+        TrackingOptions {
+            mode: std::mem::replace(&mut self.mode, options.mode),
+            prefixes: std::mem::replace(&mut self.prefixes, options.prefixes),
+            redirect: std::mem::replace(&mut self.follower.redirect, options.redirect),
+        }
+    }
+
+    /// Goes back to following the `previous` shards, each with its previous prefixes.
+    fn restore_shards(&mut self, previous: FollowedShards) {
+        for (shard, (tracker, _)) in &self.shards {
+            match previous.get(shard) {
+                // The tracker already has at least these prefixes, so its limit cannot refuse them.
+                Some((_, prefixes)) => drop(tracker.add_follower(self.id, self.follower.clone(), prefixes.clone())),
+                None => tracker.remove_follower(self.id),
+            }
+        }
+        self.shards = previous;
     }
 
     /// Applies the current options, database and login. Shards that were tracked before remain tracked.
