@@ -1,10 +1,12 @@
-//! The ancestry of a backup: which history it continues, and which histories came before that one. Restores use this to prefer a cluster's
-//! successor, and retention to delete its predecessors.
+//! The template for a new backup, and its ancestry: which history the backup continues, and which histories came before that one. Restores
+//! use the ancestry to prefer a cluster's successor, and retention uses it to delete the predecessors.
 //!
 //! - A *history* is the series of one cluster's backups. Its *head* is its last backup.
+//! - An *ancestor* is an older history that this one replaces: that of a cluster which this one was restored from, or one without rows.
 //! - A *storage id* is the random id of a data directory. A cluster is recognized by those of its members, which a manifest lists in
 //!   `disks`.
-//! - *Running time* is the cluster's own clock, which is never adjusted. A backup's `run` id holds the running time at which it began.
+//! - *Running time* is a clock that advances while the cluster runs, and is never adjusted. A backup's id (`BackupName::run`) holds the
+//!   running time at which the backup began.
 
 use std::collections::HashSet;
 
@@ -18,7 +20,7 @@ const RECENT_DISKS_MAX: usize = 1024;
 
 /// After a backup, the running time continues at least this many milliseconds past the time in its id. The millisecond between is left
 /// for the final backup of a stopping node, whose id must sort after that backup and before any later one (`scheduler/stop.rs`).
-pub(super) const RUN_ID_GAP_MS: i64 = 2;
+pub(super) const BACKUP_ID_GAP_MS: i64 = 2;
 
 /// A cluster's scheduled and manual backups are separate histories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,9 +54,9 @@ impl HistoryHeads {
             // If the last manifest is damaged, an earlier one describes the cluster in its place.
             let (found, error) = repository.last_readable(names).await?;
             if let Some((name, manifest)) = found {
-                // An earlier manifest cannot tell whether the last backup had keys, so assume that it had.
-                let never_had_keys = name == last && manifest.never_had_keys;
-                readable.push((last, BackupManifest { shards: Vec::new(), never_had_keys, ..manifest }));
+                // An earlier manifest cannot tell whether the last backup had rows, so assume that it had.
+                let was_always_empty = name == last && manifest.was_always_empty;
+                readable.push((last, BackupManifest { shards: Vec::new(), was_always_empty, ..manifest }));
             }
             if let Some(error) = error.filter(|error| !error.is_damaged_or_archived()) {
                 undecodable.push((last, error));
@@ -78,7 +80,7 @@ pub struct Maker {
 }
 
 impl Maker {
-    /// `only` is the org or shard that the backup is limited to.
+    /// Describes the cluster with this status. `only` is the org or shard that the backup is limited to, if any.
     #[must_use]
     pub fn of(status: ClusterStatus, only: Option<String>) -> Self {
         let disks = status.nodes.iter().filter_map(|node| Some(node.storage_id?.0)).collect();
@@ -89,8 +91,8 @@ impl Maker {
         }
     }
 
-    /// Finds the history to continue: one of the same cluster, scope (`only`) and kind, or else a new one. Fails if the encryption key is
-    /// wrong.
+    /// Chooses the history for the backup, and completes the template from the earlier backups in the repository. Fails if the encryption
+    /// key is wrong. `now` is the date.
     pub(super) async fn find_history(
         &mut self,
         repository: &Repository,
@@ -98,50 +100,71 @@ impl Maker {
         now: i64,
     ) -> Result<BackupId, BackupError> {
         let HistoryHeads { readable: heads, undecodable } = HistoryHeads::read(repository).await?;
-        let (own, is_scheduled) = (&self.manifest, kind == BackupKind::Scheduled);
-        let own_heads = || heads.iter().filter(|(_, head)| shared_disk(head, &own.disks).is_some());
-        let continued = own_heads().find(|(_, head)| head.is_scheduled() == is_scheduled && head.only == own.only);
-        let history = self.history.or(continued.map(|(name, _)| name.history)).unwrap_or_else(|| {
-            // A new history's id sorts after this cluster's other histories, even if the clocks were set back.
-            let date = own_heads().map(|(name, _)| name.history.date_ms() + 1).fold(now, i64::max);
-            BackupId::new(date, rand::random())
-        });
-
-        // Old histories may have old encryption keys. But a new cluster that cannot read the newest history most likely has the wrong key.
-        let is_new_cluster = own.restored_from_disks.is_empty() && own_heads().next().is_none();
-        let is_newest = |name: &BackupName| heads.iter().all(|(other, _)| other.ended < name.ended);
-        for (name, error) in undecodable {
-            if name.history == history || (is_new_cluster && is_newest(&name)) {
-                return Err(error);
-            }
-        }
-
+        let history = self.choose_history(&heads, kind, now);
+        self.check_encryption_key(history, &heads, undecodable)?;
         self.history = Some(history);
         self.inherit_from_own_backups(history, &heads);
-        if is_scheduled {
+        if kind == BackupKind::Scheduled {
             self.add_ancestors(history, &heads);
         }
         self.shorten_lists(&heads);
         Ok(history)
     }
 
-    /// Call after [`Maker::find_history`].
+    /// Whether the backup with this manifest was made by this cluster.
+    fn is_same_cluster(&self, manifest: &BackupManifest) -> bool {
+        shared_disk(manifest, &self.manifest.disks).is_some()
+    }
+
+    /// The known history, or else one of the same cluster, kind and shards, or else a new one.
+    fn choose_history(&self, heads: &[(BackupName, BackupManifest)], kind: BackupKind, now: i64) -> BackupId {
+        let is_scheduled = kind == BackupKind::Scheduled;
+        let own_heads = || heads.iter().filter(|(_, head)| self.is_same_cluster(head));
+        let continued =
+            own_heads().find(|(_, head)| head.is_scheduled() == is_scheduled && head.only == self.manifest.only);
+        self.history.or(continued.map(|(name, _)| name.history)).unwrap_or_else(|| {
+            // A new history's id sorts after this cluster's other histories, even if the clocks were set back.
+            let date = own_heads().map(|(name, _)| name.history.date_ms() + 1).fold(now, i64::max);
+            BackupId::new(date, rand::random())
+        })
+    }
+
+    /// Fails if the head of `history` cannot be decoded. Other histories may have old encryption keys. But a new cluster that cannot read
+    /// the newest history most likely has the wrong key, so that fails too.
+    fn check_encryption_key(
+        &self,
+        history: BackupId,
+        heads: &[(BackupName, BackupManifest)],
+        undecodable: Vec<(BackupName, BackupError)>,
+    ) -> Result<(), BackupError> {
+        let has_own_backups = heads.iter().any(|(_, head)| self.is_same_cluster(head));
+        let is_new_cluster = self.manifest.restored_from_disks.is_empty() && !has_own_backups;
+        let is_newest = |name: &BackupName| heads.iter().all(|(other, _)| other.ended < name.ended);
+        for (name, error) in undecodable {
+            if name.history == history || (is_new_cluster && is_newest(&name)) {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Where the scheduler continues. Call this after `find_history`.
     pub(super) async fn resume_point(&self, repository: &Repository) -> Result<ResumePoint, BackupError> {
         let names = repository.backups().await?;
         let last_of = |history| names.iter().rfind(|name| name.history == history).copied();
         let last_backup = self.history.and_then(last_of);
-        let mut predecessors = self.manifest.ancestors.iter().rev().filter(|ancestor| !ancestor.never_had_keys);
+        let mut predecessors = self.manifest.ancestors.iter().rev().filter(|ancestor| !ancestor.was_always_empty);
         let Some(last) = last_backup.or_else(|| predecessors.find_map(|ancestor| last_of(ancestor.history))) else {
             return Ok(ResumePoint { last_backup: None, running_time: None });
         };
-        // `point` is the latest state that can be restored from this backup and the changes after it.
-        let reached = match repository.point(last, None).await {
+        // The running time of the latest state that can be restored from this backup and the changes after it.
+        let last_running_time = match repository.point(last, None).await {
             Ok(point) if point.manifest.began.is_some() => point.running_time(),
             Err(error) if !error.is_unreadable() => return Err(error),
-            // The manifest is unreadable, or it lacks `began`. Then the program's first version wrote it, whose dates may jump.
+            // The manifest is unreadable, or has no start date: the program's first version wrote it, whose dates may jump.
             _ => last.run.running_time_ms(),
         };
-        Ok(ResumePoint { last_backup, running_time: Some(reached.saturating_add(RUN_ID_GAP_MS)) })
+        Ok(ResumePoint { last_backup, running_time: Some(last_running_time.saturating_add(BACKUP_ID_GAP_MS)) })
     }
 
     /// Takes over what this cluster's earlier backups have recorded: storage ids and ancestors.
@@ -157,11 +180,12 @@ impl Maker {
         }
     }
 
-    /// Records each older scheduled history as an ancestor, if it never had keys or this cluster was restored from it.
+    /// Records each older scheduled history as an ancestor, if this cluster was restored from it, or if it never had a row. Such an
+    /// empty history holds nothing to restore, and recording it lets retention delete it.
     fn add_ancestors(&mut self, history: BackupId, heads: &[(BackupName, BackupManifest)]) {
         let own = &mut self.manifest;
         for (name, head) in heads.iter().filter(|(name, head)| name.history < history && head.is_scheduled()) {
-            if !head.never_had_keys && shared_disk(head, &own.restored_from_disks).is_none() {
+            if !head.was_always_empty && shared_disk(head, &own.restored_from_disks).is_none() {
                 continue;
             }
             let has_other_cluster_id = head.cluster != own.cluster;
@@ -169,10 +193,10 @@ impl Maker {
                 history: name.history,
                 run: name.run,
                 keep: head.keep,
-                never_had_keys: head.never_had_keys,
+                was_always_empty: head.was_always_empty,
                 has_other_cluster_id,
             });
-            if !head.never_had_keys {
+            if !head.was_always_empty {
                 // The ancestors of a cluster that this one was restored from are this one's too.
                 own.ancestors.extend(head.ancestors.iter().map(|earlier| AncestorHistory {
                     has_other_cluster_id: has_other_cluster_id || earlier.has_other_cluster_id,
@@ -185,8 +209,8 @@ impl Maker {
     /// Removes duplicate ancestors, and bounds the lists of storage ids.
     fn shorten_lists(&mut self, heads: &[(BackupName, BackupManifest)]) {
         let own = &mut self.manifest;
-        // Of an ancestor's duplicates, keep the one with the earliest run. Retention compares that run with the ancestor's last backup,
-        // and so notices if the ancestor's cluster has gone on making backups.
+        // Of an ancestor's duplicates, keep the one with the earliest backup id. Retention compares that id with the ancestor's last
+        // backup, and so notices if the ancestor's cluster has gone on making backups.
         own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.run));
         own.ancestors.dedup_by_key(|ancestor| ancestor.history);
         for disks in [&mut own.disks, &mut own.restored_from_disks] {

@@ -48,7 +48,8 @@ impl RestorePlan {
         self.partial.iter().chain([&self.base])
     }
 
-    /// The storage ids by which a cluster that is restored from this plan recognizes its ancestors.
+    /// The disk ids of the clusters that made these backups, and of the clusters that those were restored from. A cluster that is restored
+    /// from this plan lists them in its manifests, which marks it as their successor.
     pub(super) fn disks(&self) -> Vec<u64> {
         self.points()
             .flat_map(|point| [&point.manifest.disks, &point.manifest.restored_from_disks])
@@ -71,7 +72,8 @@ struct RestoreCandidate {
     manifest_error: Option<BackupError>,
     /// The restore point of that backup, or else of an earlier one. Its shards are left out to save memory, as histories may be many.
     point: Option<RestorePoint>,
-    keys: u64,
+    /// How many keys the backup of `point` has.
+    key_count: u64,
 }
 
 impl RestoreCandidate {
@@ -89,7 +91,7 @@ impl RestoreCandidate {
 
     /// A damaged backup may have keys, even if the one before it had none.
     fn may_have_keys(&self) -> bool {
-        self.manifest_error.is_some() || self.point.as_ref().is_some_and(|point| !point.manifest.never_had_keys)
+        self.manifest_error.is_some() || self.point.as_ref().is_some_and(|point| !point.manifest.was_always_empty)
     }
 
     fn describe(&self) -> String {
@@ -97,7 +99,7 @@ impl RestoreCandidate {
         format!(
             "{} (cluster {cluster:?}, {} keys, until {})",
             self.name.history,
-            self.keys,
+            self.key_count,
             show_date(self.last_write_date())
         )
     }
@@ -171,16 +173,17 @@ impl Repository {
         for start in precedence::possible_start_indexes(names, at) {
             let Some(up_to_start @ [.., name]) = names.get(..=start) else { continue };
             let (readable, manifest_error) = self.last_readable(up_to_start).await?;
-            let mut candidate = RestoreCandidate { name: *name, manifest_error, point: None, keys: 0 };
-            if let Some((name, mut manifest)) = readable {
-                let (keys, _bytes) = manifest.size();
-                candidate.keys = keys;
+            let mut candidate = RestoreCandidate { name: *name, manifest_error, point: None, key_count: 0 };
+            if let Some((readable_name, mut manifest)) = readable {
+                let (key_count, _bytes) = manifest.size();
+                candidate.key_count = key_count;
                 manifest.shards = Vec::new();
-                candidate.point = Some(self.with_logged_changes(name, manifest, at).await?);
+                candidate.point = Some(self.with_logged_changes(readable_name, manifest, at).await?);
             }
-            // Keep the candidate with the latest writes. If a date occurred twice because clocks were set back, the later backup wins.
-            let date = candidate.last_write_date().max(name.ended);
-            if best.as_ref().is_none_or(|best| best.last_write_date() <= date) {
+            // The backups are visited in the order in which they were made, and there are several only if clocks were set back. The later
+            // backup wins, unless the earlier one has writes that are dated after both the later one's end and its last write.
+            let latest_date = candidate.last_write_date().max(name.ended);
+            if best.as_ref().is_none_or(|earlier| earlier.last_write_date() <= latest_date) {
                 best = Some(candidate);
             }
         }
@@ -197,8 +200,8 @@ impl Repository {
         if let Some(manifest_error) = candidate.manifest_error.take() {
             let restorable_dates = point.name.ended..=point.reach();
             if !restorable_dates.contains(&candidate.name.ended) {
-                let advice = format!("{} takes the backup before", point.flags_for(point.reach()));
-                return Err(if point.manifest.never_had_keys {
+                let advice = format!("{} takes the backup before", point.restore_flags(point.reach()));
+                return Err(if point.manifest.was_always_empty {
                     manifest_error
                 } else {
                     manifest_error.advise(&advice)
@@ -277,11 +280,12 @@ fn skip_unreadable(candidate: RestoreCandidate, base: Option<&RestorePoint>) -> 
         return Ok(None);
     }
     // Clocks were wrong: the unreadable backup has a later date, but the base's manifest records that it existed first.
-    let existed_before_base = base_reaches_target && base.manifest.future_dated_runs.contains(&name.run);
+    let backup_id = name.run;
+    let existed_before_base = base_reaches_target && base.manifest.future_dated_backups.contains(&backup_id);
     if existed_before_base || is_dated_before(name, base) {
         return Ok(Some(format!("the older history {} is passed over: {manifest_error}", name.history)));
     }
-    Err(manifest_error.advise(&format!("{} restores an older state", base.flags_for(base.reach()))))
+    Err(manifest_error.advise(&format!("{} restores an older state", base.restore_flags(base.reach()))))
 }
 
 /// Whether the backup `name` has an earlier date than the state that `base` restores.

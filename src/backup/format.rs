@@ -1,23 +1,25 @@
 //! The layout and the object types of a backup repository.
 //!
 //! ```text
-//!   backups/<history>/<ended>-<run>-<parent>      a manifest: each shard's chunks. Written last
-//!   rows/<history>/<run>/<number>                 a chunk: rows of one shard in key order
-//!   changes/<history>/<term>/<n / 1000>/<n>-<ms>  a segment: what changed, in slices of a tenth of a second
+//!   backups/<history>/<ended>-<backup>-<parent>   a manifest: each shard's chunks. Written last
+//!   rows/<history>/<backup>/<number>              a chunk: rows of one shard in key order
+//!   changes/<history>/<log>/<n / 1000>/<n>-<ms>   a segment: what changed, in slices of a tenth of a second
 //! ```
 //!
 //! - A *history* is the backups of one cluster. Only that cluster writes to it.
-//! - A *run* makes one backup. It reuses those chunks of its *parent*, the previous backup, whose rows are unchanged.
-//! - A *term* is one node's uninterrupted log of changes.
+//! - A backup reuses those chunks of its *parent*, the previous backup, whose rows are unchanged.
+//! - A *log* is one node's uninterrupted series of segments, numbered `<n>`.
+//! - A cluster can restore itself from another one's history, which then is an *ancestor* of its own. Manifests record this, so that a
+//!   restore can tell which history is the newer one (`precedence.rs`), and old ones can be deleted (`retention.rs`).
 //!
 //! There are two kinds of time, both in milliseconds:
 //!
 //! - A *date* is Unix time from the system clocks, and is wrong if they were. `<ended>`, `<ms>` and the id of a history are dates.
 //! - The cluster's *running time* starts as the date, advances by the monotonic clock, and is never adjusted. A cluster that restores
-//!   itself from the repository inherits it. The ids of runs and terms hold it, and so they decide order and age.
+//!   itself from the repository inherits it. The ids of backups and logs hold it, and so they decide order and age.
 //!
 //! No name is used twice and no object is modified. So an object that no backup needs is never needed again, and a paused node that deletes
-//! it late does no harm. Each object is MessagePack inside a [seal](super::seal), the envelope in which it is stored.
+//! it late does no harm. Each object is MessagePack inside an envelope that detects damage, and may encrypt it (`seal.rs`).
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -29,7 +31,7 @@ use crate::clock::ClockOffset;
 use crate::messagepack::at_most;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// The format version of the repository: its names, its seals and their contents.
+/// The format version of the repository: its names, its envelopes and their contents.
 pub(super) const FORMAT: u8 = 1;
 /// The format of an object that has pages or heads of large collections, or names chunks that do. Older builds cannot restore these.
 pub(super) const FORMAT_PAGES: u8 = 2;
@@ -44,7 +46,7 @@ const SEGMENTS_PER_FOLDER: u64 = 1000;
 /// The latest time that a name can hold, in the year 2286.
 const MILLIS_MAX: i64 = 9_999_999_999_999;
 
-/// The id of a history, a run or a term: its start time and a random number.
+/// The id of a history, a backup or a log: its start time and a random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct BackupId(i64, u32);
 
@@ -58,7 +60,7 @@ impl BackupId {
         self.0
     }
 
-    /// The start time in the id of a run or a term, which is running time.
+    /// The start time in the id of a backup or a log, which is running time.
     pub(super) fn running_time_ms(self) -> i64 {
         self.0
     }
@@ -91,14 +93,15 @@ pub fn show_date(millis: i64) -> String {
     humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since).to_string()
 }
 
-/// The name of a manifest. Those of one history sort in the order in which they began.
+/// The name of a manifest. These structs sort by history, and then in the order in which the backups began. Their texts do not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
     pub history: BackupId,
+    /// The backup's own id.
     pub run: BackupId,
     /// The date at which the backup ended.
     pub ended: i64,
-    /// The run of the parent backup, or the default id if there is none.
+    /// The id of the parent backup, or the default id if there is none.
     pub(super) parent: BackupId,
 }
 
@@ -132,6 +135,8 @@ pub(super) fn histories(names: &[BackupName]) -> impl DoubleEndedIterator<Item =
 /// The name of a chunk within its history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct ChunkName {
+    /// The backup that wrote the chunk.
+    #[serde(rename = "run")]
     pub(super) run: BackupId,
     pub(super) number: u64,
 }
@@ -152,9 +157,10 @@ impl ChunkName {
     }
 }
 
-/// Identifies a segment: its term, and its number within that term.
+/// Identifies a segment: its log, and its number within that log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SegmentId {
+    #[serde(rename = "term")]
     pub(super) term: BackupId,
     pub(super) number: u64,
 }
@@ -202,13 +208,15 @@ impl SegmentName {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct AncestorHistory {
     pub(super) history: BackupId,
-    /// The ancestor's last known run. If a later one appears, its cluster is still alive, and the history is not deleted.
+    /// The ancestor's last known backup. If a later one appears, its cluster is still alive, and the history is not deleted.
+    #[serde(rename = "run")]
     pub(super) run: BackupId,
-    /// Its `backup.keep`, in milliseconds.
+    /// Its retention period, the setting `backup.keep`, if its manifest records that.
+    #[serde(rename = "keep")]
     pub(super) keep: Option<i64>,
     /// None of its backups ever contained a row.
     #[serde(rename = "is_blank")]
-    pub(super) never_had_keys: bool,
+    pub(super) was_always_empty: bool,
     /// The ancestor has another `cluster.id`, so this cluster may be only a copy of it. Its history is not deleted.
     #[serde(default, rename = "is_foreign")]
     pub(super) has_other_cluster_id: bool,
@@ -232,19 +240,19 @@ pub struct BackupManifest {
     /// The histories of those clusters, and earlier histories that never contained a row. Sorted.
     #[serde(default)]
     pub(super) ancestors: Vec<AncestorHistory>,
-    /// When this backup began, these runs (each the last of its history) were dated in the future, because some clock was wrong. The list
-    /// tells a restore that they are older than this backup, whatever their dates say.
+    /// When this backup began, these backups (each the last of its history) were dated in the future, because some clock was wrong. The
+    /// list tells a restore that they are older than this backup, whatever their dates say.
     #[serde(default, rename = "misdated")]
-    pub(super) future_dated_runs: Vec<BackupId>,
+    pub(super) future_dated_backups: Vec<BackupId>,
     /// The date at which the backup began, in Unix milliseconds.
-    #[serde(default)]
+    #[serde(default, rename = "began")]
     pub(super) began: Option<i64>,
-    /// `backup.keep`, in milliseconds.
-    #[serde(default)]
+    /// The retention period, the setting `backup.keep`.
+    #[serde(default, rename = "keep")]
     pub(super) keep: Option<i64>,
     /// Neither this backup nor an earlier one of its history contains a row.
     #[serde(rename = "is_blank")]
-    pub(super) never_had_keys: bool,
+    pub(super) was_always_empty: bool,
     /// The first segment that a restore replays on top of this backup. `None` for a manual backup, which has no log of changes.
     #[serde(rename = "changes")]
     pub(super) first_segment: Option<SegmentId>,
@@ -264,8 +272,8 @@ impl BackupManifest {
         self.first_segment == Some(SegmentId::NEVER_WRITTEN)
     }
 
-    /// The date at which the backup began. The first version stored it in the run's id.
-    pub(super) fn began(&self, name: BackupName) -> i64 {
+    /// The date at which the backup began. The first version stored it in the backup's id.
+    pub(super) fn start_date_ms(&self, name: BackupName) -> i64 {
         self.began.unwrap_or(name.run.0)
     }
 
@@ -296,9 +304,10 @@ impl BackupManifest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct SavedShard {
     pub(super) shard: ShardId,
-    /// A checksum of the keys and versions, if those were known. A shard that still has this sum need not be read again.
+    /// A checksum of the keys and versions, if those were known. A shard that still has this checksum need not be read again.
+    #[serde(rename = "sum")]
     pub(super) sum: Option<u64>,
-    /// A position in the term's change feed, which numbers the commits. The saved rows include all changes up to it. A restore replays only
+    /// A position in the logging node's change feed, which numbers the commits. The saved rows include all changes up to it. A restore replays only
     /// the later ones.
     pub(super) position: u64,
     pub(super) chunks: Vec<SavedChunk>,
@@ -313,7 +322,7 @@ pub(super) struct SavedChunk {
     pub(super) bytes: u64,
     pub(super) keys: u64,
     /// How many internal rows the chunk has in addition to `keys`: pages, and the rows that go with them.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero", rename = "internal")]
     pub(super) internal: u64,
     /// How many of its keys are streams.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -392,6 +401,7 @@ pub(super) struct ChangeSlice {
     /// The latest change of each key, with its position in the change feed. A transaction is never split across slices.
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
+    #[serde(rename = "behind")]
     pub(super) behind: Vec<ShardId>,
 }
 

@@ -1,7 +1,11 @@
-//! Restore points: one backup, and the *segments* that follow it. A segment is a numbered object with a few seconds of logged changes, and
-//! a folder holds a thousand of them. This file finds a point's segments, and looks for signs that later data was lost.
+//! Restore points: one backup, and the segments that follow it. This file finds a point's segments, and looks for signs that later data
+//! was lost.
 //!
-//! A *history* is all backups of one cluster. *Running time* is that cluster's own clock, which unlike the date is never adjusted.
+//! - A *segment* is a numbered object with a few seconds of changes. A folder holds a thousand of them.
+//! - A *log* is the segments that one node has written without interruption.
+//! - A *history* is all backups and logs of one cluster.
+//! - *Running time* is a clock that only the backups use. It advances while the cluster runs, and unlike the date is never adjusted. The id
+//!   of a backup (`BackupName::run`) or of a log holds the running time at which it began.
 
 use super::error::BackupError;
 use super::format::{BackupManifest, BackupName, ChunkName, SegmentId, SegmentName, show_date};
@@ -25,17 +29,17 @@ impl RestorePoint {
     #[must_use]
     pub fn reach(&self) -> i64 {
         let last_change = self.segments.last().map_or(0, |segment| segment.date_ms);
-        last_change.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
+        last_change.max(self.manifest.start_date_ms(self.name)).min(self.at.unwrap_or(i64::MAX))
     }
 
-    /// The running time that corresponds to `reach`.
+    /// The running time that corresponds to `restorable_until`.
     pub(super) fn running_time(&self) -> i64 {
-        let since_backup_began = self.reach().saturating_sub(self.manifest.began(self.name));
+        let since_backup_began = self.reach().saturating_sub(self.manifest.start_date_ms(self.name));
         self.name.run.running_time_ms().saturating_add(since_backup_began)
     }
 
     /// The flags of `restore` that start from this backup and end at `date`.
-    pub(super) fn flags_for(&self, date: i64) -> String {
+    pub(super) fn restore_flags(&self, date: i64) -> String {
         format!("--history {} --at {}", self.name.history, show_date(date.max(self.name.ended)))
     }
 }
@@ -91,17 +95,20 @@ impl Repository {
 
     /// For the latest point of a history: a warning if the objects show that there may have been a later one.
     pub(super) async fn data_loss_warning(&self, point: &RestorePoint) -> Option<String> {
-        // A stopping node gives its final backup the lowest free id, not the current running time. So an unfinished backup from before
-        // the stop has a higher id, and would be mistaken for a later one.
+        // The check below compares ids, which does not work for the final backup of a stopping node. That backup gets the lowest free id
+        // instead of the current running time, so an unfinished backup from before the stop would be mistaken for a later one.
         if point.manifest.is_final() {
             return None;
         }
-        let BackupName { history, run, .. } = point.name;
-        // An object's name tells when its writer began: the log of changes (*term*) of a segment, or the backup (*run*) of a chunk of rows.
+        let BackupName { history, run: backup_id, .. } = point.name;
+        // The name of a segment has the id of its log, and that of a chunk of rows has the id of its backup.
         let log_start = |name: &str| Some(SegmentName::parse(name)?.id.term.running_time_ms());
         let backup_start = |name: &str| Some(ChunkName::parse(name)?.run.running_time_ms());
-        let has_later_objects = self.has_later(format!("changes/{history}/"), run.running_time_ms(), log_start).await
-            || self.has_later(ChunkName::folder(history), point.running_time(), backup_start).await;
+        // Every log begins with a backup, so a log that began after this backup means a later backup. Chunks count only if their backup
+        // began after the point's last change. Otherwise this log went on after that backup began.
+        let (backup_began, point_ends) = (backup_id.running_time_ms(), point.running_time());
+        let has_later_objects = self.has_object_after(format!("changes/{history}/"), backup_began, log_start).await
+            || self.has_object_after(ChunkName::folder(history), point_ends, backup_start).await;
         // A scheduled backup uploads a segment before its manifest, so there must be at least one.
         let lacks_segments =
             point.manifest.is_scheduled() && point.segments.is_empty() && point.missing_segment.is_none();
@@ -116,7 +123,7 @@ impl Repository {
     }
 
     /// Whether `folder` has an object with a running time after `time`. Errors are ignored: a refused listing must not stop a restore.
-    async fn has_later(&self, folder: String, time: i64, time_of: fn(&str) -> Option<i64>) -> bool {
+    async fn has_object_after(&self, folder: String, time: i64, time_of: fn(&str) -> Option<i64>) -> bool {
         // Names begin with the time in 13 digits, so the listing can start just after `time`.
         let page = self.objects.list_after(folder, &format!("{:013}", time.saturating_add(1))).page().await;
         page.ok().flatten().unwrap_or_default().iter().any(|object| time_of(&object.name) > Some(time))

@@ -3,6 +3,8 @@
 //! Each history has one *candidate*: the newest state that it can restore, of all shards or of a few. A candidate is dropped if a newer one
 //! covers its shards. Only related candidates can be compared: those of one cluster, or of a cluster and one that restored itself from it.
 //! Clusters are recognized by the ids of their members' disks.
+//!
+//! A *point-in-time* restore asks for the state at a given date. Any other restore asks for the latest state.
 
 use super::format::{BackupManifest, BackupName};
 
@@ -44,9 +46,10 @@ impl CandidateSummary<'_> {
     fn is_successor_of(&self, other: &Self) -> bool {
         let was_restored_from_other = other.has_disk_among(&self.manifest.restored_from_disks);
         let has_written_since = other.last_write_date > self.name.history.date_ms();
-        // The manifest records each ancestor's last backup. Its `run` id orders the backups of a history.
+        // The manifest records the id of each earlier cluster's last backup. Within a history, later backups have higher ids.
+        let other_backup_id = other.name.run;
         let recorded = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
-        let has_backed_up_since = recorded.is_some_and(|recorded| other.name.run > recorded.run);
+        let has_backed_up_since = recorded.is_some_and(|recorded| other_backup_id > recorded.run);
         was_restored_from_other && !has_written_since && !has_backed_up_since
     }
 }
@@ -60,15 +63,15 @@ struct AgeOrder<'a> {
 impl AgeOrder<'_> {
     /// The candidate's date, corrected if it is a manual backup whose clock was ahead.
     ///
-    /// Suppose that such a backup is dated 15:00, and that another candidate, of 12:00, lists it as future-dated: it existed already. The
-    /// manual backup then counts as made just before 12:00. A point-in-time restore goes by the dates as they are.
+    /// Each manifest lists the backups that existed already but were dated in the future. A manual backup counts as made just before any
+    /// candidate that lists it. A point-in-time restore goes by the dates as they are.
     fn effective_date(&self, candidate: &CandidateSummary<'_>) -> i64 {
         if candidate.manifest.is_scheduled() || self.is_point_in_time {
             return candidate.last_write_date;
         }
-        let made_later =
-            self.candidates.iter().filter(|other| other.manifest.future_dated_runs.contains(&candidate.name.run));
-        made_later.map(|other| other.last_write_date - 1).fold(candidate.last_write_date, i64::min)
+        let backup_id = candidate.name.run;
+        let listing_it = self.candidates.iter().filter(|other| other.manifest.future_dated_backups.contains(&backup_id));
+        listing_it.map(|other| other.last_write_date - 1).fold(candidate.last_write_date, i64::min)
     }
 
     /// Whether `a` takes precedence over `b`. It is false both ways for unrelated clusters.
@@ -79,9 +82,10 @@ impl AgeOrder<'_> {
             return true;
         }
         if !self.is_point_in_time {
+            // A successor has the latest state, whatever the dates say.
             return a.is_successor_of(b);
         }
-        // Between a cluster and its successor the later date wins, and the successor wins a tie.
+        // Both candidates end by the requested date, so the later one is closer to it. The successor wins a tie.
         (a.is_successor_of(b) && a.last_write_date >= b.last_write_date)
             || (b.is_successor_of(a) && a.last_write_date > b.last_write_date)
     }
@@ -91,20 +95,23 @@ impl AgeOrder<'_> {
     }
 }
 
+/// The indexes of competing candidates from unrelated clusters.
+pub(super) type Rivals = Vec<usize>;
+
 /// Picks the newest state of each shard in the scope `wanted`.
 ///
-/// Fails, with the indexes of the rivals, if unrelated clusters compete. Neither can be preferred: the newest may be from the wrong
-/// cluster, and the oldest out of date.
+/// Fails if unrelated clusters compete. Neither can be preferred: the newest may be from the wrong cluster, and the oldest out of date.
 pub(super) fn decide(
     candidates: &[CandidateSummary<'_>],
     wanted: Option<&str>,
     is_point_in_time: bool,
-) -> Result<Precedence, Vec<usize>> {
+) -> Result<Precedence, Rivals> {
     let order = AgeOrder { candidates, is_point_in_time };
     let has_wanted_shards =
         |candidate: &CandidateSummary<'_>| covers(candidate.scope(), wanted) || covers(wanted, candidate.scope());
     let is_superseded = |candidate: &CandidateSummary<'_>| {
         candidates.iter().any(|other| {
+            // `other` can replace the candidate if it has all of the candidate's shards, or all that the restore needs.
             let can_replace = covers(other.scope(), candidate.scope()) || covers(other.scope(), wanted);
             can_replace && order.is_newer(other, candidate)
         })
@@ -131,10 +138,15 @@ pub(super) fn decide(
 /// The indexes of one history's backups that a restore to the date `at` may start from. There are several if a clock was set back.
 /// Without `at`, it is the last backup.
 pub(super) fn possible_start_indexes(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
-    let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
-    // A backup that had ended by `at`, unless the next one ended between it and `at`.
-    let is_start = |(index, name): &(usize, &BackupName)| {
-        name.ended <= at && names.get(index + 1).is_none_or(|next| !(name.ended..=at).contains(&next.ended))
+    let Some(at) = at else {
+        return if names.is_empty() { Vec::new() } else { vec![names.len() - 1] };
     };
-    names.iter().enumerate().filter(is_start).map(|(index, _)| index).collect()
+    let mut starts = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        let is_next_closer = names.get(index + 1).is_some_and(|next| name.ended <= next.ended && next.ended <= at);
+        if name.ended <= at && !is_next_closer {
+            starts.push(index);
+        }
+    }
+    starts
 }

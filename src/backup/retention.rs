@@ -9,15 +9,16 @@
 //! - Manifests are deleted first, so that every remaining backup is complete even after an interruption.
 //! - An ancestor is trimmed too, and is deleted entirely once its successor has a backup from before the `keep` period.
 //!
-//! Age is measured in *running time*, the cluster's own clock that is never adjusted, so a wrong date deletes nothing. A backup's `run` id
-//! holds the running time at which it began. All times are in milliseconds.
+//! Age is measured in *running time*, a clock that is never adjusted, so a wrong date deletes nothing. A backup's id (`BackupName::run`)
+//! holds the running time at which it began. `BackupName::ended` and all that is called `date` are wall-clock dates. Both kinds of time are
+//! in milliseconds.
 
 use std::collections::HashSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::error::BackupError;
-use super::format::{AncestorHistory, BackupId, BackupManifest, BackupName, ChunkName, SegmentName, histories};
+use super::format::{AncestorHistory, BackupId, BackupManifest, BackupName, ChunkName, SegmentId, SegmentName, histories};
 use super::repository::{REQUESTS_MAX, Repository};
 
 /// What to delete of one history.
@@ -40,11 +41,64 @@ impl ObjectVerdict {
     }
 }
 
+/// The chunks and segments that the kept backups of a history need.
+struct NeededObjects {
+    /// All chunks of this backup and of later ones are needed.
+    first_backup_id: BackupId,
+    /// The chunks that kept manifests list, which may be older.
+    reused_chunks: HashSet<ChunkName>,
+    /// All segments from this one on are needed. If it is unknown, no segment is deleted.
+    first_segment: Option<SegmentId>,
+    /// All segments from this date on are needed too.
+    first_date: i64,
+}
+
+impl NeededObjects {
+    fn add_manifest(&mut self, manifest: &BackupManifest) {
+        self.reused_chunks.extend(manifest.chunks().map(|chunk| chunk.name));
+        self.first_segment = self.first_segment.into_iter().chain(manifest.first_segment).min();
+    }
+
+    /// For a backup whose manifest is in cold storage, and so cannot be read now: keeps all that was written up to `keep` before it.
+    ///
+    /// That is enough. The object store archives objects before they are `keep` old, as this manifest shows, and a backup never reuses an
+    /// archived chunk.
+    fn add_archived(&mut self, name: &BackupName, keep: i64) {
+        self.first_backup_id = self.first_backup_id.min(BackupId::new(name.run.running_time_ms() - keep, 0));
+        self.first_date = self.first_date.min(name.ended - keep);
+    }
+
+    fn chunk_verdict(&self, object_name: &str) -> ObjectVerdict {
+        match ChunkName::parse(object_name) {
+            Some(chunk) if chunk.run >= self.first_backup_id => ObjectVerdict::TooNew,
+            Some(chunk) => ObjectVerdict::of_old_object(self.reused_chunks.contains(&chunk)),
+            None => ObjectVerdict::Keep,
+        }
+    }
+
+    fn segment_verdict(&self, object_name: &str) -> ObjectVerdict {
+        match (SegmentName::parse(object_name), self.first_segment) {
+            (Some(segment), Some(first)) if segment.id >= first => ObjectVerdict::TooNew,
+            (Some(segment), Some(_)) => ObjectVerdict::of_old_object(segment.date_ms >= self.first_date),
+            _ => ObjectVerdict::Keep,
+        }
+    }
+}
+
 /// The backups of one history, oldest first.
 fn backups_of(history: BackupId, all_backups: &[BackupName]) -> &[BackupName] {
     histories(all_backups)
         .find(|backups| backups.first().is_some_and(|first| first.history == history))
         .unwrap_or_default()
+}
+
+/// Whether to trim an ancestor, whose backups are `backups`. The retention period begins at the running time `period_start`.
+fn should_trim(ancestor: &AncestorHistory, backups: &[BackupName], period_start: i64) -> bool {
+    // The oldest backup can have expired only if the second oldest began before the period too.
+    let has_expired_backup = backups.get(1).is_some_and(|second| second.run.running_time_ms() <= period_start);
+    // The program's first version did not record its retention period, which may have been longer than this cluster's.
+    let is_period_known = ancestor.keep.is_some();
+    has_expired_backup && is_period_known && !ancestor.was_always_empty
 }
 
 impl Repository {
@@ -82,7 +136,7 @@ impl Repository {
         let mut cleanups = Vec::new();
         // The loop goes back in time. These are the backups of the history that came after the current ancestor.
         let mut successor = backups_of(history, all_backups);
-        // This cluster may be only a test copy of one with another `cluster.id`, so it leaves those backups alone.
+        // Skip ancestors with another `cluster.id`. This cluster may be a test copy, which must not delete the original's backups.
         for ancestor in ancestors.iter().rev().filter(|ancestor| !ancestor.has_other_cluster_id) {
             let backups = backups_of(ancestor.history, all_backups);
             let Some(last) = backups.last() else { continue };
@@ -94,19 +148,16 @@ impl Repository {
             let period_start = now - keep;
 
             let successor_covers_period = self.oldest_needed(successor, period_start).await?.is_some();
-            // The oldest backup can have expired only if the second oldest began before the period too.
-            let has_expired_backup = backups.get(1).is_some_and(|second| second.run.running_time_ms() <= period_start);
+            // An ancestor that stays is the successor of the next older one, unless it has no rows with which to replace that one.
+            if !successor_covers_period && !ancestor.was_always_empty {
+                successor = backups;
+            }
             let cleanup = if successor_covers_period {
                 HistoryCleanup::DeleteAll { backups }
-            } else if ancestor.never_had_keys {
-                // It has no rows, so it is not worth trimming, and cannot replace earlier ancestors.
-                continue;
-            } else {
-                successor = backups;
-                if !has_expired_backup || ancestor.keep.is_none() {
-                    continue;
-                }
+            } else if should_trim(ancestor, backups, period_start) {
                 HistoryCleanup::Trim { backups, keep }
+            } else {
+                continue;
             };
             let may_be_in_use = self.has_changes_after(*last, history.date_ms()).await?;
             if !may_be_in_use {
@@ -142,7 +193,7 @@ impl Repository {
         };
         let has_ended = match self.manifest_if_readable(*name).await? {
             Some(manifest) if !manifest.is_final() => {
-                let duration = name.ended.saturating_sub(manifest.began(*name));
+                let duration = name.ended.saturating_sub(manifest.start_date_ms(*name));
                 duration <= since - name.run.running_time_ms()
             }
             // The time is unknown: the manifest is unreadable, or is a stopping node's final backup, whose id gives only its order.
@@ -154,48 +205,43 @@ impl Repository {
     /// Deletes one history's expired manifests, and then the chunks and segments that only they needed. Returns how many objects.
     async fn trim(&self, names: &[BackupName], now: i64, keep: i64) -> Result<usize, BackupError> {
         let (expired, kept) = names.split_at(self.oldest_needed(names, now - keep).await?.unwrap_or(0));
-        let Some(&BackupName { history, run: mut first_run, .. }) = kept.first() else { return Ok(0) };
+        let Some(&BackupName { history, run: first_backup_id, .. }) = kept.first() else { return Ok(0) };
         let mut count = self.delete_all(expired.iter().map(BackupName::to_string).collect()).await?;
-        // Find what the kept backups need. Chunks: all from `first_run` on, and the older ones in `reused_chunks`.
-        let mut reused_chunks = HashSet::new();
-        // Segments: all from `first_segment` on, and all from `first_date` on.
-        let (mut first_segment, mut first_date) = (None, i64::MAX);
+        let Some(needed) = self.needed_objects(kept, first_backup_id, keep).await? else { return Ok(count) };
+        count += self.delete_in_folder(ChunkName::folder(history), |name| needed.chunk_verdict(name)).await?;
+        count += self.delete_in_folder(format!("changes/{history}/"), |name| needed.segment_verdict(name)).await?;
+        Ok(count)
+    }
+
+    /// What the backups `kept` need, of which the oldest has the id `first_backup_id`. `None` if that is unknown because a manifest is
+    /// unreadable. Then no chunk or segment is deleted until that backup has expired itself.
+    async fn needed_objects(
+        &self,
+        kept: &[BackupName],
+        first_backup_id: BackupId,
+        keep: i64,
+    ) -> Result<Option<NeededObjects>, BackupError> {
+        let mut needed =
+            NeededObjects { first_backup_id, reused_chunks: HashSet::new(), first_segment: None, first_date: i64::MAX };
         // A backup can refer to older chunks only through its parent. So its manifest need not be read if its parent's needs are counted.
-        let mut counted_runs = HashSet::new();
+        let mut counted_backups = HashSet::new();
         for name in kept {
-            if !counted_runs.contains(&name.parent) {
-                let manifest = match self.manifest(*name).await {
-                    // The manifest is in cold storage, and may be readable again later. Its needs are unknown, but have a bound. The store
-                    // has archived it before it was `keep` old, and does the same to chunks. A backup reuses no archived chunk. So it
-                    // needs nothing that was written more than `keep` before it.
+            if !counted_backups.contains(&name.parent) {
+                match self.manifest(*name).await {
+                    Ok(manifest) => needed.add_manifest(&manifest),
                     Err(BackupError::Archived(_)) => {
-                        first_run = first_run.min(BackupId::new(name.run.running_time_ms() - keep, 0));
-                        first_date = first_date.min(name.ended - keep);
+                        needed.add_archived(name, keep);
                         continue;
                     }
                     // A damaged backup cannot be restored, so it needs nothing. An earlier kept backup and its changes stand in for it.
                     Err(BackupError::Damaged { .. }) if kept.first() != Some(name) => continue,
-                    // Which objects this backup needs is unknown, so delete nothing more until it has expired itself.
-                    Err(error) if error.is_unreadable() => return Ok(count),
-                    read => read?,
-                };
-                reused_chunks.extend(manifest.chunks().map(|chunk| chunk.name));
-                first_segment = first_segment.into_iter().chain(manifest.first_segment).min();
+                    Err(error) if error.is_unreadable() => return Ok(None),
+                    Err(error) => return Err(error),
+                }
             }
-            counted_runs.insert(name.run);
+            counted_backups.insert(name.run);
         }
-        let judge_chunk = |name: &str| match ChunkName::parse(name) {
-            Some(chunk) if chunk.run >= first_run => ObjectVerdict::TooNew,
-            Some(chunk) => ObjectVerdict::of_old_object(reused_chunks.contains(&chunk)),
-            None => ObjectVerdict::Keep,
-        };
-        count += self.delete_in_folder(ChunkName::folder(history), judge_chunk).await?;
-        let judge_segment = |name: &str| match (SegmentName::parse(name), first_segment) {
-            (Some(segment), Some(first)) if segment.id >= first => ObjectVerdict::TooNew,
-            (Some(segment), Some(_)) => ObjectVerdict::of_old_object(segment.date_ms >= first_date),
-            _ => ObjectVerdict::Keep,
-        };
-        Ok(count + self.delete_in_folder(format!("changes/{history}/"), judge_segment).await?)
+        Ok(Some(needed))
     }
 
     /// Deletes a whole history. Its last manifest is deleted last, so that the history is found again after an interruption.
@@ -208,17 +254,17 @@ impl Repository {
         Ok(count)
     }
 
-    /// Deletes the objects in `folder` that `judge` selects by name, including unfinished (`.partial`) ones. Returns how many.
+    /// Deletes the objects in `folder` that `verdict_of` selects by name, including unfinished (`.partial`) ones. Returns how many.
     async fn delete_in_folder(
         &self,
         folder: String,
-        judge: impl Fn(&str) -> ObjectVerdict,
+        verdict_of: impl Fn(&str) -> ObjectVerdict,
     ) -> Result<usize, BackupError> {
         let (mut list, mut count) = (self.objects.list(folder), 0);
         while let Some(page) = list.page().await? {
             let (mut unneeded, mut is_last_page) = (Vec::new(), false);
             for name in page.into_iter().map(|object| object.name) {
-                match judge(name.trim_end_matches(".partial")) {
+                match verdict_of(name.trim_end_matches(".partial")) {
                     ObjectVerdict::Delete => unneeded.push(name),
                     ObjectVerdict::TooNew => is_last_page = true,
                     ObjectVerdict::Keep => {}

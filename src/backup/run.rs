@@ -1,5 +1,10 @@
-//! Making one backup (a *run*): each shard's rows are packed into chunks and uploaded, and then the manifest that lists them is written.
-//! Unchanged chunks are reused from the *parent*, the previous backup in the cluster's *history* (its series of backups).
+//! Making one backup: each shard's rows are packed into chunks and uploaded, and then the manifest that lists them is written.
+//!
+//! - A *history* is the series of one cluster's backups.
+//! - The *parent* is the previous backup in the history. Its unchanged chunks are reused.
+//! - A backup's id (`BackupName::run`) orders it within the history.
+//! - A manifest records whether its history *was always empty*. A restore ignores such a history, so that a cluster which was started
+//!   empty does not hide the backups of the one before it.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -35,20 +40,20 @@ pub struct RunFigures {
 /// A backup in progress. Dropping it leaves chunks that no manifest refers to.
 pub struct BackupRun {
     repository: Arc<Repository>,
-    packing: Arc<PackerContext>,
+    packer_context: Arc<PackerContext>,
     /// The history's last backup when this one began. It is the parent, if it could be read.
     pub(super) latest: Option<BackupName>,
     parent: Option<BackupName>,
     /// The parent's shards, without the chunks that were found damaged.
     parent_shards: HashMap<ShardId, SavedShard>,
     manifest: Mutex<BackupManifest>,
-    figures: Mutex<RunFigures>,
+    stats: Mutex<RunFigures>,
 }
 
 /// What a new backup takes over from the previous one.
 struct ParentBackup {
     name: BackupName,
-    never_had_keys: bool,
+    was_always_empty: bool,
     /// Its shards, with only those chunks that are intact.
     shards: HashMap<ShardId, SavedShard>,
 }
@@ -61,15 +66,15 @@ impl ParentBackup {
         verifies_all_chunks: bool,
     ) -> Result<Option<Self>, BackupError> {
         let Some(manifest) = none_if_damaged(repository.manifest(name).await)? else { return Ok(None) };
-        let never_had_keys = manifest.never_had_keys;
+        let was_always_empty = manifest.was_always_empty;
         let shards = repository.reusable_shards(name.history, manifest, verifies_all_chunks).await?;
         let shards = shards.into_iter().map(|saved| (saved.shard.clone(), saved)).collect();
-        Ok(Some(Self { name, never_had_keys, shards }))
+        Ok(Some(Self { name, was_always_empty, shards }))
     }
 }
 
-/// The runs of those backups that are dated in the future. The new manifest lists them, so that a restore knows that they are older.
-fn runs_dated_after(now: i64, backups: &[BackupName]) -> Vec<BackupId> {
+/// The ids of those backups that are dated in the future. The new manifest lists them, so that a restore knows that they are older.
+fn ids_dated_after(now: i64, backups: &[BackupName]) -> Vec<BackupId> {
     backups.iter().filter(|name| name.ended.max(name.history.date_ms()) > now).map(|name| name.run).collect()
 }
 
@@ -98,39 +103,41 @@ impl BackupRun {
         let mut manifest = BackupManifest { began: Some(now), ..template.manifest };
         // Forget the earlier clusters whose histories have been deleted.
         manifest.ancestors.retain(|ancestor| last_backup_of(ancestor.history).is_some());
-        manifest.future_dated_runs = runs_dated_after(now, &last_backups);
-        // If the latest backup is unreadable, assume that it had keys.
-        manifest.never_had_keys = latest.is_none() || parent.as_ref().is_some_and(|parent| parent.never_had_keys);
+        manifest.future_dated_backups = ids_dated_after(now, &last_backups);
+        // If the latest backup is unreadable, assume that it had rows.
+        manifest.was_always_empty = latest.is_none() || parent.as_ref().is_some_and(|parent| parent.was_always_empty);
 
         // The id must sort after the latest backup, whatever the clocks say.
         let earliest = latest.map_or(0, |name| name.run.running_time_ms() + 1);
-        let run = BackupId::new(template.running_time.unwrap_or(now).max(earliest), rand::random());
+        let backup_id = BackupId::new(template.running_time.unwrap_or(now).max(earliest), rand::random());
         let keyring = Arc::clone(&repository.keyring);
         Ok(Self {
             repository,
-            packing: Arc::new(PackerContext { keyring, history, run, scratch, next_number: AtomicU64::new(0) }),
+            packer_context: Arc::new(PackerContext { keyring, history, run: backup_id, scratch, next_number: AtomicU64::new(0) }),
             latest,
             parent: parent.as_ref().map(|parent| parent.name),
             parent_shards: parent.map(|parent| parent.shards).unwrap_or_default(),
             manifest: Mutex::new(manifest),
-            figures: Mutex::default(),
+            stats: Mutex::default(),
         })
     }
 
     /// The progress so far.
     pub fn figures(&self) -> RunFigures {
-        *self.figures.lock()
+        *self.stats.lock()
     }
 
     /// A packer for the shard. Feed it the shard's rows, then pass it to [`BackupRun::save`].
     pub fn packer(&self, shard: &ShardId) -> ChunkPacker {
         let chunks = self.parent_shards.get(shard).into_iter().flat_map(|saved| &saved.chunks);
-        ChunkPacker::new(Arc::clone(&self.packing), chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect())
+        ChunkPacker::new(Arc::clone(&self.packer_context), chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect())
     }
 
     /// Writes the shard's new chunks.
     pub async fn save(&self, shard: ShardId, packer: ChunkPacker) -> Result<(), BackupError> {
-        self.save_as_of(shard, packer, None, 0).await
+        // Only scheduled backups record these.
+        let (checksum, feed_position) = (None, 0);
+        self.save_as_of(shard, packer, checksum, feed_position).await
     }
 
     /// Like `save`, and records the shard's checksum and the position in the change feed at which it was read.
@@ -138,27 +145,26 @@ impl BackupRun {
         &self,
         shard: ShardId,
         mut packer: ChunkPacker,
-        sum: Option<u64>,
+        checksum: Option<u64>,
         position: u64,
     ) -> Result<(), BackupError> {
-        // `chunks` are all of the shard's chunks, and `new` those that have to be uploaded.
-        let ChunkPacker { chunks, new, .. } = run_blocking(move || packer.finish_chunk().map(|()| packer)).await?;
-        let uploads = stream::iter(new).map(|(name, spooled)| self.upload(name, spooled));
+        let ChunkPacker { chunks, new: to_upload, .. } = run_blocking(move || packer.finish_chunk().map(|()| packer)).await?;
+        let uploads = stream::iter(to_upload).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-        self.add_shard(SavedShard { shard, sum, position, chunks })
+        self.add_shard(SavedShard { shard, sum: checksum, position, chunks })
     }
 
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
         let object = run_blocking(move || spooled.read()).await?;
         let bytes = object.len() as u64;
-        self.repository.objects.put(&name.object_name(self.packing.history), object).await?;
-        self.figures.lock().uploaded_bytes += bytes;
+        self.repository.objects.put(&name.object_name(self.packer_context.history), object).await?;
+        self.stats.lock().uploaded_bytes += bytes;
         Ok(())
     }
 
     /// The shard in the parent backup, if it had this checksum there.
-    pub(super) fn unchanged(&self, shard: &ShardId, sum: u64) -> Option<&SavedShard> {
-        self.parent_shards.get(shard).filter(|saved| saved.sum == Some(sum))
+    pub(super) fn unchanged(&self, shard: &ShardId, checksum: u64) -> Option<&SavedShard> {
+        self.parent_shards.get(shard).filter(|saved| saved.sum == Some(checksum))
     }
 
     /// How many shards the parent backup has. 0 if there is no parent.
@@ -166,29 +172,29 @@ impl BackupRun {
         self.parent_shards.len()
     }
 
-    /// Reuses the shard's chunks from the parent backup, if the shard had the checksum `sum` there. Returns whether it did.
-    pub(super) fn carry_over(&self, shard: &ShardId, sum: u64, position: u64) -> Result<bool, BackupError> {
-        let Some(saved) = self.unchanged(shard, sum) else { return Ok(false) };
+    /// Reuses the shard's chunks from the parent backup, if the shard had this checksum there. Returns whether it did.
+    pub(super) fn carry_over(&self, shard: &ShardId, checksum: u64, position: u64) -> Result<bool, BackupError> {
+        let Some(saved) = self.unchanged(shard, checksum) else { return Ok(false) };
         self.add_shard(SavedShard { position, ..saved.clone() }).map(|()| true)
     }
 
-    /// Adds a finished shard to the manifest and to the progress figures.
+    /// Adds a finished shard to the manifest and to the statistics.
     fn add_shard(&self, saved: SavedShard) -> Result<(), BackupError> {
-        let (mut manifest, mut figures) = (self.manifest.lock(), self.figures.lock());
+        let (mut manifest, mut stats) = (self.manifest.lock(), self.stats.lock());
         if manifest.shards.len() == SAVED_SHARDS_MAX {
             return Err(BackupError::Failed(format!("a backup holds at most {SAVED_SHARDS_MAX} shards")));
         }
-        figures.shards += 1;
-        figures.keys += saved.chunks.iter().map(|chunk| chunk.keys).sum::<u64>();
-        figures.bytes += saved.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
-        manifest.never_had_keys &= saved.chunks.is_empty();
+        stats.shards += 1;
+        stats.keys += saved.chunks.iter().map(|chunk| chunk.keys).sum::<u64>();
+        stats.bytes += saved.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
+        manifest.was_always_empty &= saved.chunks.is_empty();
         manifest.shards.push(saved);
         Ok(())
     }
 
-    /// Whether neither this backup, so far, nor an earlier one has a key.
-    pub(super) fn never_had_keys(&self) -> bool {
-        self.manifest.lock().never_had_keys
+    /// Whether neither this backup, so far, nor an earlier one has a row.
+    pub(super) fn was_always_empty(&self) -> bool {
+        self.manifest.lock().was_always_empty
     }
 
     /// Writes the manifest, which makes the backup valid.
@@ -203,13 +209,13 @@ impl BackupRun {
         first_segment: Option<SegmentId>,
         now: i64,
     ) -> Result<BackupName, BackupError> {
-        let PackerContext { history, run, .. } = *self.packing;
+        let PackerContext { history, run: backup_id, .. } = *self.packer_context;
         let mut manifest = BackupManifest { first_segment, ..self.manifest.lock().clone() };
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         // If the clock was set back meanwhile, the backup must not end before it began.
         manifest.began = manifest.began.min(Some(now));
-        let name = BackupName { history, ended: now, run, parent };
+        let name = BackupName { history, ended: now, run: backup_id, parent };
         let format = manifest.format();
         self.repository.write(name.to_string(), manifest, format).await?;
         // Read it back: the credentials may lack the right to read, or the store may archive objects at once.

@@ -1,11 +1,14 @@
 //! Stages a restore: assembles the rows to restore in a temporary SQLite file, so that all objects are verified before any row is restored.
 //!
-//! `Staged::read` fills the file. It loads the backup's *chunks*, which hold each shard's rows as the backup read them. Then
-//! it replays the *segments*, the log of later changes, up to the requested date. A segment is a list of *slices*, each with the changes
-//! of a tenth of a second. An unreadable object fails the restore, unless the user chose to skip damaged ones.
+//! `StagedRows::read` fills the file. It loads the backup's chunks, and then replays the segments up to the requested date. An unreadable
+//! object fails the restore, unless the user chose to skip damaged ones. The caller then reads the rows back: in batches (`rows_after`), a
+//! large collection by its head (`tree`), or only to validate them (`check`).
 //!
-//! The caller then reads the rows back: in batches (`Staged::page`), a large collection by its head (`Staged::tree`), or only to validate
-//! them (`Staged::check`).
+//! - A *chunk* is an object with rows of one shard, as the backup read them.
+//! - A *segment* is an object with later changes. It is a list of *slices*, each with the changes of a tenth of a second.
+//! - A *restore point* is a backup and the segments after it. A *plan* has a base point, and perhaps partial backups from which some shards
+//!   are taken instead.
+//! - A *history* is the backups of one cluster. Its id is part of each object's name.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,9 +30,9 @@ use super::tree::SavedTree;
 use crate::collections;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
-/// The most rows that `Staged::page` returns, and the size at which it stops. These are not the pages of a large collection.
-const PAGE_ROWS_MAX: usize = 1024;
-const PAGE_BYTES_SOFT_MAX: usize = 1024 * 1024;
+/// The most rows that `StagedRows::rows_after` returns, and the size at which it stops.
+const BATCH_ROWS_MAX: usize = 1024;
+const BATCH_BYTES_SOFT_MAX: usize = 1024 * 1024;
 /// If the state is older than the requested time by more than this many milliseconds, that is reported.
 const GAP_MILLIS_MIN: i64 = 1000;
 /// How many skipped objects are listed by name.
@@ -44,7 +47,7 @@ pub struct Staged {
     pub shards: Vec<(ShardId, u64)>,
     /// The rows are as they were at this date, in Unix milliseconds.
     pub moment: i64,
-    /// A note for each way in which the rows fall short of what was requested.
+    /// A warning for each way in which the rows fall short of what was requested.
     pub lacks: Vec<String>,
     /// How many objects were skipped as damaged.
     pub skipped: usize,
@@ -101,7 +104,7 @@ impl StagingFile {
     }
 
     /// The number of keys in each shard that has any. Internal keys begin with a NUL, so `key >= char(1)` leaves them out.
-    fn count(&self) -> rusqlite::Result<Vec<(ShardId, u64)>> {
+    fn key_counts(&self) -> rusqlite::Result<Vec<(ShardId, u64)>> {
         let mut count = self.connection.prepare("SELECT count(*) FROM kv WHERE shard = ? AND key >= char(1)")?;
         let mut shards = Vec::new();
         for (shard, number) in &self.numbers {
@@ -123,17 +126,16 @@ impl Staged {
         let directory = scratch.to_owned();
         let file = Arc::new(Mutex::new(run_blocking(move || StagingFile::new(directory)).await?));
         let mut staged = Self { shards: Vec::new(), moment: 0, lacks: Vec::new(), skipped: 0, file };
-        // Step 1: list the chunks to load. A point is a backup and the segments after it. The plan has a base point, and perhaps
-        // partial backups from which some shards are taken instead.
+        // Step 1: list the chunks to load.
         let mut chunks = Vec::new();
         for point in plan.points() {
-            // A hole is a missing segment with later ones after it. If that fails the restore, it does so before any download.
-            if let Some(hole) = point.missing_segment {
-                staged.stop_replay_early(
+            // If a missing segment fails the restore, it does so before any download.
+            if let Some(missing) = point.missing_segment {
+                staged.warn_or_fail_on_bad_segment(
                     plan,
                     point,
                     point.segments.last(),
-                    repository.missing_segment(point.name.history, hole),
+                    repository.missing_segment(point.name.history, missing),
                 )?;
             }
             for saved in point.manifest.shards.iter().filter(|saved| plan.reads_shard_from(&saved.shard, point)) {
@@ -142,10 +144,10 @@ impl Staged {
             }
         }
         // Progress is counted in objects: chunks and segments.
-        let (all, mut done) = (chunks.len() + plan.base.segments.len(), 0);
-        let mut count = || {
+        let (total, mut done) = (chunks.len() + plan.base.segments.len(), 0);
+        let mut count_object = || {
             done += 1;
-            percent.store((done * 100 / all) as u64, Ordering::Relaxed);
+            percent.store((done * 100 / total) as u64, Ordering::Relaxed);
         };
         // Step 2: download the chunks, several at a time, and write their rows.
         let read = |(history, shard, chunk)| read_chunk(repository, history, shard, chunk);
@@ -159,12 +161,12 @@ impl Staged {
                     "--skip-damaged restores all other rows, and --list shows earlier backups for --at",
                 )?,
             }
-            count();
+            count_object();
         }
         // Step 3: replay the changes. Only the base point can have any: they follow scheduled backups, which are never partial.
-        staged.replay(repository, plan, count).await?;
+        staged.replay(repository, plan, count_object).await?;
         let file = Arc::clone(&staged.file);
-        staged.shards = run_blocking(move || file.lock().count().map_err(scratch_error)).await?;
+        staged.shards = run_blocking(move || file.lock().key_counts().map_err(scratch_error)).await?;
         Ok(staged)
     }
 
@@ -178,9 +180,9 @@ impl Staged {
         Ok(())
     }
 
-    /// Handles a missing or unreadable segment, which comes after the segment `last`. If the replay may end early, this adds a note to
-    /// `lacks`. Otherwise it fails, and the error names the flags that restore the state up to `last`.
-    fn stop_replay_early(
+    /// Handles a missing or unreadable segment, which comes after the segment `last`. If the replay may end early, this adds a
+    /// warning. Otherwise it fails, and the error names the flags that restore the state up to `last`.
+    fn warn_or_fail_on_bad_segment(
         &mut self,
         plan: &RestorePlan,
         point: &RestorePoint,
@@ -188,70 +190,80 @@ impl Staged {
         error: BackupError,
     ) -> Result<(), BackupError> {
         // A restore to the very date of the backup is the way around damaged changes, so it must not fail on them.
-        if point.at == Some(point.name.ended) && error.is_unreadable() {
+        let is_date_of_backup = point.at == Some(point.name.ended);
+        if is_date_of_backup && error.is_unreadable() {
             self.lacks.push(format!("each shard is as the backup read it, without later changes: {error}"));
             return Ok(());
         }
-        let flags = point.flags_for(last.map_or(0, |last| last.date_ms));
+        let flags = point.restore_flags(last.map_or(0, |last| last.date_ms));
         self.skip(plan, error, &format!("{flags} restores what came before it"))
     }
 
-    /// Applies the logged changes that are newer than each shard's snapshot, up to the requested date. Calls `count` for each segment.
+    /// Applies the logged changes that are newer than each shard's snapshot, up to the requested date. Calls `count_object` for each
+    /// segment.
     async fn replay(
         &mut self,
         repository: &Repository,
         plan: &RestorePlan,
-        mut count: impl FnMut(),
+        mut count_object: impl FnMut(),
     ) -> Result<(), BackupError> {
-        let (point, wanted) = (&plan.base, |shard: &ShardId| plan.reads_shard_from(shard, &plan.base));
-        self.moment = point.manifest.began(point.name);
-        // Changes are numbered in the order of the log. Each shard's saved rows already include the changes up to its position.
-        let positions: BTreeMap<_, _> =
+        let point = &plan.base;
+        self.moment = point.manifest.start_date_ms(point.name);
+        let saved_positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
-        let (at, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
+        let (requested_date, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
         let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.object_name(history));
         // Two at a time: one may be large.
         let mut segments = stream::iter(point.segments.clone()).map(read).buffered(2);
-        // The last segment applied, and the shards whose changes the last slice lacks because the logging node was catching up.
-        let (mut last, mut behind) = (None, Vec::new());
+        let mut last_applied = None;
+        // The shards whose changes the last slice lacks, because the logging node was catching up on them.
+        let mut lagging_shards = Vec::new();
         for name in &point.segments {
             let slices = match segments.next().await {
                 Some(Ok(slices)) => slices,
                 Some(Err(error)) => {
-                    self.stop_replay_early(plan, point, last, error)?;
+                    self.warn_or_fail_on_bad_segment(plan, point, last_applied, error)?;
                     break;
                 }
                 None => break,
             };
             let mut changes = Vec::new();
             for slice in slices {
-                // This slice ends after the requested date, so it is left out. The rows stay current up to its first change.
-                if slice.until_ms > at {
-                    self.moment = self.moment.max(slice.after_ms.min(at));
+                if slice.until_ms > requested_date {
+                    // This slice is left out. Nothing changed before it began, so the rows are current up to then.
+                    let unchanged_until = slice.after_ms.min(requested_date);
+                    self.moment = self.moment.max(unchanged_until);
                     break;
                 }
-                (self.moment, behind) = (self.moment.max(slice.until_ms), slice.behind);
-                for (shard, rows) in slice.shards.into_iter().filter(|(shard, _)| wanted(shard)) {
-                    let saved = positions.get(&shard).copied().unwrap_or_default();
-                    let rows = rows.into_iter().filter(|(position, _)| *position > saved).map(|(_, row)| row);
-                    changes.push((shard, rows.collect()));
+                self.moment = self.moment.max(slice.until_ms);
+                lagging_shards = slice.behind;
+                for (shard, rows) in slice.shards.into_iter().filter(|(shard, _)| plan.reads_shard_from(shard, point)) {
+                    // Changes are numbered in the order of the log. The backup already includes those up to the shard's saved position.
+                    let saved_position = saved_positions.get(&shard).copied().unwrap_or_default();
+                    let newer = rows.into_iter().filter(|(position, _)| *position > saved_position);
+                    changes.push((shard, newer.map(|(_, row)| row).collect()));
                 }
             }
             self.apply(changes).await?;
-            last = Some(name);
-            count();
+            last_applied = Some(name);
+            count_object();
         }
-        // Report how the result falls short: the log ends well before the requested date, or some shards lag.
-        if point.at.is_some_and(|at| at - self.moment > GAP_MILLIS_MIN) {
-            let (moment, at) = (show_date(self.moment), show_date(at));
-            self.lacks
-                .push(format!("no changes are recorded between {moment} and {at}: this is the state of {moment}"));
-        }
-        let behind = behind.iter().filter(|shard| wanted(shard));
-        self.lacks.extend(
-            behind.map(|shard| format!("shard {shard} is older than the others: the node was catching up on it")),
-        );
+        self.warn_of_missing_changes(plan, &lagging_shards);
         Ok(())
+    }
+
+    /// After the replay: warns if the log ends well before the requested date, and of each restored shard in `lagging_shards`.
+    fn warn_of_missing_changes(&mut self, plan: &RestorePlan, lagging_shards: &[ShardId]) {
+        if let Some(requested_date) = plan.base.at
+            && requested_date - self.moment > GAP_MILLIS_MIN
+        {
+            let (reached, requested) = (show_date(self.moment), show_date(requested_date));
+            self.lacks
+                .push(format!("no changes are recorded between {reached} and {requested}: this is the state of {reached}"));
+        }
+        for shard in lagging_shards.iter().filter(|shard| plan.reads_shard_from(shard, &plan.base)) {
+            self.lacks.push(format!("shard {shard} is older than the others: the node was catching up on it"));
+        }
     }
 
     async fn apply(&self, changes: Vec<(ShardId, Vec<SavedRow>)>) -> Result<(), BackupError> {
@@ -268,34 +280,34 @@ impl Staged {
         // The lowest key that is not internal, or else the lowest one after `after`.
         let start = after.map_or_else(|| "\u{1}".to_owned(), |after| format!("{after}\0"));
         let found = statement.query(params![file.numbers.get(shard), start]);
-        let (mut found, mut page, mut bytes) = (found.map_err(scratch_error)?, Vec::new(), 0);
-        while page.len() < PAGE_ROWS_MAX
-            && bytes < PAGE_BYTES_SOFT_MAX
+        let (mut found, mut batch, mut bytes) = (found.map_err(scratch_error)?, Vec::new(), 0);
+        while batch.len() < BATCH_ROWS_MAX
+            && bytes < BATCH_BYTES_SOFT_MAX
             && let Some(row) = found.next().map_err(scratch_error)?
         {
             let (key, value, kind, expires): (String, Vec<u8>, String, Option<i64>) =
                 row.try_into().map_err(scratch_error)?;
             bytes += key.len() + value.len();
             let kind = ValueType::named(kind.as_bytes()).ok_or_else(|| scratch_error("a type is unknown"))?;
-            page.push((
+            batch.push((
                 Key::parse(&key).map_err(scratch_error)?,
                 Value::from(value).of_kind(kind).expiring(expires.map(Expiry)),
             ));
         }
-        Ok(page)
+        Ok(batch)
     }
 
     /// Validates each value as a restore would, large collections with all their pages. Adds the number of keys to `rows`. Blocking.
     pub fn check(&self, rows: &AtomicU64) -> Result<(), BackupError> {
         for (shard, _) in &self.shards {
-            let mut page = self.page(shard, None)?;
-            while let Some(last) = page.last().map(|(key, _)| key.clone()) {
-                for (key, value) in page {
+            let mut batch = self.page(shard, None)?;
+            while let Some(last) = batch.last().map(|(key, _)| key.clone()) {
+                for (key, value) in batch {
                     let invalid = |why| BackupError::Failed(format!("shard {shard}, key {:?}: {why}", key.as_str()));
                     self.check_value(shard, value).map_err(invalid)?;
                     rows.fetch_add(1, Ordering::Relaxed);
                 }
-                page = self.page(shard, Some(&last))?;
+                batch = self.page(shard, Some(&last))?;
             }
         }
         Ok(())
@@ -305,10 +317,11 @@ impl Staged {
         if !value.is_paged() {
             return collections::check(value.value_type(), &value.into_bytes()).map_err(BackupError::failed);
         }
-        // Reading a chunk of elements validates it, and returns where the next chunk starts.
+        // The elements are read a part at a time. That validates them, and returns where the next part starts.
         let (tree, mut next) = (self.tree(shard, value), Some(0));
         while let Some(start) = next {
-            next = tree.portion(start)?.1;
+            let (_elements, next_start) = tree.portion(start)?;
+            next = next_start;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::replication::QuorumReplicator;
 use crate::store::{OWN_DIRECTORY, Store};
 
 /// How long the lease holder keeps retrying a failure before it lets another node try.
-pub(super) const FAILING_MAX: Duration = Duration::from_secs(60);
+pub(super) const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The state of backups, as the probes and `status` report it.
 #[derive(Debug, Default)]
@@ -72,7 +72,7 @@ impl SchedulerContext {
     }
 
     /// Runs `work`. Returns `None` if this node has no majority, or loses it before `work` ends.
-    pub(super) async fn with_majority<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn while_majority_lasts<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut status = self.replicator.watch();
         let lost =
             async { drop(status.wait_for(|status| status.no_quorum.is_some() || status.barred.is_some()).await) };

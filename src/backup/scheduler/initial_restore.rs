@@ -7,6 +7,7 @@
 //! - A *history* is the series of backups that one cluster has made in a repository.
 //! - A *plan* names what to restore: a base backup, and *partial* backups (of one org or shard), which take precedence over it.
 //! - A *date* is wall-clock time, as opposed to the cluster's own time.
+//! - *Running time* is the clock by which the age of backups is measured. It is never adjusted.
 //!
 //! Messages to operators call the initial restore a "fill".
 
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::context::{FAILING_MAX, SchedulerContext, with_progress};
+use super::context::{RETRY_TIME_MAX, SchedulerContext, with_progress};
 use super::lease::{BackupLease, InitialRestore, LeaseRecord, RUNNING_TIME_UNKNOWN};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::{ApiError, Destination, Upload, is_lock};
@@ -74,8 +75,8 @@ pub(crate) async fn give_up_initial_restore(store: Arc<Store>, replicator: Arc<Q
 /// If the initial restore is failing, a suffix for the status: why, and how an operator can give it up and run `outrigger restore` instead.
 pub(super) fn failure_and_advice(context: &SchedulerContext, record: &LeaseRecord) -> Option<String> {
     let why = record.failure.as_ref()?;
-    // A cluster that gives up halfway starts its own history, so the suggested command must name the old one. One flag cannot name
-    // several, though, and the failure's text may have suggested one already.
+    // A cluster that gives up halfway starts its own history, so the suggested command must name the old one. `--history` takes one id, so
+    // it is omitted if there are partial backups too. It is also omitted if the failure's text has suggested one already.
     let should_name_history = record.partial_backups.is_empty() && !why.contains("--history");
     let history = match record.initial_restore {
         InitialRestore::InProgress { history, .. } if should_name_history => format!(" --history {history}"),
@@ -154,8 +155,9 @@ async fn run_plan(
     plan: &RestorePlan,
 ) -> Result<(), BackupError> {
     let history_and_date = |point: &RestorePoint| {
-        let last_write_date = point.reach();
-        (point.name.history, last_write_date.max(point.name.ended))
+        // `recorded_plan` finds this backup again only by a date at which it had ended, even if its last write is earlier.
+        let backup_end_date = point.name.ended;
+        (point.name.history, point.reach().max(backup_end_date))
     };
     {
         let mut record = lease.record.lock();
@@ -168,8 +170,9 @@ async fn run_plan(
     download_and_write(context, repository, lease, plan).await?;
     let history = repository.successor_history_id(context.date()).await?;
     let mut record = lease.record.lock();
+    // Future manifests list these disks, which marks this cluster as the successor of the restored one.
     record.restored_from_disks = plan.disks();
-    // The caller takes the running time from the restored history.
+    // `open_history` in `mod.rs` then continues the running time of the restored history.
     record.running_time = RUNNING_TIME_UNKNOWN;
     record.history = Some(history);
     Ok(())
@@ -202,9 +205,9 @@ async fn download_and_write(
         Ok::<_, BackupError>(staged)
     };
     let staged = with_progress(PROGRESS_EVERY, report_progress, Box::pin(work)).await?;
-    staged.lacks.iter().for_each(|gap| tracing::warn!("in the restored backup, {gap}"));
-    let (shards, rows, moment) = (staged.shards.len(), rows.into_inner(), show_date(staged.moment));
-    tracing::info!(shards, rows, moment, "the cluster is filled");
+    staged.lacks.iter().for_each(|warning| tracing::warn!("in the restored backup, {warning}"));
+    let (shards, rows, restored_to_date) = (staged.shards.len(), rows.into_inner(), show_date(staged.moment));
+    tracing::info!(shards, rows, moment = restored_to_date, "the cluster is filled");
     Ok(())
 }
 
@@ -233,7 +236,8 @@ async fn write_shard(
     }
 }
 
-/// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock.
+/// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock, whose holder
+/// of that time has no valid token any more.
 fn as_restored(context: &SchedulerContext, key: Key, value: Value) -> Option<(Key, Value)> {
     let expires = value.expires().map(|Expiry(date)| Expiry(context.store.clock_offset().time_at(date)));
     let value = value.expiring(expires);
@@ -254,7 +258,7 @@ async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
     loop {
         match Box::pin(step()).await {
             Err(ApiError::Busy(_) | ApiError::NoQuorum(_) | ApiError::Timeout(_))
-                if context.since(began) < FAILING_MAX => {}
+                if context.since(began) < RETRY_TIME_MAX => {}
             ended => return ended,
         }
         tokio::time::sleep(RETRY_AFTER).await;
@@ -290,11 +294,11 @@ async fn write_paged_collection(
     let (expires, tree) = (head.expires(), staged.tree(shard, head));
     let tree_handle = tree.clone();
     // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
-    // `portion(0)` returns the first chunk of elements, and where the next one starts, if there is one.
-    if let Ok((whole, None)) = run_blocking(move || tree_handle.portion(0)).await
-        && whole.as_bytes().len() <= service.config().value_bytes_max
+    // `chunk_at(0)` returns the first chunk of elements, and where the next one starts, if there is one.
+    if let Ok((all_elements, None)) = run_blocking(move || tree_handle.portion(0)).await
+        && all_elements.as_bytes().len() <= service.config().value_bytes_max
     {
-        return write_row(context, shard, key, whole.expiring(expires)).await;
+        return write_row(context, shard, key, all_elements.expiring(expires)).await;
     }
     // Skip the upload if the key has a value already, as it may when an initial restore is resumed.
     let at = Address { shard: shard.clone(), key: key.clone() };

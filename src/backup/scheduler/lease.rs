@@ -67,20 +67,23 @@ pub(super) struct LeaseRecord {
     #[serde(rename = "follows")]
     pub(super) restored_from_disks: Vec<u64>,
     /// The date of the last backup.
+    #[serde(rename = "backed_up")]
     pub(super) backed_up: i64,
     /// The date up to which changes are shipped.
+    #[serde(rename = "shipped")]
     pub(super) shipped: i64,
     /// The date of the last verification.
+    #[serde(rename = "verified")]
     pub(super) verified: i64,
     /// The id of the history's last backup.
     #[serde(rename = "run")]
-    pub(super) last_run: Option<BackupId>,
+    pub(super) last_backup_id: Option<BackupId>,
     /// The cluster's *running time* in milliseconds: a clock that starts as the date and is never adjusted.
     pub(super) running_time: i64,
     /// The version of the last flush request that the holder has answered. All writes that were acknowledged before it are in the
     /// repository.
     #[serde(rename = "answered")]
-    pub(super) answered_flush: Option<Ballot>,
+    pub(super) last_answered_flush: Option<Ballot>,
     /// Why the last backup, or the initial restore, failed.
     pub(super) failure: Option<String>,
     pub(super) shipping_failure: Option<String>,
@@ -109,8 +112,8 @@ impl LeaseRecord {
     }
 
     /// Whether the holder has shipped all that came before the flush request with this version.
-    pub(super) fn has_answered(&self, request: Option<Ballot>) -> bool {
-        request.is_some() && self.answered_flush >= request
+    pub(super) fn has_answered_flush(&self, request: Option<Ballot>) -> bool {
+        request.is_some() && self.last_answered_flush >= request
     }
 
     /// Writes the lease record without holding the lease, if the key still has this version.

@@ -7,6 +7,10 @@
 //!
 //! - A *term* is one uninterrupted log of changes, with the backups made during it.
 //! - To *ship* changes is to upload them to the repository.
+//! - A *flush request* asks the holder to ship at once. A stopping node writes one, and the holder answers it in the lease record.
+//! - A *history* is the series of one cluster's backups in the repository.
+//! - *Running time* is the clock by which the age of backups is measured. It starts as the date, and is never adjusted.
+//! - The *outbox* holds the local writes that this node has acknowledged, and that no majority has accepted yet.
 
 mod change_feed;
 mod context;
@@ -31,9 +35,12 @@ use self::change_feed::BackupFeed;
 pub(crate) use self::context::{BackupHealth, SchedulerContext};
 pub(crate) use self::initial_restore::give_up_initial_restore;
 use self::lease::{BackupLease, InitialRestore, LEASE, LeaseError, LeaseRecord, RENEW_EVERY, RUNNING_TIME_UNKNOWN};
+use self::stop::CopyAtLastMajority;
 use self::term::Term;
-use super::ancestry::BackupKind;
+use super::ancestry::{BackupKind, Maker};
 use super::error::BackupError;
+use super::format::BackupId;
+use super::repository::Repository;
 use crate::cluster::status::Role;
 use crate::replication::Replicator as _;
 use crate::telemetry;
@@ -44,10 +51,10 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long a stopping node tries to get its last changes shipped, and then how long it tries to release the lease.
-const SHIPPED_WITHIN: Duration = Duration::from_secs(15);
-const RELEASED_WITHIN: Duration = Duration::from_secs(2);
+const SHIP_TIMEOUT: Duration = Duration::from_secs(15);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that stops right after its start waits for a majority.
-const JOINED_WITHIN: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The backup scheduler of one node. Dropping it is as abrupt as a crash.
 pub(crate) struct BackupScheduler {
@@ -66,9 +73,8 @@ struct SchedulerState {
     /// The lease record as it was when this node last held the lease. It may have been unable to write it.
     last_record: Mutex<Option<LeaseRecord>>,
     /// Whether `resign` has ended a term with all changes shipped.
-    is_flushed: AtomicBool,
-    /// Whether this node had all rows of all shards when it last had a majority. `None` if it never had one.
-    had_all_rows: Mutex<Option<bool>>,
+    has_shipped_all: AtomicBool,
+    own_copy: Mutex<CopyAtLastMajority>,
 }
 
 impl BackupScheduler {
@@ -79,9 +85,9 @@ impl BackupScheduler {
         let may_be_new = context.config.restore_if_new && !initial_restore::has_shards(&context).await.unwrap_or(false);
         let (record, _) = LeaseRecord::read(&context.store).await.unwrap_or_default();
         publish_status(&context, &record, may_be_new);
-        let (stopping, resign, last_record, is_flushed, had_all_rows) = Default::default();
+        let (stopping, resign, last_record, has_shipped_all, own_copy) = Default::default();
         let state =
-            Arc::new(SchedulerState { context, change_feed, stopping, resign, last_record, is_flushed, had_all_rows });
+            Arc::new(SchedulerState { context, change_feed, stopping, resign, last_record, has_shipped_all, own_copy });
         let task_state = Arc::clone(&state);
         let task = tokio::spawn(async move {
             tokio::select! {
@@ -95,20 +101,20 @@ impl BackupScheduler {
     /// Gets the last changes shipped, and releases the lease. The node must already refuse writes. An error says why changes may be
     /// missing.
     pub(crate) async fn stop(mut self) -> Result<(), String> {
-        let shipped = tokio::time::timeout(SHIPPED_WITHIN, Box::pin(self.ship_last_changes())).await;
+        let shipped = tokio::time::timeout(SHIP_TIMEOUT, Box::pin(self.ship_last_changes())).await;
         self.state.resign.cancel();
         if !self.task.is_finished() {
             // If this times out, the other nodes wait until the lease has expired.
-            let _ = tokio::time::timeout(RELEASED_WITHIN, &mut self.task).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, &mut self.task).await;
         }
         // A holder that could not confirm that other nodes' writes are shipped may still have shipped its own.
         let is_idle =
             self.state.context.service.in_flight() == 0 && self.state.context.replicator.status().outbox.entries == 0;
-        if is_idle && self.state.is_flushed.load(Ordering::Relaxed) {
+        if is_idle && self.state.has_shipped_all.load(Ordering::Relaxed) {
             return Ok(());
         }
         let notes: String = self.state.context.health.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
-        let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIPPED_WITHIN:?}{notes}"))?;
+        let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIP_TIMEOUT:?}{notes}"))?;
         shipped.map_err(|error| error.to_string())
     }
 
@@ -124,14 +130,14 @@ impl BackupScheduler {
         // A node that has just started gets a moment to find a majority.
         if !state.has_had_majority() {
             let mut status = context.replicator.watch();
-            drop(tokio::time::timeout(JOINED_WITHIN, status.wait_for(|status| status.no_quorum.is_none())).await);
+            drop(tokio::time::timeout(JOIN_TIMEOUT, status.wait_for(|status| status.no_quorum.is_none())).await);
         }
-        context.with_majority(context.service.drained()).await;
+        context.while_majority_lasts(context.service.drained()).await;
         if state.is_cluster_empty().await? {
             return Ok(());
         }
         let shipped_by_holder =
-            context.with_majority(Box::pin(stop::await_shipping(context, change_feed))).await.is_some();
+            context.while_majority_lasts(Box::pin(stop::await_shipping(context, change_feed))).await.is_some();
         if shipped_by_holder {
             return Ok(());
         }
@@ -140,8 +146,8 @@ impl BackupScheduler {
         (&mut self.task).await.map_err(BackupError::failed)?;
         let record = state.latest_record().await?;
         if state.needs_final_backup(&record).await? {
-            let had_all_rows = *state.had_all_rows.lock();
-            Box::pin(stop::make_final_backup(context, change_feed, &record, had_all_rows)).await?;
+            let own_copy = *state.own_copy.lock();
+            Box::pin(stop::make_final_backup(context, change_feed, &record, own_copy)).await?;
         }
         match context.replicator.status().outbox.entries {
             0 => Ok(()),
@@ -152,7 +158,7 @@ impl BackupScheduler {
 
 impl SchedulerState {
     fn has_had_majority(&self) -> bool {
-        self.had_all_rows.lock().is_some()
+        *self.own_copy.lock() != CopyAtLastMajority::NeverHadMajority
     }
 
     /// Whether a change was committed here since the start, or a local write is waiting in the outbox.
@@ -180,9 +186,9 @@ impl SchedulerState {
 
     /// Whether this node, which is left without a majority, may have rows that the repository lacks.
     async fn needs_final_backup(&self, record: &LeaseRecord) -> Result<bool, BackupError> {
-        let is_all_shipped = self.is_flushed.load(Ordering::Relaxed)
-            || record.has_answered(self.change_feed.flush_requests().first_after_last_change);
-        if is_all_shipped {
+        // If the holder has answered a flush request that came after the last change, that change is shipped.
+        let request_after_last_change = self.change_feed.flush_requests().first_after_last_change;
+        if self.has_shipped_all.load(Ordering::Relaxed) || record.has_answered_flush(request_after_last_change) {
             return Ok(false);
         }
         // Even without new writes, the shards may have writes that were never shipped because of a crash.
@@ -197,7 +203,8 @@ async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
         tokio::time::sleep(CHECK_EVERY).await;
         let status = context.replicator.status();
         if status.no_quorum.is_none() {
-            *state.had_all_rows.lock() = Some(status.ready().is_ok() && context.replicator.holds_every_shard());
+            let has_all_rows = status.ready().is_ok() && context.replicator.holds_every_shard();
+            *state.own_copy.lock() = if has_all_rows { CopyAtLastMajority::Complete } else { CopyAtLastMajority::Incomplete };
         }
         match LeaseRecord::read(&context.store).await {
             Ok((record, _)) => publish_status(context, &record, may_be_new),
@@ -244,7 +251,7 @@ async fn contend_for_lease(state: &SchedulerState) {
     while let Some(lease) = resign.run_until_cancelled(take_lease(context, stopping)).await {
         tracing::info!(to = %context.config.to, "this node makes the cluster's backups");
         gauge!(telemetry::BACKUP_HOLDER).set(1.0);
-        let backed_up = lease.record.lock().backed_up;
+        let previous_backup_date = lease.record.lock().backed_up;
         let ended = tokio::select! {
             ended = Box::pin(work_as_holder(state, &lease)) => ended,
             why = keep_renewing(&lease) => Err(BackupError::failed(why)),
@@ -255,9 +262,9 @@ async fn contend_for_lease(state: &SchedulerState) {
             lease.record.lock().failure = Some(error.to_string());
         }
         *state.last_record.lock() = Some(lease.record.lock().clone());
-        context.with_majority(lease.release()).await;
+        context.while_majority_lasts(lease.release()).await;
         // Back off further if no backup was made. A stopping node waits only the minimum, as it may need the lease to ship.
-        pause = if lease.record.lock().backed_up == backed_up { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
+        pause = if lease.record.lock().backed_up == previous_backup_date { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
         resign.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
         stopping.run_until_cancelled(tokio::time::sleep(pause - PAUSE_MIN)).await;
     }
@@ -312,35 +319,46 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
 /// The work of the lease holder. Returns `Ok` only when the node stops.
 async fn work_as_holder(state: &SchedulerState, lease: &BackupLease) -> Result<(), BackupError> {
     let SchedulerState { context, change_feed, resign, .. } = state;
-    // Restore the cluster if it is new, and find the history (its series of backups in the repository) to continue.
     let prepare = async {
         initial_restore::restore_if_new(context, lease).await?;
-        let (repository, at_start) = (context.open_repository().await?, lease.record.lock().clone());
-        // Do this even if the history is known: a node without the encryption key must find out before it ships a change.
-        let mut template = at_start.backup_template(context);
-        let history = template.find_history(&repository, BackupKind::Scheduled, context.date()).await?;
-        let resumed = template.resume_point(&repository).await?;
-        // The running time is the cluster's clock for the age of backups. It continues from the repository, or else from the lease record.
-        match resumed.running_time {
-            Some(running_time) => lease.raise_running_time_to(running_time),
-            None if at_start.running_time == RUNNING_TIME_UNKNOWN => lease.raise_running_time_to(context.date()),
-            None => lease.update_running_time(),
-        };
-        // If the lease record names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
-        let run = resumed.last_backup.map(|last| last.run);
-        if run < at_start.last_run {
-            repository.objects.check_present().await?;
-            tracing::warn!(to = %context.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
-        }
-        let mut record = lease.record.lock();
-        (record.history, record.last_run) = (Some(history), run);
-        Ok::<_, BackupError>((repository, Mutex::new(template), history))
+        open_history(context, lease).await
     };
     let Some(prepared) = resign.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };
     let (repository, template, history) = prepared?;
+    let template = Mutex::new(template);
     while !resign.is_cancelled() {
-        let is_flushed = Term::begin(context, &repository, lease, change_feed, &template, history).run(resign).await?;
-        state.is_flushed.store(is_flushed && resign.is_cancelled(), Ordering::Relaxed);
+        let is_all_shipped = Term::begin(context, &repository, lease, change_feed, &template, history).run(resign).await?;
+        state.has_shipped_all.store(is_all_shipped && resign.is_cancelled(), Ordering::Relaxed);
     }
     Ok(())
+}
+
+/// Opens the repository, finds the history to continue, and updates the lease record from it. Returns the repository, the template for new
+/// backups, and the history's id.
+async fn open_history(
+    context: &SchedulerContext,
+    lease: &BackupLease,
+) -> Result<(Arc<Repository>, Maker, BackupId), BackupError> {
+    let repository = context.open_repository().await?;
+    let previous_record = lease.record.lock().clone();
+    // Do this even if the history is known: a node without the encryption key must find out before it ships a change.
+    let mut template = previous_record.backup_template(context);
+    let history = template.find_history(&repository, BackupKind::Scheduled, context.date()).await?;
+    let in_repository = template.resume_point(&repository).await?;
+    // The running time continues from the repository, or else from the lease record. If neither has one, it starts as the date.
+    match in_repository.running_time {
+        Some(running_time) => lease.raise_running_time_to(running_time),
+        None if previous_record.running_time == RUNNING_TIME_UNKNOWN => lease.raise_running_time_to(context.date()),
+        None => lease.update_running_time(),
+    };
+    // If the lease record names a later backup than the repository's last, that backup is missing. Warn, and go on from what is there.
+    let last_backup_id = in_repository.last_backup.map(|name| name.run);
+    if last_backup_id < previous_record.last_backup_id {
+        repository.objects.check_present().await?;
+        tracing::warn!(to = %context.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
+    }
+    let mut record = lease.record.lock();
+    record.history = Some(history);
+    record.last_backup_id = last_backup_id;
+    Ok((repository, template, history))
 }

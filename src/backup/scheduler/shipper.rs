@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::change_feed::{BackupFeed, TakenChanges};
-use super::context::{FAILING_MAX, SchedulerContext, millis};
+use super::context::{RETRY_TIME_MAX, SchedulerContext, millis};
 use super::dates::TermDates;
 use super::lease::{BackupLease, RENEW_EVERY};
 use crate::backup::error::BackupError;
@@ -182,7 +182,7 @@ impl<'a> Shipper<'a> {
             if self.lease.record.lock().shipping_failure.replace(error.to_string()).is_none() {
                 tracing::warn!(%error, "changes could not be shipped; they wait in memory");
             }
-            if self.context.since(succeeded_at) >= FAILING_MAX {
+            if self.context.since(succeeded_at) >= RETRY_TIME_MAX {
                 return error;
             }
         }

@@ -6,6 +6,8 @@
 //! - The *shipper* uploads the log, in *segments*.
 //! - A stopping node makes a *flush request*, to have all acknowledged changes shipped at once.
 //! - A *history* is the backups of one cluster, and its *running time* is the clock that their age is measured by (`backup/format.rs`).
+//! - *The clocks were set* means that the system's date has jumped. A term's dates must not jump, so a new term begins (`dates.rs`).
+//! - To *verify* is to read the latest backup and its log back from the repository.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,12 +19,12 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::change_feed::BackupFeed;
-use super::context::{FAILING_MAX, SchedulerContext, millis, with_progress};
+use super::context::{RETRY_TIME_MAX, SchedulerContext, millis, with_progress};
 use super::lease::{BackupLease, InitialRestore};
 use super::shipper::Shipper;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use crate::api::command::Consistency;
-use crate::backup::ancestry::{Maker, RUN_ID_GAP_MS, union_of_disks};
+use crate::backup::ancestry::{Maker, BACKUP_ID_GAP_MS, union_of_disks};
 use crate::backup::choice::RestoreTarget;
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, BackupName, SegmentId};
@@ -35,9 +37,11 @@ use crate::types::ShardId;
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(3);
+/// How far in the future the last verification may be dated and still count. Another node's clock may have dated it.
+const FUTURE_DATE_TOLERANCE: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// How often the voters are asked for new shards, if this node does not replicate every shard.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const SHARD_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a holder that replicates every shard tries to catch up with the other nodes before it answers a flush request.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
@@ -75,6 +79,17 @@ enum ChunkCheck {
     All,
 }
 
+/// The result of verifying a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verification {
+    /// Nothing wrong was found. This includes a verification that was abandoned, or has not run yet.
+    Passed,
+    /// An object cannot be read.
+    FoundDamage,
+    /// Any other error.
+    Failed,
+}
+
 enum NextStep {
     Backup(ChunkCheck),
     NewTerm,
@@ -90,7 +105,7 @@ impl<'a> Term<'a> {
         history: BackupId,
     ) -> Self {
         let shipper = Shipper::new(context, repository, lease, change_feed, history);
-        let repository = repository.with_retries(StoreRetries::of(FAILING_MAX / 2));
+        let repository = repository.with_retries(StoreRetries::of(RETRY_TIME_MAX / 2));
         Self {
             context,
             repository,
@@ -110,7 +125,7 @@ impl<'a> Term<'a> {
             error = self.shipper.run() => return Err(error),
             ended = Box::pin(self.keep_schedule()) => ended?,
             () = self.keep_receiving_changes() => {}
-            () = Box::pin(self.answer_requests()) => {}
+            () = Box::pin(self.answer_flush_requests()) => {}
             () = Box::pin(self.free_up_space()) => {}
             () = stop.cancelled() => {}
         }
@@ -135,11 +150,11 @@ impl<'a> Term<'a> {
     }
 
     fn is_flush_requested(&self) -> bool {
-        self.change_feed.flush_requests().latest > self.lease.record.lock().answered_flush
+        self.change_feed.flush_requests().latest > self.lease.record.lock().last_answered_flush
     }
 
     /// Answers the flush requests of stopping nodes by shipping at once. Never returns.
-    async fn answer_requests(&self) {
+    async fn answer_flush_requests(&self) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             if !self.is_flush_requested() || !self.is_restorable() {
@@ -147,7 +162,7 @@ impl<'a> Term<'a> {
             }
             let request = self.change_feed.flush_requests().latest;
             if self.catch_up_for_flush().await && self.flush().await.unwrap_or(false) {
-                self.lease.record.lock().answered_flush = request;
+                self.lease.record.lock().last_answered_flush = request;
             } else {
                 tokio::time::sleep(5 * CHECK_EVERY).await;
             }
@@ -159,7 +174,7 @@ impl<'a> Term<'a> {
     /// Fetches what other nodes have acknowledged. Returns whether a flush request may be answered now.
     async fn catch_up_for_flush(&self) -> bool {
         let holds_every_shard = self.context.replicator.holds_every_shard();
-        let timeout = if holds_every_shard { CATCH_UP_MAX } else { FAILING_MAX };
+        let timeout = if holds_every_shard { CATCH_UP_MAX } else { RETRY_TIME_MAX };
         match tokio::time::timeout(timeout, self.catch_up_all()).await {
             Ok(result) => result.is_ok(),
             // A replica of every shard is sent every commit. Catching up only makes up for lost ones, so it may time out.
@@ -196,7 +211,7 @@ impl<'a> Term<'a> {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            if self.context.since(*failing_since.get_or_insert(self.context.monotonic())) >= FAILING_MAX {
+            if self.context.since(*failing_since.get_or_insert(self.context.monotonic())) >= RETRY_TIME_MAX {
                 return Err(error);
             }
             let why = error.to_string();
@@ -228,22 +243,14 @@ impl<'a> Term<'a> {
         // come faster than the object store accepts them.
         let earliest_new_term = context.monotonic() + context.since(began).min(context.config.every);
         let mut is_just_repaired = last_check == ChunkCheck::All;
-        let mut has_verification_failed = false;
-        let mut next_check = ChunkCheck::Sample;
+        let mut verification = Verification::Passed;
         loop {
-            if !has_verification_failed && self.is_verification_due() {
-                // Verification is abandoned if a new backup is needed.
-                let verified = tokio::select! {
-                    verified = Box::pin(self.verify(name)) => verified,
-                    () = self.until_backup_is_needed() => Ok(()),
-                };
-                has_verification_failed = verified.is_err();
-                if verified.is_err_and(|error| error.is_unreadable()) {
-                    // Repair the damage with a new backup at once. If that has just failed to help, wait for the schedule.
-                    next_check = ChunkCheck::All;
-                    if !is_just_repaired {
-                        return NextStep::Backup(next_check);
-                    }
+            // After a failure, the next verification is that of the next backup.
+            if verification == Verification::Passed && self.is_verification_due() {
+                verification = self.verify_unless_backup_is_needed(name).await;
+                // Repair damage with a new backup at once. If that has just failed to help, wait for the schedule.
+                if verification == Verification::FoundDamage && !is_just_repaired {
+                    return NextStep::Backup(ChunkCheck::All);
                 }
                 is_just_repaired = false;
             }
@@ -256,14 +263,32 @@ impl<'a> Term<'a> {
                 tracing::warn!(
                     "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
                 );
-                while context.monotonic() < earliest_new_term && !self.is_flush_requested() {
-                    tokio::time::sleep(CHECK_EVERY).await;
-                }
+                self.pause_until(earliest_new_term).await;
                 return NextStep::NewTerm;
             }
             if context.since(began) >= context.config.every || !self.is_restorable() {
-                return NextStep::Backup(next_check);
+                let is_damaged = verification == Verification::FoundDamage;
+                return NextStep::Backup(if is_damaged { ChunkCheck::All } else { ChunkCheck::Sample });
             }
+        }
+    }
+
+    /// Waits until this monotonic time, or until a stopping node requests a flush.
+    async fn pause_until(&self, time: Duration) {
+        while self.context.monotonic() < time && !self.is_flush_requested() {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    async fn verify_unless_backup_is_needed(&self, name: BackupName) -> Verification {
+        let result = tokio::select! {
+            result = Box::pin(self.verify(name)) => result,
+            () = self.until_backup_is_needed() => Ok(()),
+        };
+        match result {
+            Ok(()) => Verification::Passed,
+            Err(error) if error.is_unreadable() => Verification::FoundDamage,
+            Err(_) => Verification::Failed,
         }
     }
 
@@ -276,7 +301,7 @@ impl<'a> Term<'a> {
     /// Whether a verification is due. It also is if the last one is dated in the future.
     fn is_verification_due(&self) -> bool {
         let age = self.shipper.date() - self.lease.record.lock().verified;
-        !(-millis(RETRY_AFTER)..millis(self.context.config.verify_every)).contains(&age)
+        !(-millis(FUTURE_DATE_TOLERANCE)..millis(self.context.config.verify_every)).contains(&age)
     }
 
     /// Reads back the latest state, which begins with the backup `name`.
@@ -285,7 +310,7 @@ impl<'a> Term<'a> {
         let report_progress =
             || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
         let verified = with_progress(PROGRESS_EVERY, report_progress, async {
-            // A new cluster cannot name a history, so check that a restore can choose one by itself.
+            // With `restore_if_new`, a new cluster restores itself without `--history`. Check that the choice would be unambiguous.
             if self.context.config.restore_if_new && *self.coverage.lock() == LogCoverage::Everything {
                 self.repository.choose(RestoreTarget::default()).await?;
             }
@@ -312,7 +337,7 @@ impl<'a> Term<'a> {
             }
             held_all_before = holds_all;
             // The rows of a new shard reach the change feed as they are fetched. Without a majority, the lease expires.
-            if !holds_all && let Ok(Ok(shards)) = tokio::time::timeout(FAILING_MAX, replicator.shards()).await {
+            if !holds_all && let Ok(Ok(shards)) = tokio::time::timeout(RETRY_TIME_MAX, replicator.shards()).await {
                 for shard in shards.into_iter().filter(|shard| !shard.is_system()) {
                     if replicator.has_copy(&shard) || replicator.fetch_copy(&shard).await.is_ok() {
                         self.followed.lock().insert(shard);
@@ -320,7 +345,7 @@ impl<'a> Term<'a> {
                 }
             }
             // Pause for four times as long as this pass took, within bounds: with thousands of shards, the query is costly for every voter.
-            tokio::time::sleep((4 * self.context.since(began)).clamp(ASK_EVERY, 5 * ASK_EVERY)).await;
+            tokio::time::sleep((4 * self.context.since(began)).clamp(SHARD_POLL_INTERVAL, 5 * SHARD_POLL_INTERVAL)).await;
         }
     }
 
@@ -349,7 +374,8 @@ impl<'a> Term<'a> {
         tracing::info!(to = %context.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
         metrics::counter!(telemetry::BACKUP_UPLOADED).increment(uploaded_bytes);
         self.record_backup(backup, name, position);
-        let now = self.lease.raise_running_time_to(name.run.running_time_ms() + RUN_ID_GAP_MS);
+        // The next backup's id must be higher than this one's, with a gap for the final backup of a stopping node (`stop.rs`).
+        let now = self.lease.raise_running_time_to(name.run.running_time_ms() + BACKUP_ID_GAP_MS);
         if let Err(error) = self.delete_expired(name.history, now).await {
             self.lease.record.lock().failure = Some(format!("clearing away: {error}"));
         }
@@ -358,18 +384,18 @@ impl<'a> Term<'a> {
 
     /// Records a finished backup, which began at `position` of the change feed, in this term and in the lease record.
     fn record_backup(&self, backup: &BackupRun, name: BackupName, position: u64) {
-        let has_keys = !backup.never_had_keys();
+        let has_keys = !backup.was_always_empty();
         *self.coverage.lock() = if has_keys { LogCoverage::Everything } else { LogCoverage::EmptyUpTo(position) };
         if has_keys {
             self.shipper.on_backup();
         }
         let mut record = self.lease.record.lock();
         record.backed_up = name.ended;
-        record.last_run = Some(name.run);
+        record.last_backup_id = Some(name.run);
         record.failure = None;
         if has_keys {
-            // The cluster is not new, and must never restore itself. A node that is given `restore_if_new` later may have no shard from
-            // which it could tell.
+            // The cluster has held keys, so it must never restore itself. Record that: if `restore_if_new` is turned on later, a node
+            // without shard files could take the cluster for a new one.
             record.initial_restore = InitialRestore::Over;
             if backup.parent_shard_count() == 0 {
                 // This backup builds on no earlier rows, so the last verification was of another location, or of a backup without rows.
@@ -384,13 +410,13 @@ impl<'a> Term<'a> {
     async fn free_up_space(&self) {
         let last_if_failing = || {
             let record = self.lease.record.lock();
-            record.failure.as_ref().and(record.history.zip(record.last_run))
+            record.failure.as_ref().and(record.history.zip(record.last_backup_id))
         };
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
-            if let Some((history, run)) = last_if_failing() {
+            if let Some((history, backup_id)) = last_if_failing() {
                 // `status` goes on showing why the backup failed.
-                let _ = self.delete_expired(history, run.running_time_ms()).await;
+                let _ = self.delete_expired(history, backup_id.running_time_ms()).await;
                 return std::future::pending().await;
             }
         }

@@ -2,8 +2,12 @@
 //! new encryption key or wrong clocks. After each, restores must yield the states that the test has recorded. `tests/backups/test_life.py`
 //! runs a shorter one on real nodes. The tests at the end use the same harness for fixed cases.
 //!
-//! A *history* is the series of one cluster's backups, and a *segment* holds changes made after a backup. A `Maker` is the template for a
-//! backup, which describes its cluster. All times are in milliseconds.
+//! - A *history* is the series of one cluster's backups, and a *segment* holds changes made after a backup.
+//! - A `BackupTemplate` describes the cluster that makes a backup. It also finds that cluster's history in the repository.
+//! - A reinstalled cluster has a new disk id and a new history. It lists the disks of the clusters that it was restored from, and their
+//!   histories are its *ancestors*.
+//!
+//! All times are in milliseconds.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -70,7 +74,7 @@ struct Lifecycle {
     /// The true date, and by how much the clocks are off.
     now: i64,
     skew: i64,
-    /// The cluster's own clock, which wrong dates do not affect. Retention goes by it.
+    /// The clock that retention goes by. It starts as the date in an empty repository. From then on, wrong dates do not affect it.
     running_time: i64,
     /// The lines of the key file, newest first.
     encryption_keys: Vec<String>,
@@ -138,7 +142,7 @@ impl Lifecycle {
         self.template.find_history(&self.repo.repository, BackupKind::Scheduled, date).await.unwrap();
         let resumed = self.template.resume_point(&self.repo.repository).await.unwrap();
         self.running_time = self.running_time.max(resumed.running_time.unwrap_or(date));
-        // A new log (*term*) numbers its segments from 0.
+        // A new log numbers its segments from 0.
         self.next_segment = SegmentId { term: BackupId::new(self.running_time, 0), number: 0 };
         self.back_up().await;
     }
@@ -163,6 +167,7 @@ impl Lifecycle {
         run.finish_with_log(first_segment, self.tick()).await.unwrap()
     }
 
+    /// Makes a scheduled backup, and applies retention. Then writes one segment, because a real scheduled backup always has one.
     async fn back_up(&mut self) {
         let template = Maker { running_time: Some(self.running_time), ..self.template.clone() };
         let name = self.save(template, None, Some(self.next_segment)).await;
@@ -196,6 +201,7 @@ impl Lifecycle {
         // Like a real restored cluster, it begins a new history, and names the disks of the clusters that it descends from.
         self.template.history = Some(history);
         self.template.manifest.restored_from_disks = plan.disks();
+        // The new cluster has no running time yet. `restart` continues that of the restored history.
         self.running_time = 0;
         self.restart().await;
     }
@@ -207,26 +213,37 @@ impl Lifecycle {
         let path = self.repo.dir.path().join(object_names.last().unwrap());
         let mut bytes = std::fs::read(&path).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
-        if folder != "backups" && self.rng.random() { std::fs::remove_file(path) } else { std::fs::write(path, bytes) }
-            .unwrap();
+        // A manifest is only corrupted. The loss of one has a test of its own, at the end of this file.
+        let deletes_object = folder != "backups" && self.rng.random();
+        if deletes_object {
+            std::fs::remove_file(path).unwrap();
+        } else {
+            std::fs::write(path, bytes).unwrap();
+        }
         self.past_states.clear();
         self.back_up().await;
     }
 
+    /// Restores `target`, and returns the state that it yields.
+    async fn restore(&self, target: RestoreTarget) -> Result<State, BackupError> {
+        let plan = self.repo.repository.choose(target).await?;
+        let progress_percent = AtomicU64::new(0);
+        let staged = Staged::read(&self.repo.repository, &plan, self.repo.dir.path(), &progress_percent).await?;
+        let mut state = State::new();
+        for (shard, _key_count) in &staged.shards {
+            let (_key, value) = staged.page(shard, None)?.remove(0);
+            state.insert(shard.namespace.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned());
+        }
+        Ok(state)
+    }
+
     /// Asserts that a restore to the date `at` (or the latest), of the namespace `only` (or all), yields the state `expected`.
     async fn assert_restores(&self, at: Option<i64>, only: Option<&str>, expected: &State) {
-        let (repository, mut expected) = (&self.repo.repository, expected.clone());
         let target = RestoreTarget { at, only: only.map(|only| shard_id(only).to_string()), ..Default::default() };
-        // Choose the backups to restore from, and read their rows. The last argument is a progress counter.
-        let staged = async {
-            Staged::read(repository, &repository.choose(target).await?, self.repo.dir.path(), &0.into()).await
-        };
-        let found = staged.await.map_err(|error| error.to_string()).map(|staged| {
-            let value = |shard| String::from_utf8_lossy(staged.page(shard, None).unwrap()[0].1.as_bytes()).into_owned();
-            staged.shards.iter().map(|(shard, _)| (shard.namespace.to_string(), value(shard))).collect()
-        });
+        let restored = self.restore(target).await.map_err(|error| error.to_string());
+        let mut expected = expected.clone();
         expected.retain(|namespace, _| only.is_none_or(|only| only == namespace));
-        assert_eq!(found, Ok(expected), "at {at:?}, only {only:?}");
+        assert_eq!(restored, Ok(expected), "at {at:?}, only {only:?}");
     }
 
     /// Carries out one random event. Then checks a restore of the latest state and of a random earlier one.
@@ -237,13 +254,16 @@ impl Lifecycle {
         self.advance(MINUTE);
         self.events.push(format!("{} (clocks {:+}): {event:?} {namespace} {only:?}", self.now, self.skew));
         match event {
-            LifecycleEvent::Write | LifecycleEvent::ManualBackup => {
+            LifecycleEvent::Write => {
                 self.state.insert(namespace.to_owned(), self.now.to_string());
-                if matches!(event, LifecycleEvent::ManualBackup) {
-                    self.save(new_template(self.template.manifest.disks[0], only), only, None).await;
-                    self.assert_restores(None, None, &self.state).await;
-                    self.assert_restores(None, Some(namespace), &self.state).await;
-                }
+                self.log_change(namespace).await;
+            }
+            LifecycleEvent::ManualBackup => {
+                // This write is not logged yet, so a restore finds it only if it prefers the manual backup.
+                self.state.insert(namespace.to_owned(), self.now.to_string());
+                self.save(new_template(self.template.manifest.disks[0], only), only, None).await;
+                self.assert_restores(None, None, &self.state).await;
+                self.assert_restores(None, Some(namespace), &self.state).await;
                 self.log_change(namespace).await;
             }
             LifecycleEvent::Delete => {
@@ -321,7 +341,7 @@ async fn every_restore_agrees_with_the_model_for_more_seeds() {
 /// A restore must cope with more than 64 histories, and a key file with more than 64 lines.
 #[tokio::test]
 #[ignore = "long"]
-async fn seventy_installations_and_keys_within_keep_are_restored_and_cleared() {
+async fn seventy_installations_and_keys_within_keep_are_restored_and_deleted() {
     let mut lifecycle = Box::pin(Lifecycle::new(0)).await;
     for number in 2..72 {
         lifecycle.encryption_keys.insert(0, format!("{number:064x}"));
@@ -351,7 +371,7 @@ async fn a_restored_cluster_keeps_the_backups_of_an_original_that_still_runs() {
 
 /// A test copy must not delete the backups of the stopped cluster that it was restored from.
 #[tokio::test]
-async fn a_copy_with_another_id_clears_only_its_own_histories() {
+async fn a_copy_with_another_id_deletes_only_its_own_histories() {
     let mut lifecycle = Box::pin(Lifecycle::new(0)).await;
     lifecycle.reinstall().await;
     let originals = lifecycle.repo.object_names("").await;

@@ -57,7 +57,7 @@ fn content(pairs: &[(&str, &str)]) -> Content {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// The id of the cluster's history. It begins at as many seconds as the cluster's number.
+/// The id of the cluster's history. Cluster N's history begins at N seconds.
 fn history(cluster: u64) -> BackupId {
     BackupId::new(1000 * i64::try_from(cluster).unwrap(), 0)
 }
@@ -72,6 +72,13 @@ fn without_warnings(pairs: &[(&str, &str)]) -> RestoredContent {
     RestoredContent { rows: content(pairs), warnings: Vec::new() }
 }
 
+/// Opens an unencrypted repository in this directory.
+fn open_directory(path: &std::path::Path) -> Arc<Repository> {
+    let (key_file, uses_instance_credentials) = (None, false);
+    Repository::open(&Location::Directory(path.into()), key_file, uses_instance_credentials).unwrap()
+}
+
+/// The segment with this number, in the only log of changes that these tests use.
 fn segment(number: u64) -> SegmentId {
     SegmentId { term: BackupId::new(1, 1), number }
 }
@@ -79,7 +86,7 @@ fn segment(number: u64) -> SegmentId {
 impl TestRepository {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
+        Self { repository: open_directory(dir.path()), dir }
     }
 
     /// Uploads `rows` as a backup of `cluster`, but does not write the manifest.
@@ -138,22 +145,23 @@ impl TestRepository {
         self.write_segment(history(CLUSTER_A), id, change).await;
     }
 
-    /// Deletes all of cluster A that a restore to `now` or later does not need. Returns the number of deleted objects.
-    async fn delete_older_than(&self, AtMs(now): AtMs) -> usize {
-        let (ancestors, keep) = ([], 0);
-        self.repository.delete_expired(history(CLUSTER_A), &ancestors, now, keep).await.unwrap()
+    /// Deletes all of cluster A that a restore to `cutoff` or later does not need. Returns the number of deleted objects.
+    async fn delete_older_than(&self, AtMs(cutoff): AtMs) -> usize {
+        // With a retention period of 0, the cutoff is the current time.
+        let (ancestors, now, keep_ms) = ([], cutoff, 0);
+        self.repository.delete_expired(history(CLUSTER_A), &ancestors, now, keep_ms).await.unwrap()
     }
 
     /// Restores the state as of the date `at`, or else the latest.
     async fn restore(&self, at: Option<i64>) -> Result<RestoredContent, BackupError> {
         let plan = self.repository.choose(RestoreTarget { at, ..Default::default() }).await?;
         let staged = Staged::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
-        let (mut rows, mut page) = (Content::new(), staged.page(&shard(), None)?);
-        while let Some((last, _)) = page.last().cloned() {
+        let (mut rows, mut batch) = (Content::new(), staged.page(&shard(), None)?);
+        while let Some((last, _)) = batch.last().cloned() {
             rows.extend(
-                page.iter().map(|(key, value)| (key.to_string(), String::from_utf8_lossy(value.as_bytes()).into())),
+                batch.iter().map(|(key, value)| (key.to_string(), String::from_utf8_lossy(value.as_bytes()).into())),
             );
-            page = staged.page(&shard(), Some(&last))?;
+            batch = staged.page(&shard(), Some(&last))?;
         }
         Ok(RestoredContent { rows, warnings: staged.lacks })
     }
@@ -200,6 +208,8 @@ async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
     assert!(repo.restore(Some(1_000)).await.is_ok());
 }
 
+/// Retention keeps the newest backup that had ended by the cutoff, and everything that began after it. So an unfinished backup is protected
+/// only if it began after the oldest backup that is kept.
 #[tokio::test]
 async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() {
     let repo = TestRepository::new();
@@ -215,16 +225,18 @@ async fn retention_keeps_the_last_backup_its_objects_and_a_backup_in_progress() 
     repo.back_up_scheduled(&new, segment(1), AtMs(30)).await;
     repo.log(segment(0), change(1, AtMs(25), "k", None)).await;
     repo.log(segment(1), change(2, AtMs(35), "k", None)).await;
-    let under_way = repo.begin(CLUSTER_A, &content(&[("k", "newest")]), AtMs(40)).await;
+    let in_progress = repo.begin(CLUSTER_A, &content(&[("k", "newest")]), AtMs(40)).await;
 
+    // The oldest kept backup is that of 10 ms. Only the dead node's began before it.
     assert_eq!(repo.delete_older_than(AtMs(19)).await, 1, "only the dead node's chunk should be deleted");
     assert_eq!(repo.restore(Some(19)).await.unwrap().rows, old);
 
+    // Now only the backup of 30 ms is kept. `paused` began before it, and `in_progress` after it.
     let deleted = repo.delete_older_than(AtMs(i64::MAX)).await;
     assert_eq!(deleted, 4, "the manifests of 10 and 20 ms, the old chunk and segment 0 should be deleted");
     assert!(paused.finish(50).await.is_err(), "the paused backup should fail, because its chunk is deleted");
     assert_eq!(repo.restore(None).await.unwrap().rows, new);
-    under_way.finish(60).await.unwrap();
+    in_progress.finish(60).await.unwrap();
     assert_eq!(repo.restore(None).await.unwrap().rows, content(&[("k", "newest")]));
     assert_eq!(
         repo.object_names(&format!("backups/{}/", history(CLUSTER_B))).await.len(),
@@ -292,7 +304,7 @@ async fn a_history_that_cannot_be_read_is_passed_over_only_if_it_is_older() {
 #[tokio::test]
 async fn a_vanished_network_share_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
-    let repository = Repository::open(&Location::Directory(dir.path().join("share/shop")), None, false).unwrap();
+    let repository = open_directory(&dir.path().join("share/shop"));
     repository.objects.put("rows/a", "a".into()).await.unwrap();
     std::fs::remove_dir_all(dir.path().join("share")).unwrap();
     assert!(matches!(repository.objects.put("rows/b", "b".into()).await, Err(BackupError::Unreachable(_))));
