@@ -5,8 +5,15 @@
 //! 3. The proposer commits it, and announces it: with `Settled` (only its ID) to the replicas that have recorded it, and with `Chosen` (all
 //!    records) to the other nodes that hold the shard.
 //!
-//! `Read` asks for rows without a vote. `from` and `to` are slots. A *patch* is a delta-compressed form of a message. `completed` is the
-//! transaction of this node's client that a bundle completes, if there is one, with its result.
+//! `Read` asks for rows without a vote.
+//!
+//! - A *claim* reserves keys on an acceptor for one round, so that other rounds back off.
+//! - A *patch* is a delta-compressed form of a message.
+//! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
+//! - Observers are not connected to each other, so a replica *relays* an observer's announcements to the other observers
+//!   (`members/announcements.rs`).
+//! - `from` and `to` are slots. `completed` is the transaction of this node's client that a bundle completes, if there is one, with its
+//!   result.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +21,7 @@ use super::{Core, Effect, Task, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::traced::RoundMessage;
-use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal};
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
 use crate::replication::wire::Batch;
 use crate::store::transaction::Transacted;
 use crate::store::update::Op;
@@ -22,6 +29,9 @@ use crate::types::{Ballot, Key, NodeId};
 
 /// From this size on, a `Learn` carries only its bundle's ID, without the records.
 const LEARN_BY_ID_BYTES_MIN: usize = 8 * 1024;
+
+/// What a refusal names as the ballot to beat, if it is not due to a higher ballot.
+const NO_HIGHER_BALLOT: Ballot = Ballot::ZERO;
 
 impl Core {
     /// Sends a round's request to every replica of the shard, this node included.
@@ -34,7 +44,7 @@ impl Core {
             }
             return;
         }
-        // Back off if another node's round has claimed (reserved) these keys.
+        // Back off if another node's round has claimed these keys.
         if self.rounds.defer_to_claim(now, message) {
             return;
         }
@@ -71,7 +81,8 @@ impl Core {
             let body = BundleBody::Learn(bundle.clone());
             return self.receive_bundle(now, from, BundleMessage { shard, body });
         }
-        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        // There is no special reason for a missing bundle. The proposer treats it as a round that has lost at this replica.
+        let body = BundleBody::Refused { ballot, above: NO_HIGHER_BALLOT, why: Refusal::Outbid };
         self.members.send_bundle(now, from, BundleMessage { shard, body });
     }
 
@@ -85,6 +96,7 @@ impl Core {
         completed: Option<(OpId, Transacted)>,
     ) {
         self.traced.on_chosen(|id| completed.as_ref().is_some_and(|(chosen, _)| *chosen == id));
+        // If this node is an observer, a replica announces the bundle to the other observers for it.
         self.members.send_bundle_to_relay(now, &bundle);
         // The two patches are each computed at most once. They differ, because subscribers, which are not replicas, got no `Accept`.
         let (mut for_replicas, mut for_subscribers) = (None, None);
@@ -95,7 +107,7 @@ impl Core {
                 continue;
             }
             let message = BundleMessage { shard, body: BundleBody::Chosen(bundle.clone()) };
-            let patched = if !self.members.takes_patches(to) {
+            let patched = if !self.members.supports_patches(to) {
                 &None
             } else if self.rounds.is_replica(Some(to), &bundle.shard) {
                 for_replicas.get_or_insert_with(|| self.patch_bundle(&message))
@@ -104,11 +116,11 @@ impl Core {
             };
             self.members.announce_bundle_to(now, to, message, patched.as_ref());
         }
-        self.commit_bundle_with_rows(now, bundle, completed);
+        self.schedule_bundle_commit(now, bundle, completed);
     }
 
     /// Calls `commit_bundle` as a task, that is, once the rows of the bundle's keys can be read without waiting.
-    fn commit_bundle_with_rows(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, Transacted)>) {
+    fn schedule_bundle_commit(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, Transacted)>) {
         if let Some(task) = commit_task(bundle, completed) {
             self.run_task(now, task);
         }
@@ -127,7 +139,7 @@ impl Core {
         }
     }
 
-    /// Takes in a message about several keys.
+    /// Handles a member's message about several keys.
     pub(super) fn receive_bundle(&mut self, now: Now, from: usize, message: BundleMessage) {
         if let BundleBody::Learn(id_only) = &message.body
             && id_only.records.is_empty()
@@ -159,38 +171,40 @@ impl Core {
         self.run_task(now, Task::Bundle { from, epoch: self.members.epoch(), address, message });
     }
 
-    /// Passes a replica's answer to the proposer. A *claim* reserves keys on this acceptor for one round, so that others back off.
+    /// Passes a replica's answer to the proposer.
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.trace_vote(from, || RoundMessage::of_bundle(&message));
         // Release the round's claim if its own node refuses it. A refusal that names a higher ballot only outbids it, and the claim stays.
-        if let BundleBody::Refused { ballot, above: Ballot::ZERO, .. } = message.body {
-            let is_from_proposers_node = ballot.slot().replica() == from;
-            if is_from_proposers_node {
+        if let BundleBody::Refused { ballot, above: NO_HIGHER_BALLOT, .. } = message.body {
+            let proposers_slot = ballot.slot().replica();
+            if from == proposers_slot {
                 self.rounds.release_claim(message.ballot());
             }
         }
-        let voted = match message.body {
+        let voted_ballot = match message.body {
             BundleBody::Promised { ballot, .. } | BundleBody::Accepted(ballot) => Some(ballot),
             _ => None,
         };
-        if self.members.count_answer(now, from, voted) {
+        // A peer's answer is ignored unless its votes count now.
+        if self.members.accept_answer(now, from, voted_ballot) {
             block_in_place_if_costly(message.cost(), || self.rounds.on_bundle_answer(now, from, message));
         }
     }
 
     /// Handles another node's report that a majority has recorded the bundle as chosen.
     fn on_bundle_announced(&mut self, now: Now, from: usize, bundle: Bundle) {
+        // If the sender is an observer that could not pick a relay itself, this node may have to act as one.
         self.members.relay_bundle_as_home(now, from, &bundle);
         let completed = self.rounds.on_settled_elsewhere(now, &bundle);
         self.traced.on_chosen(|id| completed.as_ref().is_some_and(|(chosen, _)| *chosen == id));
-        self.commit_bundle_with_rows(now, bundle, completed);
+        self.schedule_bundle_commit(now, bundle, completed);
     }
 
     /// Lets the acceptor answer, unless another part of the core has a reason to refuse.
     pub(super) fn on_bundle_request(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
         let keys = message.keys();
         if let Some(why) = self.bundle_refusal(&message, &keys) {
-            let body = BundleBody::Refused { ballot: message.ballot(), above: Ballot::ZERO, why };
+            let body = BundleBody::Refused { ballot: message.ballot(), above: NO_HIGHER_BALLOT, why };
             return self.members.send_bundle(now, from, BundleMessage { shard: message.shard, body });
         }
         let BundleMessage { shard, body } = &message;
@@ -229,7 +243,7 @@ impl Core {
             }
             // A read needs no disk space, only a node that still answers for the shard.
             BundleBody::Read { .. } => (me.is_none() || rounds.acceptor().has_lost(shard)).then_some(Refusal::Barred),
-            BundleBody::Accept(bundle) if !members.has_space_to_vote(shard, ops(bundle), rounds, files) => {
+            BundleBody::Accept(bundle) if !members.has_space_to_vote(shard, operations(bundle), rounds, files) => {
                 Some(Refusal::Full)
             }
             // Another transaction has reserved one of the keys.
@@ -251,7 +265,7 @@ impl Core {
         self.commit_predecessors(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         // A bundle that the acceptor already holds is committed even if space is short.
-        let has_space = self.files.has_space_for(&bundle.shard, ops(&bundle))
+        let has_space = self.files.has_space_for(&bundle.shard, operations(&bundle))
             || self.rounds.unsettled_bundle(&bundle.shard, bundle.id).is_some();
         match self.rounds.read_rows(&bundle.shard, &keys, &mut self.files) {
             // The first key is in memory, but another one needs the closed file.
@@ -259,28 +273,38 @@ impl Core {
                 if let Some(task) = commit_task(bundle, completed) {
                     self.park(now, task);
                 }
-                return;
             }
             // A local client's bundle is always committed, because the client waits until it can read its write here.
             Ok(Some(stored)) if completed.is_some() || (has_space && self.rounds.can_store_records(&self.files)) => {
-                if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
-                    // The reply waits for the same journal position as the commits. It does not wait for the bundle's `Settled` entry: if
-                    // that is lost, a restart settles the keys before they are read.
-                    let answer = completed
-                        .map(|(id, transacted)| group.with_same_seal(Effect::ReplyToTransaction(id, transacted)));
-                    self.run_when_durable(now, group);
-                    if let Some(answer) = answer {
-                        self.run_when_durable(now, answer);
-                    }
-                    return;
+                match self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
+                    Some(commits) => self.commit_and_reply(now, commits, completed),
+                    // The store has the bundle's records already, or they already wait for the journal.
+                    None => self.reply_after_pending_commits(now, completed),
                 }
             }
-            // A bundle that is skipped now arrives with the next comparison of rows.
-            _ => self.files.mark_record_dropped(),
+            // There is no space, or the rows cannot be read. The bundle arrives later, with the next comparison of rows.
+            _ => {
+                self.files.mark_record_dropped();
+                self.reply_after_pending_commits(now, completed);
+            }
         }
-        if let Some((id, transacted)) = completed {
-            // Answer after all pending commits.
-            let sealed = self.rounds.seal_after_pending(Effect::ReplyToTransaction(id, transacted));
+    }
+
+    /// Makes a bundle's records visible once they are durable, and then answers its client, if it has one here.
+    fn commit_and_reply(&mut self, now: Now, commits: Sealed<Effect>, completed: Option<(OpId, Transacted)>) {
+        // The reply waits for the same journal position as the commits. It does not wait for the bundle's `Settled` entry: if that is
+        // lost, a restart settles the keys before they are read.
+        let reply = completed.map(|(id, result)| commits.with_same_seal(Effect::ReplyToTransaction(id, result)));
+        self.run_when_durable(now, commits);
+        if let Some(reply) = reply {
+            self.run_when_durable(now, reply);
+        }
+    }
+
+    /// Answers a bundle's client, if it has one here, once all commits that now wait for the journal are visible.
+    fn reply_after_pending_commits(&mut self, now: Now, completed: Option<(OpId, Transacted)>) {
+        if let Some((id, result)) = completed {
+            let sealed = self.rounds.seal_after_pending(Effect::ReplyToTransaction(id, result));
             self.run_when_durable(now, sealed);
         }
     }
@@ -294,7 +318,7 @@ impl Core {
     }
 }
 
-fn ops(bundle: &Bundle) -> impl Iterator<Item = &Op> {
+fn operations(bundle: &Bundle) -> impl Iterator<Item = &Op> {
     bundle.records.iter().map(|(_, record)| &record.op)
 }
 

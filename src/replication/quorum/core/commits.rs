@@ -33,7 +33,7 @@ impl Core {
     pub(super) fn install_record(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
         let mut reloaded = None;
         // The record may build on a chosen bundle that is not committed here yet. Commit that first, to avoid a gap.
-        if let Some(bundle) = self.rounds.chosen_bundle_below(address, record.ballot).cloned() {
+        if let Some(bundle) = self.rounds.chosen_bundle_upto(address, record.ballot).cloned() {
             self.commit_bundle(now, bundle, None);
             reloaded = self.files.stored(address).ok().flatten();
         }
@@ -71,7 +71,7 @@ impl Core {
                 Err(broken) => self.on_rule_violation(&broken),
             },
             Effect::Commit(commit) => {
-                self.publish(&commit);
+                self.make_visible(&commit);
                 self.notify_waiters(now, &commit);
             }
             Effect::CommitGroup(group) => {
@@ -92,16 +92,16 @@ impl Core {
         }
     }
 
-    pub(super) fn publish(&mut self, commit: &Commit) {
+    pub(super) fn make_visible(&mut self, commit: &Commit) {
         self.requests.on_chosen(commit);
-        self.files.publish(commit);
+        self.files.make_visible(commit);
     }
 
     /// Makes a group of records visible at once. Gaps that it leaves are recorded before, and those that it fills after (`rounds/gaps.rs`).
     fn commit_together(&mut self, now: Now, group: &Group) {
         self.rounds.open_gaps(now, group, self.members.me(), &self.files);
         group.commits.iter().for_each(|commit| self.requests.on_chosen(commit));
-        self.files.publish_together(&group.commits);
+        self.files.make_visible_together(&group.commits);
         self.rounds.close_gaps(group);
         group.commits.iter().for_each(|commit| self.notify_waiters(now, commit));
     }

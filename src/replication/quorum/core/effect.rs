@@ -32,7 +32,6 @@ pub(super) enum Effect {
 impl Effect {
     /// True for a vote, or a request for one, of another epoch than `current`: it is not sent.
     pub(super) fn is_stale(&self, current: u64) -> bool {
-        // `is_of_epoch` holds for the kinds of message that are valid only in one epoch.
         match self {
             Self::Send { epoch, message, .. } => message.body.is_of_epoch() && *epoch != current,
             Self::SendBundle { epoch, message, .. } => message.is_of_epoch() && *epoch != current,
@@ -51,7 +50,7 @@ pub(super) struct Group {
     pub(super) commits: Vec<Commit>,
     /// The ballots of the rounds that voted on this bundle. The group has all records of those rounds, so it closes the gaps that wait for
     /// them. Empty for a single record.
-    pub(super) complete_rounds: Vec<Ballot>,
+    pub(super) bundle_ballots: Vec<Ballot>,
     /// One of the commits may build on a transaction that has not arrived here.
     pub(super) may_leave_gap: bool,
 }

@@ -1,8 +1,14 @@
-//! Routes each `Input`, a request of this node's clients or of the driver's background tasks, to a part of the core: `requests` (the
-//! clients' updates), `rounds` (proposer and acceptor), `members` (peers and configuration) or `files` (journal and shard files).
+//! Routes each `Input`, a request of this node's clients or of the driver's background tasks, to a part of the core. `requests` has the
+//! clients' updates, `rounds` the proposer and the acceptor, `members` the peers and the configuration, and `files` the journal and the
+//! shard files. The variants are documented in `quorum/input.rs`.
 //!
 //! A request that cannot be served now is dropped, which the caller sees as a closed reply channel. Replies to callers that have gone are
 //! ignored.
+//!
+//! - To *fence* this node is to stop it from voting, for good.
+//! - A *comparison* is a background task that compares rows with one peer, and fetches the newer ones.
+//! - A *root digest* is one hash over many rows. Two nodes whose root digests differ need a comparison.
+//! - The *outbox* holds the local writes that wait for a quorum.
 
 use tokio::sync::oneshot;
 
@@ -17,15 +23,15 @@ impl Core {
     pub(crate) fn on_input(&mut self, now: Now, input: Input) {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
-            // Clients' updates.
-            Input::Propose { proposal, on_loss, reply } => {
-                requests.propose(now, (proposal, on_loss), reply, members, rounds, files);
+            // Clients' updates. `on_conflict` says whether one that loses to another node's round is retried, or returned to its caller.
+            Input::Propose { proposal, on_loss: on_conflict, reply } => {
+                requests.propose(now, (proposal, on_conflict), reply, members, rounds, files);
             }
-            Input::Transact { shard, transaction, timeout, on_loss, reply } => {
+            Input::Transact { shard, transaction, timeout, on_loss: on_conflict, reply } => {
                 block_in_place_if_costly(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
-                        None => requests.transact(now, shard, (transaction, on_loss), timeout, reply, rounds),
+                        None => requests.transact(now, shard, (transaction, on_conflict), timeout, reply, rounds),
                     }
                 });
             }
@@ -34,6 +40,7 @@ impl Core {
                     self.run_task(now, task);
                 }
             }
+            // One of the inputs above, together with the trace span of its request.
             Input::Traced(traced) => {
                 let (update_input, trace) = *traced;
                 let previous_op = requests.latest_op_id();
@@ -43,21 +50,23 @@ impl Core {
 
             // The results of file work on other threads.
             Input::ReadAhead { shard, result } => self.on_file_read(now, &shard, result),
-            // A directory failed to sync. That concerns more than one shard, and it is not retried.
+            // The error concerns the whole disk, not one shard: a directory failed to sync. That is not retried.
             Input::ShardFilesSynced { result: Err(error), .. } if error.is_of_disk() => {
                 self.fence(error.without_path())
             }
             Input::ShardFilesSynced { before: first_kept_batch, result } => {
-                files.on_synced(now, first_kept_batch, result)
+                files.on_shard_files_synced(now, first_kept_batch, result)
             }
 
             // Comparing rows with peers, and fetching the missed ones.
             Input::Install { rows, done } => self.install_fetched_rows(now, rows, done),
-            Input::CaughtUp { peer, task, rows } => members.on_caught_up(peer, task, rows, files),
-            Input::ComparisonEnded { peer, task, same } => members.on_compared(peer, task, same),
-            Input::GossipedRoots { mine, theirs } => members.compare_roots(now, mine, &theirs, files),
+            Input::CaughtUp { peer, task: comparison_id, rows } => members.on_caught_up(peer, comparison_id, rows, files),
+            Input::ComparisonEnded { peer, task: comparison_id, same } => members.on_comparison_ended(peer, comparison_id, same),
+            // The root digests of all rows, this node's and those that gossip has brought.
+            Input::GossipedRoots { mine, theirs } => members.check_gossiped_digests(now, mine, &theirs, files),
+            // The root digests of the shards that both this node and the peer hold.
             Input::CommonRoots { peer, mine, theirs } => {
-                members.compare_root(now, &peer, Some(mine), Some(theirs), files);
+                members.check_peer_digest(now, &peer, Some(mine), Some(theirs), files);
             }
             Input::AddLineages { shard, rows, reply } => drop(reply.send(rounds.with_lineages(&shard, rows, files))),
             Input::RepairProgress(shard, progress) => {
@@ -65,19 +74,22 @@ impl Core {
             }
             Input::Settle { shard, done } => self.notify_when_shard_settled(&shard, done),
 
-            // Changes of voters, garbage collection and lost files.
+            // A change of voters waits for the votes that were cast before its joint epoch.
             Input::AwaitOldEpochVotes { epoch, slot, done } => {
                 self.notify_when_pre_joint_votes_settled(epoch, slot, done)
             }
+            // From now on, promise only ballots above this one.
             Input::PromiseAbove { ballot, done } => {
                 if let Some(sealed) = rounds.raise_promise_floor(now, ballot, self.ceiling_lead, done) {
                     self.run_when_durable(now, sealed);
                 }
             }
-            Input::Gc(request) => self.on_gc_request(now, request),
-            Input::Recovery(request) => self.on_loss_request(request),
 
-            // The peers.
+            // Garbage collection and lost files.
+            Input::Gc(request) => self.on_gc_request(now, request),
+            Input::Recovery(request) => self.on_recovery_request(request),
+
+            // The peers. A very large batch arrives in chunks, and comes here once it is reassembled.
             Input::Chunked { from, batch } => self.on_chunked_batch(now, &from, batch),
             Input::AwaitPeer { peer, done } => members.notify_when_connected(&peer, done, rounds, files),
             Input::GetPeerEpochs { reply } => drop(reply.send(members.epochs())),
@@ -88,10 +100,10 @@ impl Core {
                 let _ = reply.send(handles.handshake.raise_if_single_node(level));
                 members.enforce_protocol_level(files);
             }
-            Input::StopForwardingTo(nodes) => members.set_leaving_peers(&nodes),
+            Input::StopForwardingTo(leaving_peers) => members.set_leaving_peers(&leaving_peers),
             Input::FlushTo(node) => members.flush_to(now, &node),
 
-            // Shutdown.
+            // Shutdown, in two steps: first refuse new updates and finish those in flight, then end the driver.
             Input::Retire(done) => requests.begin_leaving(done),
             Input::Close(done) => requests.begin_closing(done),
         }
@@ -163,13 +175,16 @@ impl Core {
                 }
             }
             // Asks for the shards in which ballots are refused for a floor that their file does not have yet.
-            GcRequest::GetRefusals { reply } => drop(reply.send(rounds.acceptor().refusing())),
+            GcRequest::GetRefusals { reply } => {
+                let refused_floors = rounds.acceptor().refusing();
+                drop(reply.send(refused_floors));
+            }
             GcRequest::FloorRaised { shard, floor } => rounds.on_gc_floor_raised(&shard, floor),
         }
     }
 
     /// Handles requests about lost files and disks (rule 13 of docs/protocol.md).
-    fn on_loss_request(&mut self, request: RecoveryRequest) {
+    fn on_recovery_request(&mut self, request: RecoveryRequest) {
         let Self { files, rounds, members, .. } = self;
         match request {
             // The caller waits until the journal has recorded which files are lost.
@@ -194,7 +209,7 @@ impl Core {
             // The operator has declared that the local rows of the lost shards are all that is left.
             RecoveryRequest::AcceptLosses { done } => {
                 for shard in rounds.acceptor().lost() {
-                    tracing::warn!(%shard, "what is here of this shard counts as all there is, as it was told to");
+                    tracing::warn!(%shard, "accepting data loss at the operator's request: the local rows of this shard now count as complete");
                     rounds.resume_voting_on_shard(&shard, files);
                 }
                 rounds.notify_when_durable(done);

@@ -4,7 +4,11 @@
 //! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's row
 //! (`stored`), and continue in `on_message_with_row`. `send_request` is the other direction.
 //!
-//! `from` and `to` are slots. To *observe* a ballot is to show it to this node's proposer, so that its own ballots are higher.
+//! - `from` and `to` are slots.
+//! - To *observe* a ballot is to show it to this node's proposer, so that its own ballots are higher.
+//! - A replica is *lagging* if its votes keep coming too late to count. Requests to it are delayed, and sent in larger batches.
+//! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
+//! - To *pull* a record is to ask a peer for it, after hearing that it is chosen.
 
 use bytes::Bytes;
 
@@ -31,7 +35,7 @@ impl Core {
                 // Updates that were forwarded to this peer end as unknown. Commits that it was sending to observers may be lost.
                 self.requests.on_home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
-                self.members.repair_after_loss_of(now, slot);
+                self.members.recover_commits_after_disconnect(now, slot);
             }
             Event::Message { node, message } => self.on_peer_message(now, &node, &message),
         }
@@ -73,7 +77,7 @@ impl Core {
     }
 
     pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
-        self.has_received |= !batch.messages.is_empty() || !batch.bundles.is_empty();
+        self.has_received_messages |= !batch.messages.is_empty() || !batch.bundles.is_empty();
         self.members.on_batch_header(now, from, &batch, &mut self.rounds);
         if batch.epoch != self.members.epoch() {
             // Votes count only within one epoch. The rest of the batch is valid in any.
@@ -121,6 +125,7 @@ impl Core {
         self.trace_request(now, &request.address.shard, || RoundMessage::of_key(request));
         let replica_set = self.rounds.replica_set(&request.address.shard);
         if !is_read {
+            // A majority of the replicas must get the request without delay, even if some of them count as lagging.
             self.members.ensure_prompt_majority(&replica_set);
         }
         // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
@@ -129,7 +134,7 @@ impl Core {
             return self.on_rule_violation(&broken);
         }
         // A delta-compressed form of the request, for the peers that can use it.
-        let patched = may_send_now.then(|| self.patch_request(request, stored)).flatten();
+        let patched = may_send_now.then(|| self.patch_accept(request, stored)).flatten();
         for &to in &replica_set.replicas {
             let message = request.clone();
             if !may_send_now {
@@ -154,8 +159,8 @@ impl Core {
         {
             self.rounds.observe_ballot(now, ballot);
         }
-        let voted = match message.body {
-            // Not the answer to a round: the peer announces that its disk is full.
+        let voted_ballot = match message.body {
+            // A special refusal, which answers no round: the peer announces that its disk is full.
             Body::Refused { .. } if message.body == DISK_FULL_NOTICE => return self.members.on_peer_full(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
             Body::Refused { .. } => {
@@ -168,7 +173,8 @@ impl Core {
             _ => return self.run_task(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
         self.trace_vote(from, || RoundMessage::of_key(&message));
-        if self.members.count_answer(now, from, voted) {
+        // A peer's answer is ignored unless its votes count now.
+        if self.members.accept_answer(now, from, voted_ballot) {
             self.rounds.on_answer(now, from, message);
         }
     }
@@ -229,7 +235,8 @@ impl Core {
         match &message.body {
             Body::Read { .. } if self.members.active_slot().is_none() => return,
             Body::Accept { record, .. } if self.members.me() == Some(from) => {
-                self.members.mark_urgent_if_waking(record, stored);
+                // This is a write of this node. Blocked pops on other nodes may be waiting for it.
+                self.members.mark_urgent_if_unblocks_clients(record, stored);
             }
             _ => {}
         }
@@ -259,7 +266,7 @@ impl Core {
                 let is_new_value = matches!(&request.body, Body::Accept { record, .. } if record.is_new_value());
                 rounds.reason_to_refuse(members.active_slot(), shard, is_new_value, files).map(|why| (*ballot, why))
             }
-            // The shard's file is lost.
+            // The shard's file is lost, so this node must not answer for it.
             Body::Read { round, .. } if rounds.acceptor().has_lost(shard) => Some((*round, Refusal::Barred)),
             _ => None,
         }
@@ -270,6 +277,7 @@ impl Core {
         if !self.wants_records(&address) {
             return;
         }
+        // Observers are not connected to each other, so this node may have to pass an observer's commit on to the others.
         self.members.relay_commit_as_home(now, from, &address, ballot);
         match self.rounds.on_commit(&address, ballot, stored) {
             Learned::Known => {}
@@ -286,10 +294,11 @@ impl Core {
 
     /// Whether to store records chosen for this address. The sender may not know yet that the shard is no longer used here.
     fn wants_records(&self, address: &Address) -> bool {
-        // An observer that is leaving ignores the configuration that removes it. So its disk keeps its slot, and it accepts local writes if
-        // it restarts without peers.
+        // While shutting down, only a voter takes a new configuration. An observer ignores it, since it may be the one that removes the
+        // observer. The observer's disk thus keeps its slot, and it can accept local writes if it restarts without peers.
         if self.requests.is_leaving() && self.members.is_configuration(address) {
-            return self.rounds.is_replica(self.members.me(), &address.shard);
+            let votes_on_configuration = self.rounds.is_replica(self.members.me(), &address.shard);
+            return votes_on_configuration;
         }
         self.gets_all_commits(&address.shard) || self.handles.copies.is_in_use(&address.shard)
     }

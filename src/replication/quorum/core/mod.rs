@@ -24,6 +24,7 @@
 //! - A *fenced* node has stopped voting, for example because its disk failed or lost data.
 //! - A copy of a shard is *inconsistent* while it may hold only part of a transaction.
 //! - The *outbox* holds the local writes that wait for a quorum.
+//! - The *peer-disk record* is this node's durable record of its peers' disks, by which it detects one that has lost data.
 
 mod bundles;
 mod commits;
@@ -38,6 +39,7 @@ mod rounds;
 mod tasks;
 mod traces;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
@@ -64,7 +66,8 @@ use crate::store::Rejection;
 use crate::telemetry;
 use crate::types::{Ballot, ShardId};
 
-/// Counters that must keep rising across restarts start at the boot count, shifted left by this many bits.
+/// The numbers of frames (`files`) and of updates (`requests`) must keep rising across restarts. So they start at the node's boot count,
+/// shifted left by this many bits.
 const BOOT_SHIFT: u32 = 40;
 
 /// From this cost on, handling one message or commit of a transaction takes milliseconds.
@@ -87,7 +90,7 @@ pub(super) struct Core {
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
-    has_received: bool,
+    has_received_messages: bool,
     metrics: CoreMetrics,
 }
 
@@ -116,7 +119,7 @@ impl Core {
             files: Files::new(appender, &handles),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
-            has_received: false,
+            has_received_messages: false,
             metrics: CoreMetrics {
                 malformed: metrics::counter!(telemetry::MESSAGES_MALFORMED),
                 synced_rows: metrics::counter!(telemetry::SYNCED_ROWS),
@@ -130,8 +133,9 @@ impl Core {
     /// Applies the records that the journal knows to be chosen, and marks the keys with undecided votes.
     pub(super) fn recover(&mut self, chosen: Vec<(Address, Record)>, undecided: Vec<(Address, Ballot)>) {
         for (address, record) in chosen {
-            self.publish(&Commit { address, record });
+            self.make_visible(&Commit { address, record });
         }
+        // If a change of voters is in progress, it has to wait for the votes that the restart left undecided.
         self.rounds.remember_pre_joint_votes(self.members.membership());
         self.files.hold_reads(undecided);
         self.rounds.drop_unreplicated_votes(self.members.me(), self.members.membership(), &mut self.files);
@@ -183,7 +187,7 @@ impl Core {
     /// Whether nothing waits for a slow tick. A voter's timers also finish what its peers begin, so it is not idle if a peer has sent it a
     /// message since the last call.
     pub(super) fn may_be_idle(&mut self, status: &QuorumStatus) -> bool {
-        let has_peer_activity = std::mem::take(&mut self.has_received) || self.members.has_more_to_send();
+        let has_peer_activity = std::mem::take(&mut self.has_received_messages) || self.members.has_more_to_send();
         (self.members.is_observer() || !has_peer_activity)
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
@@ -219,7 +223,9 @@ impl Core {
             not_joined: members.why_not_joined_for_users(),
             not_replaced: members.why_not_replaced(),
             no_quorum: members.why_no_quorum().map(|why| format!("no quorum: {why}")),
+            // Why this node has not caught up with a majority yet.
             not_compared: members.why_not_caught_up(),
+            // Why this node is fenced.
             barred: members.fence_reason().map(str::to_owned),
             full: files.disk_full_error(),
             pending: rounds.acceptor().pending(),
@@ -229,7 +235,9 @@ impl Core {
             forwarded: requests.forwarded(),
             ceiling: rounds.acceptor().ceiling(),
             clock_correction_us: members.clock_correction() / 1_000,
-            ahead_of_time: members.ahead_of_date(),
+            // How far new ballots are ahead of the wall clock, if by more than the allowed skew.
+            ahead_of_time: members.ballots_ahead_by(),
+            // How far this node's ballots are ahead of the peers' clocks, if the peers refuse them for that.
             overshoot: rounds.proposer().overshoot(now),
         }
     }
@@ -246,16 +254,17 @@ impl Core {
                 }
                 // Sync the shard files after the effects, because the records that those have just committed may be in the batches that the
                 // journal then drops.
-                if let Some(first_kept_batch) = sync_request {
-                    self.files.sync_shard_files(first_kept_batch);
+                if let Some(sync_request) = sync_request {
+                    self.files.sync_shard_files(sync_request);
                 }
             }
             WriterEvent::Full(error) => self.files.on_journal_full(now, &error),
+            // The disk has free space again.
             WriterEvent::RoomAgain => self.files.on_journal_has_space(),
-            // The record of the peers' disks was saved.
+            // A save of the peer-disk record is durable.
             WriterEvent::Remembered => {
-                let durable_saves = self.files.on_peer_memory_saved();
-                self.members.on_peer_memory_saved(durable_saves, &mut self.rounds);
+                let durable_saves = self.files.on_peer_disks_saved();
+                self.members.on_peer_disks_saved(durable_saves, &mut self.rounds);
             }
             WriterEvent::Failed(error) => {
                 self.files.on_journal_failed();
@@ -272,29 +281,49 @@ impl Core {
     /// Periodic work that runs ten times a second, and less often on an idle node.
     /// `queued_inputs` is the number of queued inputs and events, for the metrics.
     pub(super) fn on_slow_tick(&mut self, now: Now, queued_inputs: usize) {
-        let Self { files, rounds, members, requests, handles, .. } = self;
-        let reachable = members.reachable();
-        rounds.on_tick(now);
-        requests.time_out_overdue(now, members, files);
-        // A claim reserves keys for a transaction.
-        rounds.expire_claims(now, &reachable);
-        requests.settle_stale_votes(now, members, rounds);
-        rounds.record_repaired_copies();
-        rounds.repair_inconsistent(now, &reachable, handles);
-        // Chosen records were dropped for lack of space, and now there is space: get them by comparing rows with every peer.
-        if rounds.can_store_records(files) && files.take_refetch_due() {
-            members.restart_comparisons(files);
-        }
-        members.compare_if_missed(files);
-        rounds.on_slow_tick(now);
-        members.on_slow_tick(now, rounds);
-        members.save_peer_memory_if_due(now, files);
-        files.on_slow_tick(now);
-        members.announce_if_disk_full(now, files);
+        let reachable = self.members.reachable();
+        self.run_timeouts(now, &reachable);
+        self.fetch_missing_rows(now, &reachable);
+        self.maintain_parts(now);
         for (shard, failure) in self.handles.store.failures() {
             self.on_file_failed(&shard, &failure);
         }
         self.traced.end_overdue_votes(now.monotonic);
+        self.update_metrics(now, queued_inputs);
+    }
+
+    /// Handles all that has waited too long: rounds, clients' updates, transactions' reservations of keys (claims), and undecided votes.
+    fn run_timeouts(&mut self, now: Now, reachable: &BTreeSet<usize>) {
+        let Self { files, rounds, members, requests, .. } = self;
+        rounds.on_tick(now);
+        requests.time_out_overdue(now, members, files);
+        rounds.expire_claims(now, reachable);
+        requests.settle_stale_votes(now, members, rounds);
+    }
+
+    /// Starts fetching rows from the peers, for inconsistent copies and for commits that were dropped or missed.
+    fn fetch_missing_rows(&mut self, now: Now, reachable: &BTreeSet<usize>) {
+        let Self { files, rounds, members, handles, .. } = self;
+        rounds.record_repaired_copies();
+        rounds.repair_inconsistent(now, reachable, handles);
+        // Chosen records were dropped for lack of space, and now there is space: get them by comparing rows with every peer.
+        if rounds.can_store_records(files) && files.take_refetch_due() {
+            members.restart_comparisons(files);
+        }
+        members.compare_if_commits_missed(files);
+    }
+
+    /// Runs each part's own periodic work.
+    fn maintain_parts(&mut self, now: Now) {
+        let Self { files, rounds, members, .. } = self;
+        rounds.on_slow_tick(now);
+        members.on_slow_tick(now, rounds);
+        members.save_peer_disks_if_due(now, files);
+        files.on_slow_tick(now);
+        members.announce_if_disk_full(now, files);
+    }
+
+    fn update_metrics(&mut self, now: Now, queued_inputs: usize) {
         self.metrics.inbox.set(queued_inputs as f64);
         self.rounds.update_metrics();
         self.requests.update_metrics(now);
@@ -338,7 +367,7 @@ impl Core {
         requests.notify_if_drained(members, rounds, files);
     }
 
-    /// Does what the proposer asks for.
+    /// Does what the proposer asks for. `Ask` sends a round's request about one key, and `AskAll` one about all keys of a transaction.
     fn run_action(&mut self, now: Now, action: Action) {
         match action {
             Action::Start(address) => self.run_task(now, Task::Start(address)),
@@ -361,9 +390,11 @@ impl Core {
             Action::AskAll { ballot, message } => {
                 block_in_place_if_costly(message.cost(), || self.send_bundle_request(now, ballot, &message));
             }
+            // A majority has recorded the bundle as chosen. `completed` is the local client's transaction that it completes, if any.
             Action::Settled { bundle, noted: informed_replicas, ended: completed } => {
                 self.announce_and_commit_bundle(now, bundle, &informed_replicas, completed);
             }
+            // A transaction has ended with this decision.
             Action::Transacted(id, Decision::Accept(transacted)) => {
                 if let Some(answer) =
                     self.rounds.release_or_hold_read_answer(Effect::ReplyToTransaction(id, transacted))
@@ -386,7 +417,7 @@ impl Core {
         }
         match (self.members.why_no_quorum(), self.requests.started(id)) {
             (Some(missing), _) => Rejection::NoQuorum(missing),
-            // Only if every voter replicates every shard (`is_everywhere`). Otherwise a silent voter may just not have been asked.
+            // Only if every voter replicates every shard. Otherwise a silent voter may just not have been asked.
             (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
                 // If enough voters have answered other requests in the second half of this one's wait, the cause is overload.
                 let halfway = started + now.monotonic.saturating_sub(started) / 2;
@@ -414,7 +445,7 @@ impl Core {
     /// Ends the driver, and answers [`Input::Close`](super::Input::Close).
     pub(super) fn finish(mut self) {
         self.members.stop_comparing();
-        self.members.save_peer_memory(&mut self.files);
+        self.members.save_peer_disks(&mut self.files);
         let closing = self.requests.finish();
         self.rounds.finish(&mut self.files);
         // The journal's thread ends here, after everything that was submitted.

@@ -1,5 +1,7 @@
-//! Decides which messages are sent as [patches](crate::replication::patch), and expands the patches that peers send. A *patch* is a delta
-//! against *bases*: values that the receiver has, named by key and version (`upd`).
+//! Decides which messages are sent as [patches](crate::replication::patch), and expands the patches that peers send.
+//!
+//! - A *patch* is a message in delta-compressed form. To *expand* it is to rebuild the full message.
+//! - Its *bases* are the values that the delta refers to. The receiver must have them. They are named by key and version (`upd`).
 //!
 //! Only rows that can be read without waiting for a file serve as bases. Each `patch_*` function returns `None` if the message is to be
 //! sent in full.
@@ -16,8 +18,8 @@ use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::types::{Key, ShardId, Value};
 
-/// While this many bytes wait for the journal, patches are treated as if their bases were missing. The peer's send queue bounds a backlog
-/// of full messages, but a backlog of patches may expand to a thousand times its size.
+/// Backpressure: while this many bytes wait for the journal, this node expands no patches, and the peer has to resend the messages in full.
+/// The peer's send queue limits full messages well, but patches badly, as they may expand to a thousand times their size.
 const JOURNAL_BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// Smaller bundles are not patched: each step of a transaction needs its own patch, which would slow them by a tenth.
 const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
@@ -25,13 +27,16 @@ const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
 impl Core {
     /// Patches a single-key Accept against the key's row, which is `stored` if the caller has it. Only for a collection, which is usually
     /// close to its previous version, whereas a string may change arbitrarily.
-    pub(super) fn patch_request(&mut self, request: &Message, stored: Option<&Stored>) -> Option<Arc<PatchedMessage>> {
+    pub(super) fn patch_accept(&mut self, request: &Message, stored: Option<&Stored>) -> Option<Arc<PatchedMessage>> {
         let Message { address, body: Body::Accept { record, .. } } = request else { return None };
         let is_large_collection = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
-        if !record.op.value().is_some_and(is_large_collection) || !self.any_replica_takes_patches(&address.shard) {
+        if !record.op.value().is_some_and(is_large_collection) || !self.any_replica_supports_patches(&address.shard) {
             return None;
         }
-        let row = stored.map_or_else(|| self.files.row_without_waiting(address), |stored| stored.row.clone());
+        let row = match stored {
+            Some(stored) => stored.row.clone(),
+            None => self.files.row_without_waiting(address),
+        };
         // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
@@ -45,25 +50,29 @@ impl Core {
         else {
             return None;
         };
-        if message.weight() > PATCHED_BYTES_MAX || !self.any_replica_takes_patches(&message.shard) {
+        if message.weight() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
             return None;
         }
         if matches!(message.body, BundleBody::Accept(_)) {
-            return self.patch_on_rows(message, bundle, |_| true);
+            return self.patch_against_rows(message, bundle, |_| true);
         }
         let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
-        self.patch_bundle_on(message, &bases.collect::<Vec<_>>())
+        self.patch_against_bases(message, &bases.collect::<Vec<_>>())
     }
 
     /// Patches for subscribers, which hold a copy without being replicas, and so got no `Accept`. Only pages serve as bases: they arrive
     /// only in bundles, so a copy has them all. The row of any other key may still be being fetched.
     pub(super) fn patch_for_subscribers(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let BundleBody::Chosen(bundle) = &message.body else { return None };
-        (message.weight() <= PATCHED_BYTES_MAX).then(|| self.patch_on_rows(message, bundle, Key::is_internal))?
+        if message.weight() > PATCHED_BYTES_MAX {
+            return None;
+        }
+        let is_page = Key::is_internal;
+        self.patch_against_rows(message, bundle, is_page)
     }
 
     /// Patches against the rows of keys that `may_be_base`, if the new records are likely to be similar to them.
-    fn patch_on_rows(
+    fn patch_against_rows(
         &mut self,
         message: &BundleMessage,
         bundle: &Bundle,
@@ -85,12 +94,13 @@ impl Core {
             }
         }
         let bases: Vec<_> = rows.iter().filter_map(|(key, row)| PatchBase::new(key, row.upd, &row.op)).collect();
-        self.patch_bundle_on(message, &bases)
+        self.patch_against_bases(message, &bases)
     }
 
     /// Patches the answer to a `Prepare` or a `Read`, which reports this node's record of each of `keys`. Each reported value is its own
     /// base: the asking replica usually has the same version, and then needs only the reference to it.
     pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<PatchedMessage>> {
+        // `Promised` answers a `Prepare`, and `Held` a `Read`.
         let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
         if answer.weight() > PATCHED_BYTES_MAX {
             return None;
@@ -99,11 +109,11 @@ impl Core {
             Vote::Record { upd, op: Some(op), .. } => PatchBase::new(key, *upd, op),
             _ => None,
         });
-        self.patch_bundle_on(answer, &bases.collect::<Vec<_>>())
+        self.patch_against_bases(answer, &bases.collect::<Vec<_>>())
     }
 
     /// Patches the message against `bases`, unless they are too small to be worth it. Pages always are worth it.
-    fn patch_bundle_on(&mut self, message: &BundleMessage, bases: &[PatchBase<'_>]) -> Option<Arc<PatchedMessage>> {
+    fn patch_against_bases(&mut self, message: &BundleMessage, bases: &[PatchBase<'_>]) -> Option<Arc<PatchedMessage>> {
         let has_pages = bases.iter().any(|base| base.key.is_internal());
         if !has_pages && bases.iter().map(PatchBase::bytes).sum::<usize>() < BUNDLE_BASES_BYTES_MIN {
             return None;
@@ -113,21 +123,22 @@ impl Core {
 
     /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.
     pub(super) fn keys_to_patch(&self, member: usize, request: &BundleMessage) -> Option<Vec<Key>> {
+        // A request's cost is its size, but at least a fixed number of bytes for each key.
         let may_be_patched = matches!(request.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
             && request.cost() <= PATCHED_BYTES_MAX
-            && self.members.takes_patches(member)
+            && self.members.supports_patches(member)
             && self.rounds.is_replica(Some(member), &request.shard);
         may_be_patched.then(|| request.keys())
     }
 
     /// Whether any other replica of the shard accepts patches.
-    fn any_replica_takes_patches(&self, shard: &ShardId) -> bool {
-        self.rounds.replica_set(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
+    fn any_replica_supports_patches(&self, shard: &ShardId) -> bool {
+        self.rounds.replica_set(shard).replicas.iter().any(|replica| self.members.supports_patches(*replica))
     }
 
-    /// Handles the `enclosure` of a member's batch, a prefix with its patches and its reports. Expands the patches into `batch`, and
-    /// resends in full the messages whose bases the member lacked.
-    pub(super) fn expand_patches(&mut self, now: Now, from: usize, enclosure: &PatchPrefix, batch: &mut Batch) {
+    /// Handles the `prefix` that precedes a member's batch. It holds the member's patches, which are expanded into `batch`. It also lists
+    /// the patches of this node that the member could not expand, whose messages are resent in full.
+    pub(super) fn expand_patches(&mut self, now: Now, from: usize, prefix: &PatchPrefix, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
         let has_journal_backlog = rounds.acceptor().entries_bytes() >= JOURNAL_BACKLOG_BYTES_MAX;
         // Finds a base among this node's votes and rows.
@@ -140,12 +151,12 @@ impl Core {
         };
         // A late answer to a round that has ended need not be resent.
         let is_still_needed = |round| rounds.proposer().awaits_votes(round);
-        let unexpanded_here = patcher.restore(enclosure, batch, find_base, is_still_needed);
-        members.report_unexpanded_patches(from, unexpanded_here);
-        let unexpanded_there = &enclosure.unrestored;
-        members.resend_in_full(now, from, unexpanded_there);
+        let failed_here = patcher.restore(prefix, batch, find_base, is_still_needed);
+        members.report_unexpanded_patches(from, failed_here);
+        let failed_at_peer = &prefix.unrestored;
+        members.resend_in_full(now, from, failed_at_peer);
         // The member reports that commits for this node were lost, so rows have to be compared.
-        if enclosure.must_compare_rows {
+        if prefix.must_compare_rows {
             members.on_missed_commits(files);
         }
     }

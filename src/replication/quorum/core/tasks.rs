@@ -30,8 +30,8 @@ impl Core {
         }
     }
 
-    /// Carries out a task, given its key's row. Votes and requests for votes are valid only in one epoch (`is_of_epoch`), so they are
-    /// dropped if that has changed since they arrived.
+    /// Carries out a task, given its key's row. Votes and requests for votes are valid only in one epoch, so they are dropped if that has
+    /// changed since they arrived.
     fn run_task_with_row(&mut self, now: Now, task: Task, stored: &Stored) {
         match task {
             Task::Message { epoch, message, .. } if epoch != self.members.epoch() && message.body.is_of_epoch() => {}
@@ -72,7 +72,7 @@ impl Core {
         decisions: Vec<(OpId, Decision)>,
         stored: &Stored,
     ) {
-        self.members.mark_urgent_if_waking(&record, stored);
+        self.members.mark_urgent_if_unblocks_clients(&record, stored);
         let ballot = record.ballot;
         if stored.ballot() >= ballot {
             self.rounds.on_already_stored(address, ballot, &mut self.files);

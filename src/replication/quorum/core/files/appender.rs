@@ -1,8 +1,14 @@
-//! Appends to the journal and compacts it. Only one append is in flight, so entries that arrive meanwhile share the
-//! next sync (group commit). *Compaction* removes old segments once the shard files hold their contents.
+//! Appends to the journal and compacts it. Only one append is in flight, so entries that arrive meanwhile share the next sync (group
+//! commit). The `Appender` also tracks whether the disk is full, and submits changes of the node header.
 //!
-//! A compaction has three steps: an append *rotates* (begins a new segment), the caller syncs the shard files, and the old segments are
-//! dropped. The `Appender` also tracks whether the disk is full, and submits changes of the node header.
+//! *Compaction* removes old segments once the shard files hold their contents. It has three steps:
+//!
+//! 1. An append *rotates*: it begins a new segment, and copies forward what is still needed from the old ones.
+//! 2. The appender returns a [`ShardSyncRequest`]. The caller syncs the shard files, and calls `on_shard_files_synced`.
+//! 3. The old segments are dropped.
+//!
+//! The *expiry marker* ([`mark`]) is a pair of entries that keeps builds without expiry from starting on a data directory that has held
+//! expiring values. The *peer-disk record* is this node's durable record of its peers' disks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +20,13 @@ use crate::replication::register::{Acceptor, Entry};
 use crate::store;
 use crate::types::ShardId;
 
+/// The number of closed journal segments that triggers a compaction.
+const COMPACT_AT_SEGMENTS: usize = 3;
 /// How long after a failed compaction the next is tried.
 const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
 /// How often the journal is compacted while disk space is tight.
-const COMPACT_TIGHT_EVERY: Duration = Duration::from_secs(1);
+const LOW_SPACE_COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long deletions are still accepted after a batch has found the disk full. Meanwhile the store releases the space that is
 /// reserved for them.
 const DELETIONS_REFUSED_AFTER: Duration = Duration::from_millis(1_500);
@@ -35,33 +43,40 @@ enum Compaction {
     Failed(u64),
 }
 
+/// Asks the caller to sync the shard files. After that, the segments before the batch `first_kept_batch` can be dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::replication::quorum) struct ShardSyncRequest {
+    pub(super) first_kept_batch: u64,
+}
+
 /// The driver's end of the journal's thread.
 #[derive(Debug)]
 pub(in crate::replication::quorum) struct Appender {
     writer: JournalWriter,
-    /// The journal has the [`mark`] that says that this data directory has held values that expire.
+    /// The journal contains the expiry marker.
     has_expiry_marker: bool,
-    /// The store has seen a value that expires, so the journal needs that mark.
+    /// The store has seen a value that expires, so the journal needs the expiry marker.
     pub(super) needs_expiry_marker: bool,
     in_flight: bool,
     compaction: Compaction,
-    /// The shards whose unapplied frames the last compaction repeated in its segment.
+    /// The shards whose file could not be written when the last compaction began. Their unapplied frames were copied forward, so the sync
+    /// of the shard files skips them. Only `journal.rs` uses this.
     pub(super) carried_shards: BTreeSet<ShardId>,
     /// No compaction before then: the last one failed.
     compact_after: Duration,
-    /// How many saves of the peer memory (the record of the peers' disks) were submitted, and how many of them are durable.
+    /// How many saves of the peer-disk record were submitted, and how many of them are durable.
     peer_saves_submitted: u64,
     peer_saves_durable: u64,
     /// When the last compaction ended, successfully or not.
     compacted_at: Duration,
     /// Something was appended since the last compaction began.
-    has_grown: bool,
+    has_entries_since_rotation: bool,
     /// Why a batch waits for disk space, and since when.
-    full: Option<(String, Duration)>,
+    full_reason_and_since: Option<(String, Duration)>,
     /// The disk has been full for so long that even deletions are refused.
     refuses_deletions: bool,
     /// The journal's thread has ended: nothing will become durable any more.
-    dead: bool,
+    is_dead: bool,
 }
 
 impl Appender {
@@ -77,16 +92,16 @@ impl Appender {
             peer_saves_submitted: 0,
             peer_saves_durable: 0,
             compacted_at: Duration::ZERO,
-            has_grown: true,
-            full: None,
+            has_entries_since_rotation: true,
+            full_reason_and_since: None,
             refuses_deletions: false,
-            dead: false,
+            is_dead: false,
         }
     }
 
     /// Why nothing can be stored now.
     pub(super) fn full_error(&self) -> Option<&str> {
-        self.full.as_ref().map(|(why, _)| why.as_str())
+        self.full_reason_and_since.as_ref().map(|(why, _)| why.as_str())
     }
 
     /// Why nothing can be stored, if that has lasted so long that even deletions are refused.
@@ -94,22 +109,21 @@ impl Appender {
         self.full_error().filter(|_| self.refuses_deletions)
     }
 
-    /// Updates `refuses_deletions`. If `compact_early`, compacts even if there are few old segments. Returns the same as
-    /// [`Appender::on_durable`].
-    pub(super) fn on_slow_tick(&mut self, now: Now, compact_early: bool) -> Option<u64> {
+    /// Updates `refuses_deletions`. If `compact_early`, compacts even if there are few old segments.
+    pub(super) fn on_slow_tick(&mut self, now: Now, compact_early: bool) -> Option<ShardSyncRequest> {
         self.refuses_deletions =
-            self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + DELETIONS_REFUSED_AFTER);
-        let is_time = compact_early && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
-        if is_time { self.compact(self.has_grown) } else { None }
+            self.full_reason_and_since.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + DELETIONS_REFUSED_AFTER);
+        let is_due = compact_early && now.monotonic >= self.compacted_at + LOW_SPACE_COMPACTION_INTERVAL;
+        if is_due { self.compact(self.has_entries_since_rotation) } else { None }
     }
 
     /// True once nothing will be durable any more.
     pub(super) fn is_dead(&self) -> bool {
-        self.dead
+        self.is_dead
     }
 
     pub(super) fn on_failed(&mut self) {
-        self.dead = true;
+        self.is_dead = true;
     }
 
     /// Whether the next append begins a compaction.
@@ -117,13 +131,14 @@ impl Appender {
         self.compaction == Compaction::Due && !self.in_flight
     }
 
-    /// Restarts the compaction in progress, because it cannot finish with the segment that it began.
+    /// Restarts the compaction in progress. That is needed if one more shard's file has become unusable, because the new segment lacks that
+    /// shard's frames.
     pub(super) fn rotate_again(&mut self) {
         self.compaction = Compaction::Due;
     }
 
-    /// Submits the acceptor's pending entries, unless a batch is already in flight. `kept` is everything else that a new
-    /// segment has to repeat. If the time is known, the ceiling advances with the batch.
+    /// Submits the acceptor's pending entries, unless a batch is already in flight. `kept` is everything else that a rotation has to copy
+    /// forward. If the time is known, the ceiling advances with the batch.
     pub(super) fn append(&mut self, acceptor: &mut Acceptor, kept: Vec<Entry>, now: Option<Now>) {
         let rotate = self.compaction == Compaction::Due;
         if self.in_flight || !(acceptor.has_entries() || rotate) {
@@ -133,13 +148,13 @@ impl Appender {
             acceptor.extend_ceiling(now);
         }
         let (mut entries, lsn) = acceptor.take_entries();
-        // The mark is written when it is first needed, and repeated by every compaction.
-        let is_marker_due = if self.has_expiry_marker { rotate } else { self.needs_expiry_marker };
-        if is_marker_due {
+        let is_first_marker = self.needs_expiry_marker && !self.has_expiry_marker;
+        let is_marker_copied_forward = self.has_expiry_marker && rotate;
+        if is_first_marker || is_marker_copied_forward {
             entries.extend(mark::entries());
             self.has_expiry_marker = true;
         }
-        self.has_grown = !rotate;
+        self.has_entries_since_rotation = !rotate;
         if rotate {
             self.compaction = Compaction::Running;
             entries.push(Entry::Ceiling(acceptor.ceiling()));
@@ -157,12 +172,11 @@ impl Appender {
         }
     }
 
-    /// Handles a durable batch. `rotated_at` is its number if it began a compaction's new segment. `Some(n)` tells the caller to sync the
-    /// shard files and then call `on_synced` with `n`: the segments before batch `n` can be dropped after that sync.
-    pub(super) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
+    /// Handles a durable batch. `rotated_at` is its number if it began a compaction's new segment.
+    pub(super) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<ShardSyncRequest> {
         self.in_flight = false;
-        if rotated_at.is_some() {
-            return rotated_at;
+        if let Some(first_kept_batch) = rotated_at {
+            return Some(ShardSyncRequest { first_kept_batch });
         }
         if now.monotonic < self.compact_after {
             return None;
@@ -170,14 +184,14 @@ impl Appender {
         self.compact(closed_segments >= COMPACT_AT_SEGMENTS)
     }
 
-    /// Retries a compaction that failed, or schedules a new one if `is_worth_it`. Returns the same as `on_durable`.
-    fn compact(&mut self, is_worth_it: bool) -> Option<u64> {
+    /// Retries a compaction that failed, or schedules a new one if that `is_worthwhile`.
+    fn compact(&mut self, is_worthwhile: bool) -> Option<ShardSyncRequest> {
         match self.compaction {
             Compaction::Failed(first_kept_batch) => {
                 self.compaction = Compaction::Running;
-                return Some(first_kept_batch);
+                return Some(ShardSyncRequest { first_kept_batch });
             }
-            Compaction::Idle if is_worth_it => self.compaction = Compaction::Due,
+            Compaction::Idle if is_worthwhile => self.compaction = Compaction::Due,
             Compaction::Idle | Compaction::Due | Compaction::Running => {}
         }
         None
@@ -185,7 +199,7 @@ impl Appender {
 
     /// Handles the end of the shard files' sync. On success, drops the segments before batch `first_kept_batch`. Otherwise schedules a
     /// retry.
-    pub(super) fn on_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
+    pub(super) fn on_shard_files_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
         self.compacted_at = now.monotonic;
         match result {
             Ok(()) => {
@@ -202,7 +216,7 @@ impl Appender {
 
     pub(super) fn on_full(&mut self, now: Now, error: &JournalError) {
         tracing::error!(%error, "the disk is full: the journal waits for free space");
-        self.full = Some((
+        self.full_reason_and_since = Some((
             format!("disk full, even for deletions: remove other files, or enlarge the volume ({error})"),
             now.monotonic,
         ));
@@ -210,21 +224,21 @@ impl Appender {
 
     pub(super) fn on_free_space(&mut self) {
         tracing::info!("the journal has free space again");
-        (self.full, self.refuses_deletions) = (None, false);
+        (self.full_reason_and_since, self.refuses_deletions) = (None, false);
     }
 
-    /// Saves the memory of the peers' disks. Returns `Some(n)` if votes must wait until `n` such saves are durable.
-    pub(super) fn save_peer_memory(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
-        if let Some(memory) = memory
-            && self.writer.submit(Submission::Remember(memory))
+    /// Saves the peer-disk record, if one is given. Returns the number of the latest save, unless that is durable already.
+    pub(super) fn save_peer_disks(&mut self, record: Option<PeerMemory>) -> Option<u64> {
+        if let Some(record) = record
+            && self.writer.submit(Submission::Remember(record))
         {
             self.peer_saves_submitted += 1;
         }
         (self.peer_saves_submitted > self.peer_saves_durable).then_some(self.peer_saves_submitted)
     }
 
-    /// Counts one more durable save of the peer memory, and returns the total.
-    pub(super) fn on_peer_memory_saved(&mut self) -> u64 {
+    /// Counts one more durable save of the peer-disk record, and returns the total.
+    pub(super) fn on_peer_disks_saved(&mut self) -> u64 {
         self.peer_saves_durable += 1;
         self.peer_saves_durable
     }
@@ -234,9 +248,6 @@ impl Appender {
         self.writer.submit(change);
     }
 }
-
-/// The number of closed journal segments that triggers a compaction.
-const COMPACT_AT_SEGMENTS: usize = 3;
 
 #[cfg(test)]
 mod tests {
@@ -268,8 +279,8 @@ mod tests {
         let now = Now { wall: 0, monotonic: Duration::ZERO };
         assert_eq!(appender.on_durable(now, None, COMPACT_AT_SEGMENTS), None);
         appender.append(&mut acceptor, vec![own], Some(now));
-        let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else { panic!() };
-        appender.on_synced(now, at, Ok(()));
+        let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else { panic!("expected a durable batch that began a segment") };
+        appender.on_shard_files_synced(now, at, Ok(()));
         drop(appender);
         let (journal, recovered) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
         assert_eq!((journal.closed_segments(), recovered.damage), (1, None), "the old segment is removed");
@@ -289,26 +300,27 @@ mod tests {
         let mut appender = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), Restored::default());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
+        let sync_request = Some(ShardSyncRequest { first_kept_batch: 7 });
         assert_eq!(appender.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);
         appender.append(&mut acceptor, Vec::new(), Some(at(0)));
-        assert_eq!(appender.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), Some(7));
+        assert_eq!(appender.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), sync_request);
         // The new segment began at batch 7. After each failed sync, nothing is retried within `COMPACT_RETRY`. Then the sync is requested
         // again for the same batch, and not a second time while it runs.
         for round in 1..4 {
-            appender.on_synced(at(round * 20), 7, Err(store::Error::Timeout));
+            appender.on_shard_files_synced(at(round * 20), 7, Err(store::Error::Timeout));
             assert_eq!(
                 appender.on_durable(at(round * 20 + 1), None, COMPACT_AT_SEGMENTS),
                 None,
                 "no retry before `COMPACT_RETRY`"
             );
-            assert_eq!(appender.on_durable(at(round * 20 + 11), None, COMPACT_AT_SEGMENTS), Some(7));
+            assert_eq!(appender.on_durable(at(round * 20 + 11), None, COMPACT_AT_SEGMENTS), sync_request);
             assert_eq!(
                 appender.on_durable(at(round * 20 + 19), None, COMPACT_AT_SEGMENTS),
                 None,
                 "no second sync while one runs"
             );
         }
-        appender.on_synced(at(100), 7, Ok(()));
+        appender.on_shard_files_synced(at(100), 7, Ok(()));
         assert_eq!((appender.on_durable(at(111), None, 0), appender.compaction), (None, Compaction::Idle));
     }
 }

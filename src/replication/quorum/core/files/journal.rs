@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 
 use super::Files;
+use super::appender::ShardSyncRequest;
 use crate::clock::Now;
 use crate::cluster::memory::PeerMemory;
 use crate::replication::journal::{JournalError, Submission};
@@ -51,13 +52,13 @@ impl Files {
 
     /// Handles a batch that has become durable. `rotated_at` is its number if it began a new segment. `closed_segments` counts the old
     /// segments. If it is time to sync the shard files, returns the argument for [`Files::sync_shard_files`].
-    pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
+    pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<ShardSyncRequest> {
         self.journal.on_durable(now, rotated_at, closed_segments)
     }
 
     /// Syncs the shard files on another thread, so that the journal can drop the batches numbered below `first_kept_batch`. The result
-    /// comes back to `on_synced`.
-    pub(crate) fn sync_shard_files(&self, first_kept_batch: u64) {
+    /// comes back to `on_shard_files_synced`.
+    pub(crate) fn sync_shard_files(&self, ShardSyncRequest { first_kept_batch }: ShardSyncRequest) {
         let (store, inputs) = (self.store.clone(), self.inputs.clone());
         let carried = self.journal.carried_shards.clone();
         tokio::spawn(async move {
@@ -68,12 +69,12 @@ impl Files {
         });
     }
 
-    pub(crate) fn on_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
+    pub(crate) fn on_shard_files_synced(&mut self, now: Now, first_kept_batch: u64, result: Result<(), store::Error>) {
         // Another file has stalled or failed since the segment began, so a new segment has to carry its frames too.
         if result.is_err() && !self.shards_to_carry().is_subset(&self.journal.carried_shards) {
             return self.journal.rotate_again();
         }
-        self.journal.on_synced(now, first_kept_batch, result);
+        self.journal.on_shard_files_synced(now, first_kept_batch, result);
     }
 
     pub(crate) fn on_journal_full(&mut self, now: Now, error: &JournalError) {
@@ -96,16 +97,16 @@ impl Files {
         self.journal.is_dead()
     }
 
-    /// Saves the *peer memory*, this node's record of its peers' disks, if one is given. Returns the number of the latest save, unless that
-    /// is durable already. A newly connected peer's votes count only after that save: otherwise a restart could hide that the peer's disk
-    /// was replaced.
-    pub(crate) fn save_peer_memory(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
-        self.journal.save_peer_memory(memory)
+    /// Saves the *peer-disk record*, this node's record of its peers' disks, if one is given. Returns the number of the latest save, unless
+    /// that is durable already. A newly connected peer's votes count only after that save: otherwise a restart could hide that the peer's
+    /// disk was replaced.
+    pub(crate) fn save_peer_disks(&mut self, record: Option<PeerMemory>) -> Option<u64> {
+        self.journal.save_peer_disks(record)
     }
 
-    /// Counts one more durable save of the peer memory, and returns the total.
-    pub(crate) fn on_peer_memory_saved(&mut self) -> u64 {
-        self.journal.on_peer_memory_saved()
+    /// Counts one more durable save of the peer-disk record, and returns the total.
+    pub(crate) fn on_peer_disks_saved(&mut self) -> u64 {
+        self.journal.on_peer_disks_saved()
     }
 
     /// Records in the node header that the peers know this node's name with another disk.

@@ -106,7 +106,7 @@ impl Files {
     }
 
     /// Makes a chosen record visible.
-    pub(crate) fn publish(&mut self, commit: &Commit) {
+    pub(crate) fn make_visible(&mut self, commit: &Commit) {
         let frame = self.frame(commit);
         for subscriber in self.subscribers.read().iter() {
             subscriber.on_commit(&frame);
@@ -114,7 +114,7 @@ impl Files {
     }
 
     /// Makes chosen records of one shard visible at one moment.
-    pub(crate) fn publish_together(&mut self, commits: &[Commit]) {
+    pub(crate) fn make_visible_together(&mut self, commits: &[Commit]) {
         let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
         for subscriber in self.subscribers.read().iter().filter(|_| !frames.is_empty()) {
             subscriber.on_commit_together(&frames);
@@ -181,7 +181,7 @@ impl Files {
 
     /// Records that the shard's file is lost. This node may have voted in the shard up to the ballot `highest_vote`.
     pub(crate) fn mark_lost(&mut self, shard: &ShardId, highest_vote: Ballot) {
-        // Local reads of the shard fail from now on, until `has_all_again`.
+        // Local reads of the shard fail from now on, until `mark_restored`.
         self.store.lacks(shard);
         self.lost.insert(shard.clone(), highest_vote);
     }

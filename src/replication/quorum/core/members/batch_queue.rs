@@ -9,8 +9,10 @@
 //! - *Blocked*: the transport refused the last batch. Nothing is sent until the next slow tick. Commits and chosen bundles are kept,
 //!   within bounds, because they are sent only once. The rest is dropped, and rounds retry.
 //!
-//! A *patch* is a message in delta-compressed form. A message's `weight()` is its estimated size in bytes. `is_of_epoch()` is true for
-//! votes and requests for votes, which are valid only in one epoch.
+//! A *patch* is a message in delta-compressed form. Votes and requests for votes are valid only in one epoch.
+//!
+//! Observers are not connected to each other, so an observer asks a voter to *relay* its announcements to the others. Those messages wait
+//! in a second list, `for_relay`, which leaves as a batch of its own after the next ordinary one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +31,8 @@ use crate::types::NodeId;
 const BATCH_BYTES: usize = 1 << 20;
 /// Observers divide `BATCH_BYTES` among them, but into no more than this many shares.
 const BATCH_SHARES_MAX: usize = 32;
-/// Added per message when a batch's size is estimated. `weight()` leaves out a record's lineage, and about every second message has one.
+/// Added per message when a batch's size is estimated. A message's own estimate leaves out the record's lineage, and about every second
+/// message has one.
 const LINEAGE_BYTES: usize = 80;
 /// After a flush, the queue keeps its allocation for this many messages.
 const REUSED_CAPACITY_MAX: usize = 256;
@@ -38,6 +41,10 @@ const REUSED_CAPACITY_MAX: usize = 256;
 const KEPT_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
 /// The most bytes of chosen bundles that are kept for a blocked peer. They leave in one batch, which has to fit into a message.
 const KEPT_BUNDLES_BYTES_MAX: usize = 2 * CHUNKED_BYTES_MIN;
+
+/// The bounds on the messages that wait to be relayed. Further ones are dropped.
+const FOR_RELAY_BYTES_MAX: usize = CHUNKED_BYTES_MIN;
+const FOR_RELAY_MESSAGES_MAX: usize = KEPT_COMMITS_MAX;
 
 /// How long delayed messages wait for others to share their batch, which costs more than its contents.
 const SHORT_DELAY: Duration = Duration::from_millis(2);
@@ -72,7 +79,7 @@ pub(super) struct BatchQueue {
     messages: Vec<Message>,
     /// The queued messages about multi-key transactions.
     bundles: Vec<BundleMessage>,
-    /// How many of the messages in those two lists are announcements.
+    /// How many of the messages in those two lists are announcements. `announcements.rs` counts each one that it pushes.
     pub(super) announcements: usize,
     /// The estimated size of the next batch.
     queued_bytes: usize,
@@ -84,12 +91,13 @@ pub(super) struct BatchQueue {
 
     /// The peer's votes arrive too late to count, so requests to it are delayed. See [`lagging`](super::lagging).
     pub(super) is_lagging: bool,
-    /// The next batch is not delayed.
+    /// The next batch is not delayed. `outgoing.rs` sets this if blocked clients on other nodes may be waiting for a write.
     pub(super) is_urgent: bool,
     delayed_since: Option<Duration>,
     is_blocked: bool,
 
-    /// The state of delta compression on this connection.
+    /// The state of delta compression on this connection. It writes the prefix that precedes a batch, so it also keeps the two *reports*
+    /// that travel there: that patches could not be expanded, and that commits for the peer were dropped.
     pub(super) patches: PatchLink,
     /// Sends very large messages. It lives from the first one until the connection ends.
     chunk_sender: Option<ChunkSender>,
@@ -170,7 +178,8 @@ impl BatchQueue {
             return self.dropped.increment(1);
         }
         self.queued_bytes += message.weight();
-        self.patches.offer(self.messages.len(), patched);
+        let index_in_batch = self.messages.len();
+        self.patches.offer(index_in_batch, patched);
         self.messages.push(message);
         if self.queued_bytes >= self.batch_bytes_max() || self.messages.len() >= wire::BATCH_MESSAGES_MAX {
             self.flush(header, transport);
@@ -191,28 +200,31 @@ impl BatchQueue {
                 self.chunk_sender.get_or_insert_with(|| ChunkSender::start(self.peer.clone(), Arc::clone(transport)));
             return chunk_sender.send(Batch { bundles: vec![message], ..header.batch(Vec::new()) });
         }
-        let has_capacity =
-            self.bundles.len() < self.kept_max() && self.queued_bytes < KEPT_BUNDLES_BYTES_MAX / self.shares;
-        if !has_capacity {
+        let was_full =
+            self.bundles.len() >= self.kept_max() || self.queued_bytes >= KEPT_BUNDLES_BYTES_MAX / self.shares;
+        if was_full {
+            // This either empties the queue, or leaves it blocked.
             self.flush(header, &**transport);
         }
-        // A blocked queue takes no votes or vote requests, and chosen bundles only up to a limit.
+        // A blocked queue takes no votes or vote requests, and chosen bundles only if it was not full.
         let is_part_of_vote = message.is_of_epoch();
-        if self.is_blocked && (is_part_of_vote || !has_capacity) {
+        if self.is_blocked && (is_part_of_vote || was_full) {
             if !is_part_of_vote {
                 self.report_missed_commits();
             }
             return self.dropped.increment(1);
         }
         self.queued_bytes += bytes;
-        self.patches.offer(self.bundles.len(), patched);
+        let index_in_batch = self.bundles.len();
+        self.patches.offer(index_in_batch, patched);
         self.bundles.push(message);
         if self.queued_bytes >= self.batch_bytes_max() {
             self.flush(header, &**transport);
         }
     }
 
-    /// The transport takes one batch of any size for each peer, so the batches for a fleet of observers are kept small.
+    /// The size at which a batch is sent at once. It is smaller for observers: the transport buffers at least one batch per peer, whatever
+    /// its size, so memory would otherwise grow with the number of observers.
     fn batch_bytes_max(&self) -> usize {
         BATCH_BYTES / self.shares.min(BATCH_SHARES_MAX)
     }
@@ -222,8 +234,8 @@ impl BatchQueue {
         KEPT_COMMITS_MAX / self.shares
     }
 
-    /// Tells an observer, with its next batch, that it has missed commits and has to compare rows. A replica needs no such report: it has
-    /// voted for the records, and learns their outcome by itself.
+    /// Notifies an observer, with its next batch, that it has missed commits and has to compare rows. A replica needs no such report: it
+    /// has voted for the records, and learns their outcome by itself.
     pub(super) fn report_missed_commits(&mut self) {
         if self.is_for_observer {
             self.patches.note_missed();
@@ -232,7 +244,7 @@ impl BatchQueue {
 
     /// Queues a message for the peer to relay. It is sent after the next batch.
     pub(super) fn push_for_relay(&mut self, message: AnyMessage) {
-        if self.for_relay_bytes >= CHUNKED_BYTES_MIN || self.for_relay.len() >= KEPT_COMMITS_MAX {
+        if self.for_relay_bytes >= FOR_RELAY_BYTES_MAX || self.for_relay.len() >= FOR_RELAY_MESSAGES_MAX {
             return self.dropped.increment(1);
         }
         self.for_relay_bytes += message.weight();
@@ -392,9 +404,9 @@ mod tests {
     use crate::types::{Ballot, Key, ShardId};
 
     /// A handshake that sends nothing and accepts every peer.
-    struct Silent;
+    struct AcceptAll;
 
-    impl Handshake for Silent {
+    impl Handshake for AcceptAll {
         fn hello(&self, _: &NodeId) -> bytes::Bytes {
             bytes::Bytes::new()
         }
@@ -413,7 +425,7 @@ mod tests {
 
     /// A queue, and a transport on which every send to its peer fails.
     fn queue_and_failing_transport() -> (BatchQueue, Arc<dyn Transport>) {
-        let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(Silent));
+        let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(AcceptAll));
         (BatchQueue::new(NodeId::parse("b").unwrap()), transport)
     }
 
@@ -447,7 +459,7 @@ mod tests {
             queue.unblock();
         }
         let kept: usize = queue.bundles.iter().map(BundleMessage::weight).sum();
-        assert!((1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept), "{kept}");
+        assert!((1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept), "the kept bundles must fit into a message, but have {kept} bytes");
     }
 
     #[tokio::test]
@@ -459,11 +471,11 @@ mod tests {
             queue.is_lagging = is_lagging;
             let request = message(Body::Prepare { ballot: Ballot(1), holds: None });
             (0..requests).for_each(|_| queue.push(request.clone(), None, HEADER, &*transport));
-            let left_at = (0..10).find(|at| {
+            let sent_at_ms = (0..10).find(|at| {
                 queue.flush_due(Duration::from_millis(*at), HEADER, &*transport);
                 queue.messages.is_empty()
             });
-            assert_eq!(left_at, Some(millis));
+            assert_eq!(sent_at_ms, Some(millis));
         }
     }
 

@@ -1,13 +1,20 @@
-//! Starts comparisons of rows with each peer, and tracks their results:
+//! Starts comparisons of rows with each peer, and tracks their results. A *comparison* is a background task (`catch_up/rows.rs`) that
+//! fetches the rows that are newer on the peer. Peers are given by their slots, and `files` is the journal and the shard files.
 //!
-//! - This node has *caught up* with a peer once it has fetched all that the peer had.
-//! - The two are *in sync* while their digests are equal.
+//! - This node has *caught up* with a peer once it has fetched all that the peer had (`CaughtUp::Yes`). A change of voters may then give it
+//!   more shards. Until it has compared again, it has caught up only on the shards that it had before (`CaughtUp::OnFormerShards`).
+//! - The two nodes are *in sync* while their *root digests*, each one hash over all rows, are equal.
 //!
-//! Peers are given by their slots, which `member.replica()` returns. A comparison is a background task (`catch_up/rows.rs`).
+//! Four functions ask how far this node has caught up, for different purposes:
+//!
+//! - `is_caught_up_on_every_shard`: may local reads rely on this node's rows?
+//! - `why_not_caught_up`: may the node report that it is ready?
+//! - `has_to_compare`: can further comparisons still bring rows that it needs?
+//! - `is_serving_and_caught_up`: is the node so well off that a new comparison may start later?
 
 use std::time::Duration;
 
-use tokio::task::Id;
+use tokio::comparison_id::Id;
 
 use super::peer::{CaughtUp, PeerState};
 use super::{Files, Members};
@@ -19,7 +26,7 @@ use crate::store::digest::Root;
 use crate::types::NodeId;
 
 /// A connection that has fallen silent ends well within this time.
-const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(10);
+const DISCONNECT_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Members {
     /// Starts a comparison with a peer, replacing the one in progress.
@@ -55,16 +62,18 @@ impl Members {
         }
     }
 
-    /// Repairs after a peer has disconnected: commits that it was sending to observers may be lost. The other voters
-    /// have them. An observer that has lost a voter therefore compares rows. A voter that has just relayed a write for the lost peer
-    /// asks its observers to compare rows.
-    pub(crate) fn repair_after_loss_of(&mut self, now: Now, lost: usize) {
+    /// Makes up for commits that a disconnected peer may not have delivered to the observers. The remaining voters have them.
+    ///
+    /// - If this node is an observer and the peer was a voter, this node compares rows.
+    /// - If this node has just *relayed* a write of the peer (passed it on to the observers), it asks the observers to compare rows.
+    pub(crate) fn recover_commits_after_disconnect(&mut self, now: Now, lost_slot: usize) {
         if self.is_observer() {
-            self.needs_catch_up |= self.membership().is_voter(lost);
+            self.needs_catch_up |= self.membership().is_voter(lost_slot);
             return;
         }
-        let relayed_at = self.peers.get(&lost).and_then(|peer| peer.relayed_at);
-        if relayed_at.is_some_and(|at| at + LOSS_NOTICED_WITHIN >= now.monotonic) {
+        let relayed_at = self.peers.get(&lost_slot).and_then(|peer| peer.relayed_at);
+        if relayed_at.is_some_and(|at| at + DISCONNECT_NOTICED_WITHIN >= now.monotonic) {
+            // The queues of voters ignore this.
             self.peers.values_mut().for_each(|peer| peer.queue.report_missed_commits());
         }
     }
@@ -74,13 +83,14 @@ impl Members {
         if self.is_observer() {
             (self.needs_catch_up, self.readiness_changed) = (true, true);
         } else {
+            // As after a record that was dropped here, a later slow tick compares rows with every peer.
             files.mark_record_dropped();
         }
     }
 
     /// Compares an observer with the voters if it has missed commits. It stays ready meanwhile, because a whole fleet may be
     /// affected at once. Comparisons in progress finish first.
-    pub(crate) fn compare_if_missed(&mut self, files: &Files) {
+    pub(crate) fn compare_if_commits_missed(&mut self, files: &Files) {
         if !self.needs_catch_up || self.other_voters().any(|(_, peer)| peer.is_comparing()) {
             return;
         }
@@ -96,8 +106,8 @@ impl Members {
     }
 
     /// Records that this node has fetched all rows that it had missed from a peer.
-    pub(crate) fn on_caught_up(&mut self, peer: usize, task: Id, rows: u64, files: &mut Files) {
-        let Some(peer) = self.peer_compared_by(peer, task) else { return };
+    pub(crate) fn on_caught_up(&mut self, peer: usize, comparison_id: Id, rows: u64, files: &mut Files) {
+        let Some(peer) = self.peer_compared_by(peer, comparison_id) else { return };
         if peer.caught_up == CaughtUp::No || rows > 0 {
             tracing::info!(peer = %peer.node, rows, "caught up");
         }
@@ -108,7 +118,7 @@ impl Members {
 
     /// Checks whether this node has now caught up on all shards that it replicates.
     pub(super) fn check_caught_up(&mut self, files: &mut Files) {
-        if self.is_caught_up_on_gained_shards() {
+        if self.is_caught_up_on_every_shard() {
             self.handles.copies.set_caught_up(true);
         }
         self.record_caught_up(files);
@@ -136,7 +146,7 @@ impl Members {
     }
 
     /// For local reads: whether this node has caught up with a majority of every shard's replicas, since it last gained shards.
-    fn is_caught_up_on_gained_shards(&self) -> bool {
+    fn is_caught_up_on_every_shard(&self) -> bool {
         self.membership().placement().is_enough(|slot| self.caught_up_with(slot) == CaughtUp::Yes)
     }
 
@@ -145,12 +155,16 @@ impl Members {
         let quorums = self.membership().quorums();
         // If shards are not on every voter, a change may give all voters new shards at once. They must not all stop being ready.
         let is_fully_replicated = self.membership().is_everywhere();
-        let counts = |slot| match self.caught_up_with(slot) {
+        let is_caught_up_with = |slot| match self.caught_up_with(slot) {
             CaughtUp::Yes => true,
             CaughtUp::OnFormerShards => !is_fully_replicated,
             CaughtUp::No => false,
         };
-        (!quorums.is_met(counts)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(counts)))
+        if quorums.is_met(is_caught_up_with) {
+            return None;
+        }
+        let tally = quorums.tell(is_caught_up_with);
+        Some(format!("comparing rows with the other replicas: {tally}"))
     }
 
     /// Whether a reachable voter that has not been compared with yet may have rows that this node lacks.
@@ -160,13 +174,14 @@ impl Members {
         }
         // A majority of the voters need not include a majority of each shard's replicas.
         let is_compared = |slot| self.caught_up_with(slot) != CaughtUp::No;
-        let is_left = |voter: &Member| self.peer_can_vote(voter.replica()) && !is_compared(voter.replica());
-        !self.membership().is_enough(is_compared) && self.membership().voters().any(is_left)
+        let is_reachable_but_uncompared = |voter: &Member| self.peer_can_vote(voter.replica()) && !is_compared(voter.replica());
+        let has_majority_of_every_shard = self.membership().is_enough(is_compared);
+        !has_majority_of_every_shard && self.membership().voters().any(is_reachable_but_uncompared)
     }
 
     /// Records the end of a comparison of all rows. `is_same` is true if both nodes have the same rows, and false if the peer lacks some.
-    pub(crate) fn on_compared(&mut self, peer: usize, task: Id, is_same: bool) {
-        let Some(peer) = self.peer_compared_by(peer, task) else { return };
+    pub(crate) fn on_comparison_ended(&mut self, peer: usize, comparison_id: Id, is_same: bool) {
+        let Some(peer) = self.peer_compared_by(peer, comparison_id) else { return };
         tracing::debug!(peer = %peer.node, same = is_same, "all rows were compared");
         peer.is_in_sync = is_same;
         self.readiness_changed = true;
@@ -174,15 +189,15 @@ impl Members {
 
     /// The peer, if this task is its current comparison. A result from a connection that has since been lost means
     /// nothing.
-    fn peer_compared_by(&mut self, peer: usize, task: Id) -> Option<&mut PeerState> {
+    fn peer_compared_by(&mut self, peer: usize, comparison_id: Id) -> Option<&mut PeerState> {
         let peer = self.peers.get_mut(&peer)?;
-        let is_current = peer.comparison.as_ref().is_some_and(|current| current.id() == task);
+        let is_current = peer.comparison.as_ref().is_some_and(|current| current.id() == comparison_id);
         is_current.then_some(peer)
     }
 
-    /// Checks this node's root digest against those of the peers that hold the same shards.
-    /// A root digest is one hash over all rows, spread by gossip; `None` if it is unknown.
-    pub(crate) fn compare_roots(
+    /// Checks this node's root digest against those that gossip has brought, for the peers that hold all shards as this node does. A digest
+    /// is `None` if it is unknown.
+    pub(crate) fn check_gossiped_digests(
         &mut self,
         now: Now,
         mine: Option<Root>,
@@ -190,22 +205,22 @@ impl Members {
         files: &Files,
     ) {
         // The peers that hold every shard, if this node does too.
-        let holding_all: Vec<NodeId> = {
-            let holding = self.handles.holders();
+        let peers_with_all_shards: Vec<NodeId> = {
+            let shard_holders = self.handles.holders();
             self.other_voters()
                 .map(|(_, peer)| peer.node.clone())
-                .filter(|node| holding.both_hold_all_shards(node))
+                .filter(|node| shard_holders.both_hold_all_shards(node))
                 .collect()
         };
-        for node in holding_all {
+        for node in peers_with_all_shards {
             let theirs = theirs.iter().find(|(peer, _)| *peer == node).and_then(|(_, root)| *root);
-            self.compare_root(now, &node, mine, theirs, files);
+            self.check_peer_digest(now, &node, mine, theirs, files);
         }
     }
 
     /// Checks the two root digests of the shards that both this node and the peer hold, and starts a comparison if
     /// needed.
-    pub(crate) fn compare_root(
+    pub(crate) fn check_peer_digest(
         &mut self,
         now: Now,
         node: &NodeId,
@@ -223,6 +238,7 @@ impl Members {
         if peer.is_observer {
             peer.recompare.restart_overdue_timer();
         }
+        // Digests differ briefly after every write, so the verdict also depends on the earlier checks.
         let verdict = peer.recompare.look(now.monotonic, peer.is_in_sync, mine, theirs);
         match verdict {
             Seen::Same => {

@@ -1,11 +1,14 @@
 //! Switches this node to a newer configuration of the cluster, and spreads that to peers (docs/protocol.md, *Epochs*).
 //!
-//! Votes and requests for votes count only between nodes of the same epoch; `is_of_epoch` is true for those messages. A batch of an older
-//! epoch is answered with the newer configuration. The votes in a batch of a later epoch, an *early* batch, wait until this node has that
-//! epoch too.
+//! The configuration is an ordinary row. When a newer one is committed here, the core takes four steps: `begin_switch`, `update_peers`,
+//! `finish_switch` and `spread_configuration`.
 //!
-//! The configuration is an ordinary row. When a newer one is committed here, the core calls `begin_switch`, `update_peers`, `finish_switch`
-//! and `spread_configuration`, in that order. `member.replica()` is a member's slot.
+//! Votes and requests for votes count only between nodes of the same epoch. A batch of an older epoch is answered with the newer
+//! configuration. The votes in a batch of a later epoch, an *early* batch, wait until this node has that epoch too.
+//!
+//! - To *link* a peer is to attach its connection to its member's state, so that its votes can count (`links.rs`).
+//! - A *comparison* is a background task that fetches from a peer the rows that this node lacks (`comparisons.rs`).
+//! - A node *gains* a shard if it becomes one of the shard's replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -45,8 +48,8 @@ pub(super) struct Configuration {
     last_sent: BTreeMap<NodeId, (Ballot, Duration)>,
     /// The observers that have yet to be sent the configuration.
     unsent: VecDeque<NodeId>,
-    /// The row's ballot when `unsent` was last filled.
-    unsent_filled_at: Option<Ballot>,
+    /// The ballot of the configuration row for which `unsent` was last filled.
+    unsent_ballot: Option<Ballot>,
 }
 
 impl Configuration {
@@ -60,7 +63,7 @@ impl Configuration {
             address: configuration_address(),
             membership,
             unsent: VecDeque::new(),
-            unsent_filled_at: row.as_ref().map(|row| row.ballot),
+            unsent_ballot: row.as_ref().map(|row| row.ballot),
             row,
             early: Vec::new(),
             last_sent: BTreeMap::new(),
@@ -82,9 +85,9 @@ impl Configuration {
 
     /// Buffers a batch of a later epoch, unless the buffer is full.
     fn buffer_early_batch(&mut self, node: NodeId, batch: Batch) {
-        let weight = |batch: &Batch| batch.messages.iter().map(Message::weight).sum::<usize>();
-        let bytes: usize = self.early.iter().map(|(_, early)| weight(early)).sum();
-        if self.early.len() < EARLY_BATCHES_MAX && bytes + weight(&batch) <= EARLY_BYTES_MAX {
+        let batch_bytes = |batch: &Batch| batch.messages.iter().map(Message::weight).sum::<usize>();
+        let bytes: usize = self.early.iter().map(|(_, early)| batch_bytes(early)).sum();
+        if self.early.len() < EARLY_BATCHES_MAX && bytes + batch_bytes(&batch) <= EARLY_BYTES_MAX {
             self.early.push((node, batch));
         }
     }
@@ -108,7 +111,7 @@ enum GainedShards {
 pub(crate) struct FormerConfiguration {
     membership: Membership,
     /// This node's disk knew of no cluster.
-    was_new: bool,
+    had_new_disk: bool,
 }
 
 impl Members {
@@ -145,7 +148,8 @@ impl Members {
             self.flush(now);
         }
         let former = std::mem::replace(&mut self.configuration.membership, membership);
-        let was_new = self.handles.handshake.founding().is_some();
+        // Only a first voter on a new disk still waits to found the cluster.
+        let had_new_disk = self.handles.handshake.founding().is_some();
         self.handles.handshake.set_membership(self.membership().clone());
         if epoch != former.epoch() {
             // Drop the queued votes and vote requests of the old epoch, both those for peers and those for this node itself.
@@ -157,7 +161,7 @@ impl Members {
             tracing::info!(epoch, voters = ?self.membership().voter_names(), joint = self.membership().is_joint(), "configuration installed");
         }
 
-        FormerConfiguration { membership: former, was_new }
+        FormerConfiguration { membership: former, had_new_disk }
     }
 
     /// The second step: creates the peer state of every other member, and links it if the member is connected with the right
@@ -168,13 +172,15 @@ impl Members {
             |slot: &usize, peer: &mut PeerState| membership.member(*slot).is_none_or(|member| member.node != peer.node);
         let mut gone: Vec<_> = self.peers.extract_if(.., is_gone).collect();
         gone.iter_mut().for_each(|(_, peer)| peer.on_disconnected());
-        let observers = membership.observer_count();
+        let observer_count = membership.observer_count();
         let mut to_link = Vec::new();
         for member in membership.members().iter().filter(|member| member.node != me) {
             let is_members_disk = |disk: &StorageId| membership.slot_of(&member.node, *disk) == Some(member.slot);
             let connected_disk = self.connected.get(&member.node).copied().filter(is_members_disk);
             let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
-            peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.handshake);
+            let is_observer = !membership.is_voter(member.replica());
+            // All observers' send queues share one memory limit, so each needs to know their number.
+            peer.set_role(is_observer, observer_count, &self.handles.handshake);
             match connected_disk {
                 None if peer.is_connected() => peer.on_disconnected(),
                 // A disk that had lost promises is checked again too, against the new configuration.
@@ -190,7 +196,7 @@ impl Members {
         gone.into_iter().map(|(slot, _)| slot).collect()
     }
 
-    /// The last step: rounds, background tasks and comparisons switch to the new configuration. Returns the batches that waited for
+    /// The third step: rounds, background tasks and comparisons switch to the new configuration. Returns the batches that waited for
     /// it.
     pub(crate) fn finish_switch(
         &mut self,
@@ -210,8 +216,8 @@ impl Members {
         }
         self.update_reachable(rounds);
         // Do this before the configuration is published. Otherwise local reads would rely on shards that this node has not fetched yet.
-        let gained = if is_new_epoch || former.was_new {
-            self.mark_gained_shards(&former.membership, former.was_new)
+        let gained = if is_new_epoch || former.had_new_disk {
+            self.mark_gained_shards(&former.membership, former.had_new_disk)
         } else {
             None
         };
@@ -227,21 +233,25 @@ impl Members {
         self.configuration.early.extract_if(.., |(_, batch)| batch.epoch <= epoch).collect()
     }
 
-    /// Finds out whether the new configuration may give this node more shards to replicate. If so, its local reads wait until it has their
-    /// rows. A node that `was_new` did not vote before, whatever its configuration file says.
-    fn mark_gained_shards(&mut self, former: &Membership, was_new: bool) -> Option<GainedShards> {
+    /// Finds out whether this node may have gained shards. If so, it no longer counts as caught up, until it has compared rows again. A
+    /// node that `had_new_disk` did not vote before, whatever its configuration file says.
+    fn mark_gained_shards(&mut self, former: &Membership, had_new_disk: bool) -> Option<GainedShards> {
         let me = self.me.filter(|me| self.membership().is_voter(*me))?;
-        let is_new_voter = was_new || !former.is_voter(me);
-        let gains = is_new_voter || former.may_gain(me) || self.membership().may_gain(me);
+        let is_new_voter = had_new_disk || !former.is_voter(me);
+        // A change of voters has two steps, the joint epoch and the final one. Each of the two configurations is asked whether its change
+        // may give this node shards.
+        let may_have_gained = is_new_voter || former.may_gain(me) || self.membership().may_gain(me);
         // A node that has missed a step of a change cannot know what it gained in that step.
         let has_skipped_epoch = !self.membership().follows_on(former);
-        if !gains && !has_skipped_epoch {
+        if !may_have_gained && !has_skipped_epoch {
             return None;
         }
         self.handles.copies.set_caught_up(false);
-        if gains {
+        // Shards count as incomplete only if the configurations show a gain. A skipped epoch alone just calls for new comparisons.
+        if may_have_gained {
             self.handles.copies.mark_new_shards_incomplete();
         }
+        // Earlier comparisons covered only the shards that this node had then.
         for peer in self.peers.values_mut().filter(|peer| peer.caught_up == CaughtUp::Yes) {
             peer.caught_up = CaughtUp::OnFormerShards;
         }
@@ -299,7 +309,7 @@ impl Members {
         }
     }
 
-    /// Sends the configuration to every connected node that the change affects, because its writer may fail before it has
+    /// The fourth step: sends the configuration to every connected node that the change affects, because its writer may fail before it has
     /// done so.
     pub(crate) fn spread_configuration(&mut self, now: Now, former: &FormerConfiguration) {
         let former = &former.membership;
@@ -315,15 +325,16 @@ impl Members {
     }
 
     /// On a voter, sends the configuration to the nodes that `spread_configuration` left out, a few per slow tick.
-    pub(super) fn update_some_observers(&mut self, now: Now) {
+    pub(super) fn send_configuration_to_unaffected(&mut self, now: Now) {
         let Some(row) = self.configuration.row.as_ref().filter(|_| self.membership().has_vote(&self.config.node))
         else {
             return;
         };
-        let (ballot, nodes_max) = (row.ballot, UNAFFECTED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
-        let Configuration { last_sent, unsent, unsent_filled_at, .. } = &mut self.configuration;
+        let (ballot, row_bytes) = (row.ballot, row.op.weight());
+        let nodes_max = UNAFFECTED_BYTES_MAX.div_ceil(row_bytes.max(1));
+        let Configuration { last_sent, unsent, unsent_ballot, .. } = &mut self.configuration;
         // Refill the queue once it is empty, if the configuration has changed since it was last filled.
-        if unsent.is_empty() && unsent_filled_at.replace(ballot) != Some(ballot) {
+        if unsent.is_empty() && unsent_ballot.replace(ballot) != Some(ballot) {
             unsent.extend(self.connected.keys().cloned());
         }
         let is_due = |node: &NodeId| {

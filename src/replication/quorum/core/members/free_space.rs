@@ -18,7 +18,7 @@ use crate::store::{DISK_FULL_MESSAGE, Rejection};
 use crate::types::{Ballot, Key, ShardId};
 
 /// For how long a peer counts as full after it last said so.
-const FULL_FOR: Duration = Duration::from_millis(500);
+const FULL_NOTICE_VALID_FOR: Duration = Duration::from_millis(500);
 /// The "disk full" announcement: a refusal of a round that does not exist. Nodes of 0.1.0 ignore it.
 pub(crate) const DISK_FULL_NOTICE: Body =
     Body::Refused { ballot: Ballot::ZERO, above: Ballot::ZERO, why: Refusal::Full };
@@ -27,7 +27,7 @@ impl Members {
     /// At each slow tick: expires the peers' old "disk full" announcements, and sends one if this disk is full.
     pub(crate) fn announce_if_disk_full(&mut self, now: Now, files: &Files) {
         for peer in self.peers.values_mut() {
-            peer.full_until.take_if(|until| *until <= now.monotonic);
+            peer.disk_full_until.take_if(|until| *until <= now.monotonic);
         }
         if files.refuses_client_values() {
             let address = Address { shard: ShardId::system(), key: Key::configuration() };
@@ -41,13 +41,13 @@ impl Members {
     /// Handles the announcement of the member in slot `from`.
     pub(crate) fn on_peer_full(&mut self, now: Now, from: usize) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.full_until = Some(now.monotonic + FULL_FOR);
+            peer.disk_full_until = Some(now.monotonic + FULL_NOTICE_VALID_FOR);
         }
     }
 
     /// A rejection if a quorum of the shard is reachable, but no quorum with free space is.
     pub(crate) fn reject_if_peers_full(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> Option<Rejection> {
-        let is_full = |peer: &&PeerState| peer.full_until.is_some();
+        let is_full = |peer: &&PeerState| peer.disk_full_until.is_some();
         let lacks_only_space = self.peers.values().any(|peer| is_full(&peer))
             && !shard.is_system()
             && !self.has_quorum_with_space(shard, rounds, files)
@@ -61,7 +61,7 @@ impl Members {
 
     fn has_quorum_with_space(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> bool {
         let me_if_has_space = self.me.filter(|_| !files.refuses_client_values());
-        let peer_has_space = |peer: &PeerState| peer.can_vote() && peer.full_until.is_none();
+        let peer_has_space = |peer: &PeerState| peer.can_vote() && peer.disk_full_until.is_none();
         let has_space = |slot| me_if_has_space == Some(slot) || self.peers.get(&slot).is_some_and(peer_has_space);
         rounds.replica_set(shard).quorums.is_met(has_space)
     }

@@ -1,11 +1,11 @@
 //! Handles peers connecting and disconnecting, and decides whether the votes on each connection count.
 //!
 //! - A *hello* is what a node says of itself when it connects: its disk, slot, epoch and protocol versions.
-//! - The *peer memory* is this node's record of each peer's disk: its ID, its journal position and its ceiling. A disk that comes back with
-//!   a lower position or ceiling has lost promises (rule 12 of docs/protocol.md).
-//!
-//! `handles.handshake` checks the hellos and keeps the peer memory; this file saves that. A peer's votes count only once its disk is in a
-//! durable save.
+//! - The *peer-disk record* is what this node knows of each peer's disk: its ID, its journal position and its ceiling. A disk that comes
+//!   back with a lower position or ceiling has lost promises (rule 12 of docs/protocol.md). `handles.handshake` checks the hellos and keeps
+//!   the record. This file saves it to the node header, together with the protocol level. The saves are numbered.
+//! - A *link* is the connection of a member, as opposed to that of any node. It is in one of four states: `Down`; `AwaitingSave`, until the
+//!   peer's disk is in a durable save; `Up`, the only state in which its votes count; and `LostPromises`.
 
 use std::time::Duration;
 
@@ -20,21 +20,21 @@ use crate::replication::wire::Batch;
 use crate::types::{Ballot, NodeId, StorageId};
 
 /// How often the peers' ceilings and journal positions are saved. Each save costs two syncs of the node header.
-const SAVE_PEER_MEMORY_EVERY: Duration = Duration::from_secs(5);
+const SAVE_PEER_DISKS_EVERY: Duration = Duration::from_secs(5);
 
 impl Members {
     /// Handles a new connection. `hello_bytes` is the peer's encoded hello, which a clock reading may follow.
     pub(crate) fn on_up(&mut self, node: &NodeId, hello_bytes: &[u8], rounds: &mut Rounds, files: &mut Files) {
         self.check_own_disk(rounds, files);
         // Record the votes of the peer's previous disk first, in case it has another one now.
-        self.remember_peer_votes();
+        self.record_peer_votes();
         // Cannot fail: the transport decoded the hello before it reported the connection.
         let Ok(hello) = Hello::decode(hello_bytes) else { return };
         self.record_hello(node, &hello, rounds, files);
         self.on_clock_reading(node, hello_bytes, rounds);
         let now = self.now(rounds);
         self.exchange_configuration(now, node, &hello);
-        self.link_peer(now, node, hello.storage_id, LinkCause::NewConnection { peer_date: hello.wall }, rounds, files);
+        self.link_peer(now, node, hello.storage_id, LinkCause::NewConnection { peer_wall_time: hello.wall }, rounds, files);
         // The hello that the peer got may have had no clock reading.
         self.announce_time_to([node]);
         self.resume_calls_of(node, rounds, files);
@@ -47,7 +47,7 @@ impl Members {
         }
         let has_lost_slot = self.me.is_some() && self.handles.handshake.slot().is_none();
         if has_lost_slot {
-            self.on_displaced(rounds, files);
+            self.on_own_disk_replaced(rounds, files);
         }
     }
 
@@ -81,17 +81,17 @@ impl Members {
         }
     }
 
-    /// Writes the protocol level to the node header, ahead of all later journal batches. Disconnects older nodes whose hello
-    /// was accepted before the level was raised.
+    /// Saves a raised protocol level, as part of the peer-disk record, ahead of all later journal batches. Disconnects older nodes whose
+    /// hello was accepted before the level was raised.
     pub(crate) fn enforce_protocol_level(&self, files: &mut Files) {
-        files.save_peer_memory(self.handles.handshake.take_memory_to_save());
+        files.save_peer_disks(self.handles.handshake.take_memory_to_save());
         for node in self.handles.handshake.outdated_peers() {
             // Ends the connection. The next hello is checked against the new level.
             self.handles.transport.greet_again(&node);
         }
     }
 
-    /// Links a connected node to its peer state, if the node is a member with this disk.
+    /// Sets up the link of a connected node, if the node is a member with this disk.
     pub(super) fn link_peer(
         &mut self,
         now: Now,
@@ -101,19 +101,19 @@ impl Members {
         rounds: &mut Rounds,
         files: &mut Files,
     ) {
-        let pending_save = files.save_peer_memory(self.handles.handshake.take_memory_to_save());
+        let pending_save_number = files.save_peer_disks(self.handles.handshake.take_memory_to_save());
         let Some(slot) = self.slot_of(node) else { return };
-        let standing = self.handles.handshake.standing(node);
+        let disk_check = self.handles.handshake.standing(node);
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
         peer.queue.patches.set_peer_supports_patches(peer.version >= VERSION_WITH_PATCHES);
         peer.label_metrics(&self.handles.handshake);
         match cause {
-            LinkCause::NewConnection { peer_date } => {
+            LinkCause::NewConnection { peer_wall_time } => {
                 // A hello does not say how its sender corrects its clock. The first batch will.
                 let peer_correction = 0;
-                peer.clock.record_reading(self.time.date.at(now.monotonic), peer_date, peer_correction);
+                peer.clock.record_reading(self.time.wall_clock.at(now.monotonic), peer_wall_time, peer_correction);
             }
             // An observer that subscribed to shards before it was a member here has missed their commits.
             LinkCause::NewConfiguration if self.handles.copies.follows_any(node) => peer.queue.report_missed_commits(),
@@ -121,20 +121,20 @@ impl Members {
         }
         // Earlier comparisons of rows with this peer no longer count.
         peer.reset_comparison();
-        peer.link = match (standing, pending_save) {
-            // The disk's position or ceiling is lower than the peer memory says.
+        peer.link = match (disk_check, pending_save_number) {
+            // The disk's position or ceiling is lower than the peer-disk record says.
             (Standing::Forgot { reason }, _) => {
-                tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has forgotten");
+                tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has lost promises");
                 LinkState::LostPromises
             }
-            (Standing::Good, Some(save)) => LinkState::AwaitingSave(save),
+            (Standing::Good, Some(save_number)) => LinkState::AwaitingSave(save_number),
             (Standing::Good, None) => LinkState::Up,
         };
         tracing::debug!(peer = %node, "peer found");
         if peer.link != LinkState::LostPromises {
             self.start_comparison(slot, node.clone(), files);
         }
-        self.correct_date(now, rounds);
+        self.correct_wall_time(now, rounds);
         self.update_time(rounds);
         self.update_reachable(rounds);
     }
@@ -150,17 +150,18 @@ impl Members {
         self.handles.reassembly.forget(node);
         self.time.on_peer_down(node);
         let slot = slot?;
-        self.remember_peer_votes();
+        self.record_peer_votes();
         if let Some(peer) = self.peers.get_mut(&slot) {
             peer.on_disconnected();
         }
         Some(slot)
     }
 
-    /// Called when `durable_saves` saves of the peer memory are on disk. The votes of the peers that waited for them count from now on.
-    pub(crate) fn on_peer_memory_saved(&mut self, durable_saves: u64, rounds: &mut Rounds) {
+    /// Called when all saves of the peer-disk record up to this number are on disk. The votes of the peers that waited for them count from
+    /// now on.
+    pub(crate) fn on_peer_disks_saved(&mut self, last_durable_save: u64, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
-            if matches!(peer.link, LinkState::AwaitingSave(save) if save <= durable_saves) {
+            if matches!(peer.link, LinkState::AwaitingSave(save_number) if save_number <= last_durable_save) {
                 peer.link = LinkState::Up;
             }
         }
@@ -170,17 +171,18 @@ impl Members {
     /// Learns a peer's wall-clock time and epoch from the header of its batch of messages.
     pub(crate) fn on_batch_header(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.clock.record_reading(self.time.date.at(now.monotonic), batch.wall, batch.correction);
+            peer.clock.record_reading(self.time.wall_clock.at(now.monotonic), batch.wall, batch.correction);
             peer.epoch = batch.epoch;
         }
-        self.correct_date(now, rounds);
+        self.correct_wall_time(now, rounds);
     }
 
-    /// Whether an answer of this member counts. If it is a peer's vote, its ballot `voted` is kept for the peer memory.
-    pub(crate) fn count_answer(&mut self, now: Now, from: usize, voted: Option<Ballot>) -> bool {
+    /// Records a member's answer to a round, and returns whether it counts. If it is a peer's vote, `voted_ballot` is kept for the
+    /// peer-disk record.
+    pub(crate) fn accept_answer(&mut self, now: Now, from: usize, voted_ballot: Option<Ballot>) -> bool {
         match self.peers.get_mut(&from) {
             Some(peer) if peer.can_vote() => {
-                peer.unrecorded_vote = peer.unrecorded_vote.max(voted);
+                peer.unrecorded_vote = peer.unrecorded_vote.max(voted_ballot);
                 peer.answered_at = Some(now.monotonic);
                 true
             }
@@ -189,8 +191,8 @@ impl Members {
         }
     }
 
-    /// Records each peer's highest vote in the peer memory. A disk that later comes back with a ceiling below that vote has lost data.
-    pub(super) fn remember_peer_votes(&mut self) {
+    /// Records each peer's highest vote in the peer-disk record. A disk that later comes back with a ceiling below that vote has lost data.
+    pub(super) fn record_peer_votes(&mut self) {
         for peer in self.peers.values_mut() {
             if let (Some(ballot), Some(disk)) = (peer.unrecorded_vote.take(), peer.storage_id) {
                 self.handles.handshake.on_vote(&peer.node, disk, ballot);
@@ -198,33 +200,34 @@ impl Members {
         }
     }
 
-    /// Saves the peer memory at intervals.
-    pub(crate) fn save_peer_memory_if_due(&mut self, now: Now, files: &mut Files) {
-        if !self.peers.is_empty() && now.monotonic >= self.peer_memory_due {
-            self.save_peer_memory(files);
-            self.peer_memory_due = now.monotonic + SAVE_PEER_MEMORY_EVERY;
+    /// Saves the peer-disk record at intervals.
+    pub(crate) fn save_peer_disks_if_due(&mut self, now: Now, files: &mut Files) {
+        if !self.peers.is_empty() && now.monotonic >= self.peer_disks_save_due {
+            self.save_peer_disks(files);
+            self.peer_disks_save_due = now.monotonic + SAVE_PEER_DISKS_EVERY;
         }
     }
 
-    /// Saves the peer memory if it has changed. After a restart, this node can then still detect that a peer's disk was rolled back.
-    pub(crate) fn save_peer_memory(&mut self, files: &mut Files) {
+    /// Saves the peer-disk record if it has changed. After a restart, this node can then still detect that a peer's disk was rolled back.
+    pub(crate) fn save_peer_disks(&mut self, files: &mut Files) {
         if self.peers.is_empty() {
             return;
         }
-        self.remember_peer_votes();
-        if let Some(changed) = self.handles.handshake.memory_if_changed(self.saved_peer_memory.as_ref()) {
-            files.save_peer_memory(Some(changed.clone()));
-            self.saved_peer_memory = Some(changed);
+        self.record_peer_votes();
+        if let Some(changed) = self.handles.handshake.memory_if_changed(self.saved_peer_disks.as_ref()) {
+            files.save_peer_disks(Some(changed.clone()));
+            self.saved_peer_disks = Some(changed);
         }
     }
 
-    /// Handles the discovery that this disk is not the one that the node's name stands for. The node neither votes nor
-    /// proposes until the disk has its own slot.
-    fn on_displaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
+    /// Handles the discovery that the configuration knows this node by another disk. The node neither votes nor proposes until its present
+    /// disk has a slot of its own.
+    fn on_own_disk_replaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
         let Some(why) = self.handles.handshake.replaces_earlier_disk() else { return };
         tracing::error!(why, "this node came back on another disk");
         files.record_displaced(why);
         self.find_own_slot(rounds);
+        // Without its slot, this node is no longer a replica of every shard.
         self.handles.copies.set_replicates_all(&self.handles.holders());
         self.update_reachable(rounds);
     }
@@ -238,10 +241,12 @@ impl Members {
         rounds: &mut Rounds,
         files: &Files,
     ) {
+        // With a dead journal nothing becomes durable any more. Dropping `done` fails the waiting call.
         if files.is_journal_dead() {
             return;
         }
         if self.connected.contains_key(node) {
+            // A chosen record becomes visible as soon as it is durable.
             rounds.notify_when_durable(done);
         } else {
             self.calls_awaiting_connection.retain(|(_, done)| !done.is_closed());

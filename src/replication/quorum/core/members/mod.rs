@@ -6,7 +6,6 @@ mod announcements;
 mod batch_queue;
 mod comparisons;
 mod configuration;
-mod date;
 mod free_space;
 mod lagging;
 mod links;
@@ -15,6 +14,7 @@ mod peer;
 mod peer_clock;
 mod reach;
 mod time;
+mod wall_time;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) struct Members {
     configuration: Configuration,
     /// This node's own slot; none as long as it is no member.
     me: Option<usize>,
-    /// Why this node must not vote.
+    /// Why this node must not vote, after `fence` or `stop_voting`.
     fenced: Option<String>,
     /// The other members, by their slots.
     peers: BTreeMap<usize, PeerState>,
@@ -61,8 +61,8 @@ pub(super) struct Members {
     /// The epoch since which this node is caught up, according to the node header.
     caught_up_epoch: Option<u64>,
     /// The record of the peers' disks that the periodic save wrote last (`links.rs`), and when the next save is due.
-    saved_peer_memory: Option<PeerMemory>,
-    peer_memory_due: Duration,
+    saved_peer_disks: Option<PeerMemory>,
+    peer_disks_save_due: Duration,
     time: Time,
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
@@ -91,8 +91,8 @@ impl Members {
             messages_to_self: VecDeque::new(),
             bundles_to_self: VecDeque::new(),
             caught_up_epoch: handles.handshake.caught_up_epoch(),
-            saved_peer_memory: None,
-            peer_memory_due: Duration::ZERO,
+            saved_peer_disks: None,
+            peer_disks_save_due: Duration::ZERO,
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             readiness_changed: false,
@@ -140,8 +140,8 @@ impl Members {
         self.membership().slot_of(node, *self.connected.get(node)?).map(Slot::replica)
     }
 
-    /// Fences this node (rule 12 of docs/protocol.md): it stops voting permanently, and records why. If it has stopped voting already, the
-    /// first reason stands and nothing more is recorded.
+    /// Fences this node (rule 12 of docs/protocol.md): it stops voting, and records why on disk, so that this outlasts a restart. If it has
+    /// stopped voting already, by `stop_voting` too, the first reason stands and nothing is recorded.
     pub(crate) fn fence(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
         if self.fenced.is_none() {
             files.record_fenced(&why);
@@ -168,11 +168,11 @@ impl Members {
         // Stop delaying requests to lagging replicas, to find the fastest peers anew.
         self.clear_lagging();
         // Remember each peer's highest vote, to detect a disk that later forgets it.
-        self.remember_peer_votes();
+        self.record_peer_votes();
         // Send the configuration to a few of the nodes that were not sent it at once.
-        self.update_some_observers(now);
-        // Follow the majority's date if this machine's clock is wrong, and then recompute the cluster's time.
-        self.correct_date(now, rounds);
+        self.send_configuration_to_unaffected(now);
+        // Follow the majority's wall time if this machine's clock is wrong, and then recompute the cluster's time.
+        self.correct_wall_time(now, rounds);
         self.update_time(rounds);
         self.peers_live.set(self.connected_slots().count() as f64);
     }

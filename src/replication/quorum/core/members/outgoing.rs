@@ -60,7 +60,7 @@ impl Members {
         }
     }
 
-    pub(crate) fn takes_patches(&self, member: usize) -> bool {
+    pub(crate) fn supports_patches(&self, member: usize) -> bool {
         self.peers.get(&member).is_some_and(|peer| peer.queue.patches.takes_patches())
     }
 
@@ -85,11 +85,11 @@ impl Members {
 
     /// The header of each batch to a peer: this node's epoch, its time, and its clock correction.
     pub(super) fn batch_header(&self, now: Now) -> BatchHeader {
-        let date = &self.time.date;
+        let wall_clock = &self.time.wall_clock;
         BatchHeader {
             epoch: self.membership().epoch(),
-            wall: date.at(now.monotonic).wall,
-            correction: date.correction(),
+            wall: wall_clock.at(now.monotonic).wall,
+            correction: wall_clock.correction(),
         }
     }
 
@@ -139,7 +139,7 @@ impl Members {
     }
 
     /// Sends the next batches without delay if blocked clients on other nodes may be waiting for this node's `record`.
-    pub(crate) fn mark_urgent_if_waking(&mut self, record: &Record, stored: &Stored) {
+    pub(crate) fn mark_urgent_if_unblocks_clients(&mut self, record: &Record, stored: &Stored) {
         if may_wake(&record.op, record.ballot, stored.row.as_ref()) {
             self.peers.values_mut().for_each(|peer| peer.queue.is_urgent = true);
         }

@@ -1,7 +1,7 @@
 //! The state that this node keeps for each other member: its connection, and how far rows are compared with it. The peer's clock is
 //! in `peer_clock.rs`, and the messages that wait for it are in `batch_queue.rs`.
 //!
-//! The *peer memory* is this node's durable record of each peer's disk. It detects a disk that has lost promises (`links.rs`).
+//! The *peer-disk record* is this node's durable record of each peer's disk. It detects a disk that has lost promises (`links.rs`).
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) struct PeerState {
     pub(super) epoch: u64,
     /// The peer is leaving or silent in the gossip. Nothing is forwarded to it, because it might never process it.
     pub(super) is_leaving: bool,
-    /// The peer's highest vote that is not in the peer memory yet.
+    /// The peer's highest vote that is not in the peer-disk record yet.
     pub(super) unrecorded_vote: Option<Ballot>,
 
     pub(super) link: LinkState,
@@ -41,7 +41,7 @@ pub(super) struct PeerState {
     /// When this node last relayed a write for the peer.
     pub(super) relayed_at: Option<Duration>,
     /// Until when the peer's disk counts as full.
-    pub(super) full_until: Option<Duration>,
+    pub(super) disk_full_until: Option<Duration>,
 
     /// The task that compares rows with the peer, or that did so last.
     pub(super) comparison: Option<AbortHandle>,
@@ -66,7 +66,7 @@ pub(super) enum CaughtUp {
 pub(super) enum LinkState {
     /// No connection.
     Down,
-    /// Connected, but its votes count only once the save of the peer memory with this number is durable.
+    /// Connected, but its votes count only once the save of the peer-disk record with this number is durable.
     AwaitingSave(u64),
     /// Connected, and its votes count.
     Up,
@@ -77,8 +77,8 @@ pub(super) enum LinkState {
 /// Why a connected node is linked to its `PeerState` now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LinkCause {
-    /// It has just connected. Its hello showed this date, in nanoseconds.
-    NewConnection { peer_date: i64 },
+    /// It has just connected. Its hello showed this wall time, in nanoseconds.
+    NewConnection { peer_wall_time: i64 },
     /// It was connected already, and a new configuration makes it a member.
     NewConfiguration,
 }
@@ -98,7 +98,7 @@ impl PeerState {
             connected_at: Duration::ZERO,
             answered_at: None,
             relayed_at: None,
-            full_until: None,
+            disk_full_until: None,
             comparison: None,
             caught_up: CaughtUp::No,
             is_in_sync: false,

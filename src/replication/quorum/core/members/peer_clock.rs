@@ -1,7 +1,7 @@
 //! What this node knows of a peer's clock.
 //!
-//! A node's *date* is its system clock plus a *correction*, which is zero unless a majority contradicts that clock (`date.rs`).
-//! A peer sends its date and its correction with every batch. All times here are in nanoseconds.
+//! A node's *wall time* is its system clock plus a *correction*, which is zero unless a majority contradicts that clock (`wall_time.rs`). A
+//! peer sends its wall time and its correction with every batch. All times here are in nanoseconds.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ pub(super) struct PeerClock {
     pub(super) skew_gauge: Gauge,
 }
 
-/// How far a peer is ahead of this node's date.
+/// How far a peer is ahead of this node's wall time.
 #[derive(Debug, Clone, Copy)]
 struct PeerSkew {
-    of_date: i64,
-    of_system_clock: i64,
+    wall_time_skew: i64,
+    system_clock_skew: i64,
 }
 
 impl PeerClock {
@@ -33,34 +33,34 @@ impl PeerClock {
         Self { skew: None, read_at: Duration::ZERO, skew_gauge: Gauge::noop() }
     }
 
-    /// Records that the peer's date is `peer_date` when this node's is `own_date`.
-    pub(super) fn record_reading(&mut self, own_date: Now, peer_date: i64, peer_correction: i64) {
-        self.read_at = own_date.monotonic;
-        self.set_skew(peer_date.saturating_sub(own_date.wall), peer_correction);
+    /// Records that the peer's wall time is `peer_wall_time` when this node's is `own_wall_time`.
+    pub(super) fn record_reading(&mut self, own_wall_time: Now, peer_wall_time: i64, peer_correction: i64) {
+        self.read_at = own_wall_time.monotonic;
+        self.set_skew(peer_wall_time.saturating_sub(own_wall_time.wall), peer_correction);
     }
 
-    /// This node's date has moved ahead `by` this much, so the peer is that much less ahead of it.
-    pub(super) fn on_own_date_shifted(&mut self, by: i64) {
-        if let Some(PeerSkew { of_date, of_system_clock }) = self.skew {
-            let peer_correction = of_date.saturating_sub(of_system_clock);
-            self.set_skew(of_date.saturating_sub(by), peer_correction);
+    /// This node's wall time has moved ahead `by` this much, so the peer is that much less ahead of it.
+    pub(super) fn on_own_wall_time_shifted(&mut self, by: i64) {
+        if let Some(PeerSkew { wall_time_skew, system_clock_skew }) = self.skew {
+            let peer_correction = wall_time_skew.saturating_sub(system_clock_skew);
+            self.set_skew(wall_time_skew.saturating_sub(by), peer_correction);
         }
     }
 
-    fn set_skew(&mut self, of_date: i64, peer_correction: i64) {
-        self.skew = Some(PeerSkew { of_date, of_system_clock: of_date.saturating_sub(peer_correction) });
-        self.skew_gauge.set(Duration::from_nanos(of_date.unsigned_abs()).as_secs_f64() * of_date.signum() as f64);
+    fn set_skew(&mut self, wall_time_skew: i64, peer_correction: i64) {
+        self.skew = Some(PeerSkew { wall_time_skew, system_clock_skew: wall_time_skew.saturating_sub(peer_correction) });
+        self.skew_gauge.set(Duration::from_nanos(wall_time_skew.unsigned_abs()).as_secs_f64() * wall_time_skew.signum() as f64);
     }
 
-    /// How far the peer's date is ahead of this node's.
+    /// How far the peer's wall time is ahead of this node's.
     pub(super) fn skew(&self) -> Option<i64> {
-        self.skew.map(|skew| skew.of_date)
+        self.skew.map(|skew| skew.wall_time_skew)
     }
 
-    /// How far the peer's system clock is ahead of this node's date, if the last reading is still valid at the monotonic time `now`.
+    /// How far the peer's system clock is ahead of this node's wall time, if the last reading is still valid at the monotonic time `now`.
     pub(super) fn recent_system_skew(&self, now: Duration) -> Option<i64> {
         let is_valid = now.saturating_sub(self.read_at) <= READING_VALID_FOR;
-        self.skew.filter(|_| is_valid).map(|skew| skew.of_system_clock)
+        self.skew.filter(|_| is_valid).map(|skew| skew.system_clock_skew)
     }
 
     pub(super) fn clear(&mut self) {

@@ -1,8 +1,11 @@
 //! Queries about the members: which can vote now, which is the home of a key or a shard, and why this node cannot serve. The file ends with
 //! the peers' rows for the status report.
 //!
-//! Members are named by slot, which `member.replica()` returns. `me` is this node's, or `None` until it has registered. A node is *fenced*
-//! once it has stopped voting.
+//! - Members are named by their slots.
+//! - `me` is this node's slot, or `None` until it has registered.
+//! - A node is *fenced* once it has stopped voting. `active_slot()` is `me`, but `None` on a fenced node.
+//! - A *home* is the one replica that all nodes pick for a key or a shard, so that they do not all do the same work.
+//! - The `why_*` functions return a message for people, or `None` if all is well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,11 +48,13 @@ impl Members {
         self.peers.get(&slot).is_some_and(PeerState::can_vote)
     }
 
-    /// Whether another node can settle this peer's undecided votes. For that the peer has to answer a Prepare on such a key, although its
-    /// promise floor is higher because its clock was ahead. Older versions refuse that.
-    pub(crate) fn peer_promises_below_floor(&self, slot: usize) -> bool {
-        let older = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
-        self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
+    /// Whether the peer's version lets other nodes settle its undecided votes.
+    ///
+    /// A peer whose clock was ahead has a promise floor in the future, so it refuses the other nodes' Prepares. Newer versions make an
+    /// exception for a key on which they have an undecided vote.
+    pub(crate) fn can_settle_votes_of(&self, slot: usize) -> bool {
+        let older_peers = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
+        self.peers.get(&slot).is_some_and(|peer| !older_peers.contains(&peer.node))
     }
 
     /// The slots of the connected peers.
@@ -99,19 +104,19 @@ impl Members {
         self.membership().home(shard, &Key::parse(SHARD_HOME_KEY).ok()?, is_eligible).map(Member::replica)
     }
 
-    /// The slot of the key's home, unless that is this node. `may_be_home` says whether this node is a candidate itself.
-    pub(crate) fn other_home(&self, address: &Address, may_be_home: bool) -> Option<usize> {
+    /// The slot of the key's home, unless that is this node. `self_is_eligible` says whether this node is a candidate itself.
+    pub(crate) fn home_unless_self(&self, address: &Address, self_is_eligible: bool) -> Option<usize> {
         // If the home is unreachable or leaving, all nodes use the next best. Proposing locally would make them
         // collide.
         let is_eligible = |member: &Member| match self.peers.get(&member.replica()) {
             Some(peer) => peer.can_vote() && !peer.is_leaving,
-            None => self.me == Some(member.replica()) && may_be_home,
+            None => self.me == Some(member.replica()) && self_is_eligible,
         };
         let home = self.membership().home(&address.shard, &address.key, is_eligible)?.replica();
         Some(home).filter(|home| self.me != Some(*home))
     }
 
-    /// Marks exactly these peers as leaving, so that `other_home` does not choose them.
+    /// Marks exactly these peers as leaving, so that `home_unless_self` does not choose them.
     pub(crate) fn set_leaving_peers(&mut self, nodes: &[NodeId]) {
         for peer in self.peers.values_mut() {
             peer.is_leaving = nodes.contains(&peer.node);
@@ -141,6 +146,7 @@ impl Members {
         let without_disk = self.membership().voters().filter(|voter| self.has_lost_its_disk(voter));
         let names: Vec<&str> = without_disk.map(|voter| voter.node.as_str()).collect();
         if !names.is_empty() {
+            // Name the voters whose disks were replaced, or have lost data.
             why.push_str("; forgotten by their disks: ");
             why.push_str(&names.join(", "));
             why.push_str(". Bring the old disks back, or see `outrigger cluster recover --help`");
@@ -161,7 +167,8 @@ impl Members {
         let membership = self.membership();
         let has_answered = |peer: &PeerState| peer.answered_at.is_some_and(|at| at >= since);
         let is_responsive = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(has_answered);
-        if membership.placement().is_enough(is_responsive) {
+        let every_shard_has_responsive_majority = membership.placement().is_enough(is_responsive);
+        if every_shard_has_responsive_majority {
             let why = "the replicas have more work than they can do in time; nothing was written, try again";
             return Rejection::Busy(why.to_owned());
         }
@@ -183,8 +190,8 @@ impl Members {
         if self.me.is_some() {
             return None;
         }
-        if let Some(founding) = self.handles.handshake.founding() {
-            return Some(format!("this node's disk is new and knows of no cluster yet: {founding}"));
+        if let Some(founding_step) = self.handles.handshake.founding() {
+            return Some(format!("this node's disk is new and knows of no cluster yet: {founding_step}"));
         }
         let why = self.handles.handshake.replaces_earlier_disk().map(|why| format!(" ({why})")).unwrap_or_default();
         Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
@@ -204,16 +211,17 @@ impl Members {
     /// Until that is replaced, the cluster is one voter short, and a rolling restart must not go on to the next node.
     pub(crate) fn why_not_replaced(&self) -> Option<String> {
         let me = self.me?;
-        let former_self =
+        let voter_with_old_disk =
             self.membership().voters().find(|voter| voter.node == self.config.node && voter.replica() != me)?;
-        let disk = former_self.storage_id.map_or_else(String::new, |disk| format!(" ({disk})"));
+        // The message says that the vote still belongs to the old disk, and that the voters are moving it to the new one.
+        let disk = voter_with_old_disk.storage_id.map_or_else(String::new, |disk| format!(" ({disk})"));
         Some(format!(
             "the vote of this node is that of the disk it had before{disk}; the voters put this one in its place"
         ))
     }
 
     pub(crate) fn peer_statuses(&self) -> Vec<PeerStatus> {
-        let peer = |(slot, peer): (&usize, &PeerState)| PeerStatus {
+        let status_of = |(slot, peer): (&usize, &PeerState)| PeerStatus {
             node: peer.node.clone(),
             slot: *slot,
             is_voter: self.membership().is_voter(*slot),
@@ -225,6 +233,6 @@ impl Members {
             clock_skew_us: peer.clock.skew().map(|nanos| nanos / 1_000),
         };
 
-        self.peers.iter().map(peer).collect()
+        self.peers.iter().map(status_of).collect()
     }
 }

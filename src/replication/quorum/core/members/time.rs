@@ -1,13 +1,15 @@
 //! Maintains the *cluster's time* (rule 11 of docs/protocol.md), which ballots follow and by which values expire.
 //!
-//! - The *date* is the wall-clock time that a majority's clocks show (`date.rs`).
-//! - The cluster's time is the date plus a *clock offset*, which keeps it steady when clocks are set.
+//! - The *wall time* is the time that a majority's system clocks show (`wall_time.rs`).
+//! - The cluster's time is the wall time plus a *clock offset*, which keeps it steady when clocks are set.
 //! - A *reading* is a node's report of its time. Each node sends its peers readings.
-//! - The *horizon* is the highest ballot that a majority's disks have reached. Ballots are timestamps, so it is ahead of the date if clocks
-//!   once were.
+//! - The *horizon* is the highest ceiling that a majority's disks have reached. Ballots and ceilings are timestamps, so the horizon is
+//!   ahead of the wall time if clocks once were.
 //!
-//! `update_time` gives the date, the readings and the horizon to the `Timekeeper` (`protocol/cluster/timekeeping/`), which computes the
-//! cluster's time. It passes the result to the ballot clock, the store and the peers.
+//! `update_time` gives the wall time, the readings and the horizon to the `Timekeeper` (`protocol/cluster/timekeeping/`), which computes
+//! the cluster's time. It passes the result to the ballot clock, the store and the peers.
+//!
+//! Both times have the type `Now`, which pairs a time in nanoseconds (`wall`) with a reading of the monotonic clock (`monotonic`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,9 +18,9 @@ use std::time::Duration;
 use metrics::Gauge;
 use tokio::sync::watch;
 
-use super::date::Date;
 use super::peer::PeerState;
 use super::peer_clock::READING_VALID_FOR;
+use super::wall_time::CorrectedWallClock;
 use super::{Members, Rounds};
 use crate::clock::{Clock, ClockOffset, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
@@ -37,12 +39,12 @@ const ANNOUNCE_TO_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 
 /// What the driver knows of time.
 pub(in crate::replication::quorum) struct Time {
-    pub(super) date: Date,
+    pub(super) wall_clock: CorrectedWallClock,
     timekeeper: Timekeeper,
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
     readings: BTreeMap<NodeId, (Reading, Duration)>,
-    /// The connected nodes of older versions, which use the plain date.
+    /// The connected nodes of older versions, which use the plain wall time.
     older_nodes: BTreeSet<NodeId>,
     /// The reading that was last sent to peers, and when.
     last_sent: Option<(Reading, Duration)>,
@@ -50,11 +52,11 @@ pub(in crate::replication::quorum) struct Time {
     last_broadcast: Duration,
     /// The clock offset, for the task that saves it.
     clock_offset: watch::Sender<ClockOffset>,
-    /// How far the ballots of new writes are ahead of the date, if that exceeds the allowed skew. For the status report.
-    ahead_of_date: Option<Duration>,
+    /// How far the ballots of new writes are ahead of the wall time, if that exceeds the allowed skew. For the status report.
+    ballots_ahead_by: Option<Duration>,
     /// This node's time is so far ahead of the voters' that it begins no rounds.
     pub(super) is_too_far_ahead: bool,
-    ahead_of_date_gauge: Gauge,
+    ballots_ahead_gauge: Gauge,
     clock_offset_gauge: Gauge,
 }
 
@@ -64,11 +66,11 @@ impl Time {
         clock_offset: watch::Sender<ClockOffset>,
         max_skew: Duration,
     ) -> Self {
-        let date = Date::new(system);
-        let timekeeper = Timekeeper::new(date.now(), *clock_offset.borrow(), max_skew);
+        let wall_clock = CorrectedWallClock::new(system);
+        let timekeeper = Timekeeper::new(wall_clock.now(), *clock_offset.borrow(), max_skew);
         let (horizon, readings, older_nodes) = Default::default();
         Self {
-            date,
+            wall_clock,
             timekeeper,
             horizon,
             readings,
@@ -76,14 +78,15 @@ impl Time {
             last_sent: None,
             last_broadcast: Duration::ZERO,
             clock_offset,
-            ahead_of_date: None,
+            ballots_ahead_by: None,
             is_too_far_ahead: false,
-            ahead_of_date_gauge: metrics::gauge!(telemetry::AHEAD_OF_TIME),
+            // The names of these metrics are older than the terms of this file. "Lead" is the clock offset, in the log too.
+            ballots_ahead_gauge: metrics::gauge!(telemetry::AHEAD_OF_TIME),
             clock_offset_gauge: metrics::gauge!(telemetry::TIME_LEAD),
         }
     }
 
-    /// Notes that a node has connected, and whether its version still uses the plain date.
+    /// Notes that a node has connected, and whether its version still uses the plain wall time.
     pub(super) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
         self.on_peer_down(node);
         if versions.max < VERSION_WITH_STEADY_TIME {
@@ -99,88 +102,91 @@ impl Time {
 }
 
 impl Members {
-    pub(crate) fn ahead_of_date(&self) -> Option<Duration> {
-        self.time.ahead_of_date
+    pub(crate) fn ballots_ahead_by(&self) -> Option<Duration> {
+        self.time.ballots_ahead_by
     }
 
     pub(crate) fn is_too_far_ahead(&self) -> bool {
         self.time.is_too_far_ahead
     }
 
-    /// Takes the reading, if any, that is appended to the message `message`: a peer's hello (its first message), or an empty batch.
+    /// Takes the reading, if any, that is appended to `message`: a peer's hello (its first message), or an empty batch.
     pub(crate) fn on_clock_reading(&mut self, node: &NodeId, message: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(message) else { return };
         // Read the clock after the message has arrived. With an earlier timestamp, the sender would seem ahead.
-        let before = self.time.readings.insert(node.clone(), (reading, self.time.date.now().monotonic));
-        if before.is_none_or(|(before, _)| has_changed(before, reading)) {
+        let previous = self.time.readings.insert(node.clone(), (reading, self.time.wall_clock.now().monotonic));
+        if previous.is_none_or(|(previous, _)| has_changed(previous, reading)) {
             self.update_time(rounds);
         }
     }
 
-    /// Tells the timekeeper that the date has jumped by this much, and recomputes the time.
-    pub(super) fn on_date_set(&mut self, by: i64, rounds: &mut Rounds) {
-        self.time.timekeeper.on_date_set(by);
+    /// Notifies the timekeeper that the wall time has jumped, and recomputes the time.
+    pub(super) fn on_wall_time_shifted(&mut self, shift_nanos: i64, rounds: &mut Rounds) {
+        self.time.timekeeper.on_date_set(shift_nanos);
         self.update_time(rounds);
     }
 
     /// Recomputes the cluster's time and passes it to everything that uses it.
     pub(super) fn update_time(&mut self, rounds: &mut Rounds) {
-        let date = self.time.date.now();
-        let horizon = self.update_horizon(date, rounds);
-        let evidence = self.time_evidence(date, horizon);
-        let now = self.time.timekeeper.update(date, &evidence);
-        let reading = self.time.timekeeper.reading(date);
-        let is_too_far_ahead = self.time.timekeeper.is_too_far_ahead(date, &evidence);
+        let wall_time = self.time.wall_clock.now();
+        let horizon = self.update_horizon(wall_time, rounds);
+        let evidence = self.time_evidence(wall_time, horizon);
+        let cluster_time = self.time.timekeeper.update(wall_time, &evidence);
+        let reading = self.time.timekeeper.reading(wall_time);
+        let is_too_far_ahead = self.time.timekeeper.is_too_far_ahead(wall_time, &evidence);
 
-        // The time is in doubt until the peers agree on it. Nodes of older versions use the plain date, and there is nothing to agree on.
+        // The time is in doubt until the peers agree on it. Nodes of older versions use the plain wall time, so with them there is nothing
+        // to agree on.
         let is_in_doubt = !reading.is_agreed && !evidence.has_older_node;
-        self.handles.clock.set(now, reading.clock_offset, is_in_doubt);
+        self.handles.clock.set(cluster_time, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
         if self.time.is_too_far_ahead != is_too_far_ahead {
             self.time.is_too_far_ahead = is_too_far_ahead;
             self.update_reachable(rounds);
         }
-        self.handles.handshake.set_time_reading(reading, now.monotonic, self.config.max_skew);
-        self.set_expiry_time(now, Ballot(evidence.horizon), rounds);
-        self.publish_clock_offset(reading.clock_offset, evidence.horizon.saturating_sub(date.wall));
-        self.announce_time_if_due(now, reading);
+        self.handles.handshake.set_time_reading(reading, cluster_time.monotonic, self.config.max_skew);
+        let highest_ballot_of_voters = Ballot(evidence.horizon);
+        self.set_expiry_time(cluster_time, highest_ballot_of_voters, rounds);
+        self.publish_clock_offset(reading.clock_offset, highest_ballot_of_voters.0.saturating_sub(wall_time.wall));
+        self.announce_time_if_due(cluster_time, reading);
     }
 
-    /// Makes the store expire values by a time that is at least that of the highest ballot reached here. But if peers refuse this node's
-    /// ballots as too far ahead, other nodes propose for it, so the highest ballot that the `voters_reached` counts instead.
-    fn set_expiry_time(&self, now: Now, voters_reached: Ballot, rounds: &Rounds) {
-        let own_ballots_are_refused = rounds.proposer().overshoot(now).is_some();
-        let reached = if own_ballots_are_refused { voters_reached } else { rounds.proposer().reached() };
-        let no_correction = 0;
-        self.handles.store.set_time(no_correction, reached);
+    /// Sets the lower bound of the time by which the store expires values. Normally that is the highest ballot that this node has issued or
+    /// seen. If the peers refuse this node's ballots as too far ahead, it is `highest_ballot_of_voters` instead.
+    fn set_expiry_time(&self, cluster_time: Now, highest_ballot_of_voters: Ballot, rounds: &Rounds) {
+        let own_ballots_are_refused = rounds.proposer().overshoot(cluster_time).is_some();
+        let highest_ballot = if own_ballots_are_refused { highest_ballot_of_voters } else { rounds.proposer().reached() };
+        // The store's clock shows the cluster's time already, so nothing is added to it.
+        let added_nanos = 0;
+        self.handles.store.set_time(added_nanos, highest_ballot);
     }
 
     /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
-    fn announce_time_if_due(&mut self, now: Now, reading: Reading) {
+    fn announce_time_if_due(&mut self, cluster_time: Now, reading: Reading) {
         let is_new = self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading));
-        let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| now.monotonic >= sent_at + ANNOUNCE_EVERY);
-        let is_due_for_observers = is_due && now.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
+        let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| cluster_time.monotonic >= sent_at + ANNOUNCE_EVERY);
+        let is_due_for_observers = is_due && cluster_time.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
         if is_new || is_due_for_observers {
             self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
-            self.time.last_sent = Some((reading, now.monotonic));
+            self.time.last_sent = Some((reading, cluster_time.monotonic));
             self.announce_time_to(self.connected.keys().filter(|node| self.membership().has_vote(node)));
         }
     }
 
-    /// Collects the timekeeper's input: the peers' recent readings, advanced to `date`, and the horizon.
-    fn time_evidence(&self, date: Now, horizon: Ballot) -> TimeEvidence {
+    /// Collects the timekeeper's input: the peers' recent readings, advanced to `wall_time`, and the horizon.
+    fn time_evidence(&self, wall_time: Now, horizon: Ballot) -> TimeEvidence {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
         let mut evidence = TimeEvidence {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voters().count()),
-            // The horizon comes from ceilings, which are `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots.
+            // A ceiling is `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots, so subtract that.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
             has_older_node: !self.time.older_nodes.is_empty(),
             ..TimeEvidence::default()
         };
         for (node, (reading, at)) in &self.time.readings {
-            let age = date.monotonic.saturating_sub(*at);
+            let age = wall_time.monotonic.saturating_sub(*at);
             let list = if self.membership().has_vote(node) && is_voter(self.slot_of(node)) {
                 &mut evidence.voters
             } else {
@@ -195,17 +201,17 @@ impl Members {
 
     /// Sends this node's reading to all connected nodes, observers included.
     pub(super) fn announce_time(&mut self) {
-        let date = self.time.date.now();
-        self.time.last_sent = Some((self.time.timekeeper.reading(date), date.monotonic));
-        self.time.last_broadcast = date.monotonic;
+        let wall_time = self.time.wall_clock.now();
+        self.time.last_sent = Some((self.time.timekeeper.reading(wall_time), wall_time.monotonic));
+        self.time.last_broadcast = wall_time.monotonic;
         self.announce_time_to(self.connected.keys());
     }
 
     /// Sends this node's reading to these nodes, attached to an empty batch.
     pub(super) fn announce_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
-        let date = self.time.date.now();
-        let reading = self.time.timekeeper.reading(date);
-        let Ok(batch) = wire::encode(&self.batch_header(date).batch(Vec::new())) else { return };
+        let wall_time = self.time.wall_clock.now();
+        let reading = self.time.timekeeper.reading(wall_time);
+        let Ok(batch) = wire::encode(&self.batch_header(wall_time).batch(Vec::new())) else { return };
         let message = wire::with_reading(&batch, reading);
         for node in nodes {
             // A peer whose queue is full hears the next one.
@@ -214,47 +220,48 @@ impl Members {
     }
 
     /// Recomputes the horizon from the voters' ceilings, and passes it to the proposer and the acceptor.
-    fn update_horizon(&mut self, date: Now, rounds: &mut Rounds) -> Ballot {
+    fn update_horizon(&mut self, wall_time: Now, rounds: &mut Rounds) -> Ballot {
         let max_skew = nanos(self.config.max_skew);
-        let describe = |member: &Member| {
+        let describe_voter = |member: &Member| {
             let slot = member.replica();
             let peer = self.peers.get(&slot);
             let peer_ceiling = || self.handles.handshake.peer_ceiling(&member.node, member.storage_id);
             let is_me = self.me == Some(slot);
-            // What is known of this voter. `is_off` says that its clock is too far from this node's.
+            let skew_nanos = peer.and_then(|peer| peer.clock.skew());
+            let is_clock_skewed = skew_nanos.is_some_and(|nanos| nanos.saturating_abs() > max_skew);
             Known {
                 slot,
                 ceiling: if is_me { rounds.acceptor().ceiling() } else { peer_ceiling() },
                 in_reach: is_me || peer.is_some_and(PeerState::can_vote),
-                is_off: peer.and_then(|peer| peer.clock.skew()).is_some_and(|nanos| nanos.saturating_abs() > max_skew),
+                is_off: is_clock_skewed,
             }
         };
-        let voters: Vec<Known> = self.membership().voters().map(describe).collect();
+        let voters: Vec<Known> = self.membership().voters().map(describe_voter).collect();
         let membership = &self.configuration.membership;
-        let horizon = self.time.horizon.look(date.monotonic, &voters, |includes| membership.is_enough(includes));
+        let horizon = self.time.horizon.look(wall_time.monotonic, &voters, |has_slot| membership.is_enough(has_slot));
         rounds.set_horizon(horizon);
         horizon
     }
 
-    /// Publishes the clock offset, and how far new ballots are ahead of the date. `disks_ahead` is how far the voters' ballots are, in
-    /// nanoseconds.
-    fn publish_clock_offset(&mut self, clock_offset: ClockOffset, disks_ahead: i64) {
-        if self.time.clock_offset.send_if_modified(|known| std::mem::replace(known, clock_offset) != clock_offset) {
+    /// Publishes the clock offset, and how far new ballots are ahead of the wall time. `voters_ahead_nanos` is how far the voters' ballots
+    /// are.
+    fn publish_clock_offset(&mut self, clock_offset: ClockOffset, voters_ahead_nanos: i64) {
+        if self.time.clock_offset.send_if_modified(|published| std::mem::replace(published, clock_offset) != clock_offset) {
             tracing::warn!(
                 lead_seconds = clock_offset.seconds(),
                 "clocks were set; the cluster's time runs on steadily"
             );
         }
-        let ahead = Duration::from_nanos(u64::try_from(disks_ahead.max(clock_offset.nanos())).unwrap_or(0));
+        let ahead = Duration::from_nanos(u64::try_from(voters_ahead_nanos.max(clock_offset.nanos())).unwrap_or(0));
         let ahead = (ahead > self.config.max_skew).then_some(ahead);
-        self.readiness_changed |= ahead.is_some() != self.time.ahead_of_date.is_some();
-        self.time.ahead_of_date = ahead;
-        self.time.ahead_of_date_gauge.set(ahead.unwrap_or_default().as_secs_f64());
+        self.readiness_changed |= ahead.is_some() != self.time.ballots_ahead_by.is_some();
+        self.time.ballots_ahead_by = ahead;
+        self.time.ballots_ahead_gauge.set(ahead.unwrap_or_default().as_secs_f64());
         self.time.clock_offset_gauge.set(clock_offset.seconds() as f64);
     }
 }
 
 /// Whether two readings of a node differ in more than the time that has passed.
-fn has_changed(before: Reading, now: Reading) -> bool {
-    (before.clock_offset, before.is_agreed) != (now.clock_offset, now.is_agreed)
+fn has_changed(previous: Reading, current: Reading) -> bool {
+    (previous.clock_offset, previous.is_agreed) != (current.clock_offset, current.is_agreed)
 }

@@ -1,5 +1,8 @@
-//! Admission control for clients' updates: whether this node accepts an update now, and whether it proposes or forwards
-//! it.
+//! Admission control for clients' updates: whether this node accepts an update now, and whether it proposes the update itself or forwards
+//! it to the key's home (`homes.rs`).
+//!
+//! The checks read the other parts of the core: `members` has the peers and the configuration, `rounds` the proposer and the acceptor, and
+//! `files` the journal and the shard files. A *fenced* node has stopped voting, for example because its disk failed.
 
 use std::time::Duration;
 
@@ -18,12 +21,12 @@ use crate::store::update::Writes;
 use crate::types::{Key, ShardId};
 
 impl Requests {
-    /// Admits a client's update, and proposes it or forwards it to the key's home. `on_loss` says whether an update whose round
-    /// loses to another node's is retried, or returned to the caller.
+    /// Admits a client's update, and proposes it or forwards it to the key's home. `on_conflict` says whether an update whose round loses
+    /// to another node's is retried, or returned to the caller.
     pub(crate) fn propose(
         &mut self,
         now: Now,
-        (proposal, on_loss): (Proposal, OnLoss),
+        (proposal, on_conflict): (Proposal, OnLoss),
         reply: oneshot::Sender<Decision>,
         members: &mut Members,
         rounds: &mut Rounds,
@@ -36,30 +39,35 @@ impl Requests {
         let timeout = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::Local(reply), timeout, update.is_read());
         let address = Address { shard, key };
+        // If the peers refuse this node's ballots as ahead of their clocks, any update is forwarded, since the home's ballots may pass.
+        // Contention is a reason only for writes that are retried after a conflict.
+        let forward_if = if update.is_read() || on_conflict == OnLoss::Return {
+            ForwardIf::BallotsAhead
+        } else {
+            ForwardIf::BallotsAheadOrContended
+        };
         // Do not forward while the key has a local write here. The home does not know it, and might give this update a lower version.
-        let has_no_local_write = self.outbox.get(&address).is_none();
-        // Reads, and updates that are returned on a loss, are not forwarded merely because the key is contended.
-        let forward_if =
-            if update.is_read() || on_loss == OnLoss::Return { ForwardIf::Ahead } else { ForwardIf::AheadOrContended };
-        match self.forward_target(now, &address, forward_if, members, rounds).filter(|_| has_no_local_write) {
+        let has_local_write = self.outbox.get(&address).is_some();
+        let home = if has_local_write { None } else { self.forward_target(now, &address, forward_if, members, rounds) };
+        match home {
             Some(home) => members.send(now, home, self.mark_forwarded(home, address, id, update, timeout)),
-            None => rounds.propose_with(address, id, update, deadline, on_loss),
+            None => rounds.propose_with(address, id, update, deadline, on_conflict),
         }
     }
 
-    /// Takes in a transaction that [`Requests::rejection_of_transaction`] has passed.
+    /// Starts a transaction that [`Requests::rejection_of_transaction`] has passed.
     pub(crate) fn transact(
         &mut self,
         now: Now,
         shard: ShardId,
-        (transaction, on_loss): (Transaction, OnLoss),
+        (transaction, on_conflict): (Transaction, OnLoss),
         timeout: Option<Duration>,
         reply: oneshot::Sender<Decision<Transacted>>,
         rounds: &mut Rounds,
     ) {
         let timeout = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::LocalTransaction(reply), timeout, transaction.is_read());
-        rounds.transact(now, shard, id, transaction, deadline, on_loss);
+        rounds.transact(now, shard, id, transaction, deadline, on_conflict);
     }
 
     /// Assigns an update its ID, and records its client and deadline.
@@ -71,7 +79,7 @@ impl Requests {
     }
 
     /// Why this node can take no update just now, if there is a reason. The two functions below add further checks to these.
-    pub(super) fn rejection_of_any_update(
+    pub(super) fn general_rejection(
         &self,
         shard: &ShardId,
         writes: Writes,
@@ -101,8 +109,11 @@ impl Requests {
         disk_full.map(Rejection::DiskFull).or_else(|| rounds.is_overloaded(files).then(busy))
     }
 
-    /// Why this node can take no update that needs a quorum. Beyond `rejection_of_any_update`: its clock is too far ahead, its file of the
-    /// shard is lost and too few other replicas are reachable, or too few replicas have free space for values.
+    /// Why this node can take no update that needs a quorum. Beyond `general_rejection`:
+    ///
+    /// - Its time is so far ahead of the voters' that it begins no rounds at all.
+    /// - Its file of the shard is lost, and too few other replicas are reachable.
+    /// - Too few replicas have free space for values.
     fn rejection_of_proposal(
         &self,
         shard: &ShardId,
@@ -113,7 +124,7 @@ impl Requests {
     ) -> Option<Rejection> {
         let peers_full =
             || if writes == Writes::Values { members.reject_if_peers_full(shard, rounds, files) } else { None };
-        self.rejection_of_any_update(shard, writes, members, rounds, files)
+        self.general_rejection(shard, writes, members, rounds, files)
             .or_else(|| members.is_too_far_ahead().then(|| Rejection::Refused(REFUSED_AS_AHEAD.to_owned())))
             .or_else(|| members.reject_if_no_quorum_without_file(shard, rounds))
             .or_else(peers_full)

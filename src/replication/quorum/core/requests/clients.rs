@@ -40,7 +40,7 @@ pub(super) struct Requester {
     pub(super) is_read: bool,
     pub(super) deadline: Duration,
     /// The home that the update was forwarded to, and the update itself, until the home answers.
-    pub(super) at_home: Option<ForwardedUpdate>,
+    pub(super) forwarded: Option<ForwardedUpdate>,
 }
 
 /// An update that another replica proposes for this one's client.
@@ -57,7 +57,7 @@ pub(super) struct Requesters(KeyMap<OpId, Requester>);
 
 impl Requesters {
     pub(super) fn insert(&mut self, id: OpId, reply: ReplyTo, started: Duration, deadline: Duration, is_read: bool) {
-        self.0.insert(id, Requester { reply, started, is_read, deadline, at_home: None });
+        self.0.insert(id, Requester { reply, started, is_read, deadline, forwarded: None });
     }
 
     pub(super) fn get(&self, id: OpId) -> Option<&Requester> {
@@ -70,7 +70,7 @@ impl Requesters {
 
     /// The updates that were forwarded to `home`, and that it has not answered yet.
     pub(super) fn forwarded_to(&self, home: usize) -> Vec<OpId> {
-        let is_at_home = |client: &Requester| client.at_home.as_ref().is_some_and(|at| at.home == home);
+        let is_at_home = |client: &Requester| client.forwarded.as_ref().is_some_and(|forwarded| forwarded.home == home);
         self.0.iter().filter(|(_, client)| is_at_home(client)).map(|(id, _)| *id).collect()
     }
 

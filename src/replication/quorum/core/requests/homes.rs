@@ -6,6 +6,9 @@
 //!
 //! The origin's side is `forward_target`, `mark_forwarded` and `on_home_decision`. The home's side is `on_forwarded_update` and
 //! `answer_peer`. Redis commands on hot keys are forwarded by a separate mechanism, in `api/resp/executor/`.
+//!
+//! The message that forwards an update, `Propose`, has one more use. A node that is ahead cannot settle its own undecided votes, so it asks
+//! a peer to (`stale.rs`). That request is a forwarded read which names the vote's ballot.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -32,8 +35,10 @@ const CONTENDED_KEYS_MAX: usize = 4096;
 /// Which reasons to forward apply to an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ForwardIf {
-    Ahead,
-    AheadOrContended,
+    /// Only if the peers refuse this node's ballots as ahead of their clocks.
+    BallotsAhead,
+    /// In that case, and also if the key is contended.
+    BallotsAheadOrContended,
 }
 
 /// The keys whose rounds lost lately.
@@ -112,15 +117,15 @@ impl Requests {
         members: &Members,
         rounds: &Rounds,
     ) -> Option<usize> {
-        // `overshoot` is how far ahead this node is, if it is.
-        let is_ahead = rounds.proposer().overshoot(now).is_some();
+        let ahead_by = rounds.proposer().overshoot(now);
+        let is_ahead = ahead_by.is_some();
         let is_contended =
-            forward_if == ForwardIf::AheadOrContended && self.contended.is_marked(now.monotonic, address);
+            forward_if == ForwardIf::BallotsAheadOrContended && self.contended.is_marked(now.monotonic, address);
         if !is_ahead && !is_contended {
             return None;
         }
-        let may_be_home = !is_ahead;
-        members.other_home(address, may_be_home)
+        let self_is_eligible = !is_ahead;
+        members.home_unless_self(address, self_is_eligible)
     }
 
     /// Notes that the update is at `home` from now on, and returns the message that takes it there.
@@ -134,7 +139,7 @@ impl Requests {
     ) -> Message {
         self.metrics.forwarded += 1;
         if let Some(client) = self.clients.get_mut(id) {
-            client.at_home = Some(ForwardedUpdate { home, address: address.clone(), update: update.clone() });
+            client.forwarded = Some(ForwardedUpdate { home, address: address.clone(), update: update.clone() });
         }
         let within_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         Message { address, body: Body::Propose { id: id.0, update, within_ms } }
@@ -144,7 +149,7 @@ impl Requests {
     fn propose_locally(&mut self, id: OpId, rounds: &mut Rounds) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let deadline = client.deadline;
-        if let Some(ForwardedUpdate { address, update, .. }) = client.at_home.take() {
+        if let Some(ForwardedUpdate { address, update, .. }) = client.forwarded.take() {
             rounds.propose(address, id, update, deadline);
         }
     }
@@ -172,7 +177,7 @@ impl Requests {
         }
     }
 
-    /// Takes in a `Propose`: an update of another replica's client.
+    /// Handles a `Propose`: an update of another replica's client.
     pub(crate) fn on_forwarded_update(
         &mut self,
         now: Now,
@@ -187,13 +192,14 @@ impl Requests {
             return;
         }
         if let Some(rejection) =
-            self.rejection_of_any_update(&address.shard, update.change.may_write(), members, rounds, files)
+            self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files)
         {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let timeout = Duration::from_millis(u64::from(within_ms));
+        // The sender may ask to have its vote settled. If its version is too old for that, the request runs as an ordinary read.
         if let Some(vote) = vote_to_settle(&update)
-            && members.peer_promises_below_floor(from)
+            && members.can_settle_votes_of(from)
         {
             // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is undecided.
             return rounds.settle_vote_of_peer(now, from, (address, vote), self.next_op_id(), now.monotonic + timeout);
@@ -212,20 +218,20 @@ impl Requests {
             return None;
         }
         if let Some(client) = self.clients.get_mut(id) {
-            client.at_home = None;
+            client.forwarded = None;
         }
         Some(decision)
     }
 }
 
-/// A node that is ahead cannot settle its own stale votes, and asks a peer to (`stale.rs`). That request travels as a forwarded
-/// `Update::read_above`. If `update` is such a request, returns the ballot of the vote.
+/// If `update` is a peer's request to settle one of its votes, returns the ballot of that vote.
 fn vote_to_settle(update: &Update) -> Option<Ballot> {
-    // `least` is the lowest ballot that the answer may come from, and zero for every other update.
-    Some(update.least()).filter(|ballot| *ballot > Ballot::ZERO)
+    // Only such a request names the lowest ballot that its answer may come from.
+    let min_ballot = update.least();
+    (min_ballot > Ballot::ZERO).then_some(min_ballot)
 }
 
-/// Tells another replica what became of an update that it had forwarded here. `ballot` is that of the record on which the decision
+/// Sends another replica the decision on an update that it had forwarded here. `ballot` is that of the record on which the decision
 /// depends, or zero if there is none.
 pub(super) fn answer_peer(
     now: Now,

@@ -35,7 +35,7 @@ use crate::types::{Ballot, KeyMap};
 
 /// Decisions whose record is chosen, at this ballot, and not visible here yet.
 #[derive(Debug)]
-struct Withheld {
+struct WithheldReplies {
     ballot: Ballot,
     decisions: Vec<(OpId, Decision)>,
 }
@@ -48,7 +48,7 @@ pub(super) struct Requests {
     /// The local clients and the peers that wait for a decision, by op.
     clients: Requesters,
     outbox: Outbox,
-    withheld: KeyMap<Address, Vec<Withheld>>,
+    withheld: KeyMap<Address, Vec<WithheldReplies>>,
     /// The keys that are marked as contended, whose updates are forwarded to their home.
     contended: Contended,
     seen_forwards: SeenForwards,
@@ -96,7 +96,7 @@ impl Requests {
 
     /// The replica that an update was forwarded to.
     pub(crate) fn home_of(&self, id: OpId) -> Option<usize> {
-        Some(self.clients.get(id)?.at_home.as_ref()?.home)
+        Some(self.clients.get(id)?.forwarded.as_ref()?.home)
     }
 
     fn next_op_id(&mut self) -> OpId {
@@ -164,7 +164,7 @@ impl Requests {
         ballot: Ballot,
         decisions: Vec<(OpId, Decision)>,
     ) {
-        self.withheld.entry(address).or_default().push(Withheld { ballot, decisions });
+        self.withheld.entry(address).or_default().push(WithheldReplies { ballot, decisions });
     }
 
     /// The key's record of this ballot is visible: answers the clients that waited for it.

@@ -2,7 +2,13 @@
 //! the *outbox* until they can be proposed to a quorum.
 //!
 //! The functions are in the order of a write's steps: admission, the journal, the reply to its client, the proposal, and the quorum's
-//! decision.
+//! decision. They use the other parts of the core:
+//!
+//! - `rounds` issues ballots, journals the writes and proposes them.
+//! - `files` makes the writes visible in the store, and knows whether the disk is full.
+//! - `members` knows whether this node may vote, and whether the peers' disks are full.
+//!
+//! After a restart, local reads of a key wait while this node's last vote on it is undecided. A newer local write *releases* them.
 
 use std::time::Duration;
 
@@ -38,7 +44,7 @@ impl Requests {
         let Proposal { shard, key, update, timeout } = proposal;
         let address = Address { shard, key };
         let checked =
-            match self.rejection_of_any_update(&address.shard, update.change.may_write(), members, rounds, files) {
+            match self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files) {
                 Some(rejection) => Err(rejection),
                 None => self.unconditional_op(&address, &update),
             };
@@ -113,6 +119,7 @@ impl Requests {
         }
         let after = write.op.value().map(|value| Row { value: value.clone(), upd: write.upd });
         let outcome = Outcome { verdict: Verdict::Written, before, after };
+        // A reply may name, by its ballot, a chosen record that has to be visible first. A local write has none.
         let depends_on_no_record = Ballot::ZERO;
         self.reply_to_update(now, id, Decision::Accept(outcome), depends_on_no_record, members, files);
     }
@@ -142,12 +149,15 @@ impl Requests {
         if !self.can_propose_outbox(members, rounds, files) || rounds.is_overloaded(files) {
             return;
         }
-        for (address, write) in self.outbox.next(now.monotonic) {
+        let due_writes = self.outbox.next(now.monotonic);
+        for (address, write) in due_writes {
             let id = self.next_op_id();
+            // Mark the write as in flight under `id`. Each path below ends in a decision for that ID.
             self.outbox.propose(&address, id);
-            if rounds.issue_ballot_above(now, write.upd).is_err() {
-                // A round needs a ballot above the write's version, and none can be issued yet: the version is too far ahead of the clock,
-                // because the clock was ahead when this node took the write.
+            // The round needs a ballot above the write's version. Issuing one, though it is not used, advances the ballot clock that far.
+            let is_version_too_far_ahead = rounds.issue_ballot_above(now, write.upd).is_err();
+            if is_version_too_far_ahead {
+                // The clock was ahead when this node took the write. Wait until it has caught up.
                 self.retry_outbox_write_later(now, id, files);
                 continue;
             }

@@ -5,6 +5,10 @@
 //! the missing bundle arrives, or else by a fetch from a majority. If it is *unknown* which bundles are missing, as after a restart, only a
 //! fetch closes it.
 //!
+//! Gaps are detected by ballots: every fourth ballot is reserved for bundles, so a record's lineage shows which bundles it builds on. A gap
+//! waits for those ballots. A bundle may have been voted on in several rounds, and its arrival closes the gaps that wait for the ballot of
+//! any of them: its `bundle_ballots`.
+//!
 //! Commits become visible in *groups*: a bundle, or a single record. Each group is checked twice:
 //!
 //! 1. When it is *sealed*, that is, set to wait for a position (`Lsn`) of the journal: `seal_commit`, `seal_bundle`. If it may leave a gap,
@@ -24,7 +28,7 @@ use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::RepairProgress;
-use crate::replication::register::{Bundle, Commit, Entry, Gap, GapTracker, Lsn, Sealed};
+use crate::replication::register::{Bundle, Commit, Entry, Gap, GapTracker, Lsn, Record, Sealed};
 use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -48,8 +52,8 @@ pub(super) struct InconsistentCopies {
     tasks: JoinSet<()>,
     /// The number of fetches that have not reported their end.
     fetches_running: usize,
-    /// Connected nodes of an older version. Newer ones reserve every fourth ballot for bundles, and these do not. So every fourth write of
-    /// theirs would look like part of a transaction.
+    /// Connected nodes of an older version, which reserve no ballots for bundles. Every fourth write of theirs would look like part of a
+    /// transaction.
     older_peers: BTreeSet<NodeId>,
 }
 
@@ -64,7 +68,7 @@ struct InconsistentCopy {
     is_fetching: bool,
     /// The earliest time for the next fetch, on the monotonic clock.
     fetch_after: Duration,
-    /// The current back-off after a failed fetch.
+    /// The back-off after the last failed fetch. It doubles with each failure, until the copy is repaired and this entry is removed.
     back_off: Duration,
 }
 
@@ -100,9 +104,10 @@ impl InconsistentCopy {
 impl Rounds {
     /// Notes whether the peer is too old to mark its transactions in its ballots.
     pub(crate) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
-        self.on_peer_down(node);
         if versions.max < VERSION_WITH_GAPS {
             self.inconsistent.older_peers.insert(node.clone());
+        } else {
+            self.inconsistent.older_peers.remove(node);
         }
     }
 
@@ -123,6 +128,7 @@ impl Rounds {
     /// Turns the sealed commit of one record into its effect. `stored` is the row that it replaces. If that may leave a gap, the effect
     /// also waits until the journal's mark of the copy is durable.
     pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
+        // A sealed value can be read only inside `map`, so the closure passes out what it has found.
         let mut shard_with_gap = None;
         let effect = commit.map(|commit| {
             if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
@@ -133,7 +139,7 @@ impl Rounds {
             Effect::CommitGroup(Group {
                 shard,
                 commits: vec![commit],
-                complete_rounds: Vec::new(),
+                bundle_ballots: Vec::new(),
                 may_leave_gap: true,
             })
         });
@@ -153,22 +159,27 @@ impl Rounds {
         files: &Files,
     ) -> Option<Sealed<Effect>> {
         let shard = bundle.shard.clone();
-        // This node may also have voted for the same bundle in a later round. The group has all records of both rounds, so building on
-        // either leaves no gap.
+        // This node may also have voted for the same bundle in a later round, with another ballot. It is the same transaction, so that
+        // ballot counts as arrived too.
         let later_vote = self.unsettled_bundle(&shard, bundle.id).filter(|vote| vote.ballot > bundle.ballot);
-        let complete_rounds: Vec<Ballot> = later_vote.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
+        let bundle_ballots: Vec<Ballot> = later_vote.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut records_and_rows = bundle.records.iter().zip(stored);
         let may_leave_gap = self.tracks_gaps(&shard)
-            && records_and_rows.any(|((_, record), stored)| !Gap::left_by(record, stored, &complete_rounds).is_empty());
+            && records_and_rows.any(|((_, record), stored)| !Gap::left_by(record, stored, &bundle_ballots).is_empty());
+        // The acceptor returns the commits, sealed, or `None` if none of the records is new here.
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
-            // The bundle's records have arrived one by one, and left gaps that wait for it. An empty group closes them.
-            None if self.inconsistent.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
+            // The bundle's records have arrived one by one, and left gaps that wait for it. An empty group closes them, after all
+            // that now waits for the journal.
+            None if self.inconsistent.by_shard.contains_key(&shard) => {
+                let no_commits = Vec::new();
+                self.acceptor.after_all(no_commits)
+            }
             None => return None,
         };
         let mark_lsn = may_leave_gap.then(|| self.expect_gap(&shard, files));
         let group =
-            commits.map(|commits| Effect::CommitGroup(Group { shard, commits, complete_rounds, may_leave_gap }));
+            commits.map(|commits| Effect::CommitGroup(Group { shard, commits, bundle_ballots, may_leave_gap }));
         Some(match mark_lsn {
             Some(mark_lsn) => group.not_before(mark_lsn),
             None => group,
@@ -177,13 +188,13 @@ impl Rounds {
 
     /// Counts a group that may leave a gap. Returns the position of the journal's mark, which the group has to wait for.
     fn expect_gap(&mut self, shard: &ShardId, files: &Files) -> Lsn {
-        let copy = self.inconsistent_copy(shard, files);
+        let copy = self.mark_inconsistent(shard, files);
         copy.pending_groups += 1;
         copy.mark_lsn
     }
 
-    /// The shard's entry. Creating it also writes the mark to the journal.
-    fn inconsistent_copy(&mut self, shard: &ShardId, files: &Files) -> &mut InconsistentCopy {
+    /// Returns the shard's entry. If it has none yet, creates it and writes the mark to the journal.
+    fn mark_inconsistent(&mut self, shard: &ShardId, files: &Files) -> &mut InconsistentCopy {
         self.inconsistent.by_shard.entry(shard.clone()).or_insert_with(|| InconsistentCopy {
             mark_lsn: self.acceptor.note_inconsistent(shard),
             pending_groups: 0,
@@ -197,7 +208,7 @@ impl Rounds {
 
     /// Marks a copy that the previous process left inconsistent.
     pub(crate) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId, files: &Files) {
-        self.inconsistent_copy(shard, files).open(now, Gap::unknown());
+        self.mark_inconsistent(shard, files).open(now, Gap::unknown());
     }
 
     /// The group is about to become visible: records the gaps that it leaves. `me` is this node's slot.
@@ -207,23 +218,26 @@ impl Rounds {
         }
         for Commit { address, record } in &group.commits {
             let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
-            // A record for an absent key builds on the shard's GC floor. Another replica may have raised that floor before this one.
-            // That requires all replicas to have every row up to it, so the higher floor is no sign of a gap.
-            if let Some(coming_floor) = self.acceptor.pending_floor_in_lineage(&group.shard, record)
-                && self.is_replica(me, &group.shard)
-            {
-                stored.floor = coming_floor;
-            }
-            let gap = Gap::left_by(record, &stored, &group.complete_rounds);
-            self.inconsistent_copy(&group.shard, files).open(now, gap);
+            stored.floor = self.coming_gc_floor(&group.shard, record, me).unwrap_or(stored.floor);
+            let gap = Gap::left_by(record, &stored, &group.bundle_ballots);
+            self.mark_inconsistent(&group.shard, files).open(now, gap);
         }
+    }
+
+    /// The GC floor that `record` builds on, if another replica has raised the floor already and this replica is about to.
+    ///
+    /// A record for an absent key builds on its shard's GC floor. A floor higher than the local one would look like a missing write. But it
+    /// is none, because a floor is raised only once every replica has all rows up to it.
+    fn coming_gc_floor(&self, shard: &ShardId, record: &Record, me: Option<usize>) -> Option<Ballot> {
+        let floor = self.acceptor.pending_floor_in_lineage(shard, record)?;
+        self.is_replica(me, shard).then_some(floor)
     }
 
     /// The group has become visible: closes the gaps that waited for it.
     pub(crate) fn close_gaps(&mut self, group: &Group) {
         if let Some(copy) = self.inconsistent.by_shard.get_mut(&group.shard) {
             copy.pending_groups -= usize::from(group.may_leave_gap);
-            copy.gaps.close(&group.complete_rounds);
+            copy.gaps.close(&group.bundle_ballots);
             copy.notify_store();
         }
     }

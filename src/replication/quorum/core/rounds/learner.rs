@@ -1,8 +1,17 @@
-//! The learner: finds out which records are chosen, and serves them to peers that pull them. A chosen record becomes an effect that waits
-//! for the journal in [`Rounds::seal_commit`] (`gaps.rs`).
+//! The learner's part of `Rounds`: passes the news of chosen records to the acceptor, and serves those records to peers that pull them.
+//!
+//! A chosen record takes three steps:
+//!
+//! 1. `on_commit` or `install_record` learns of it.
+//! 2. [`Rounds::seal_commit`] (`gaps.rs`) makes it an effect that waits for the journal.
+//! 3. Once the store has it, the core calls `on_visible`.
+//!
+//! Terms:
 //!
 //! - A peer *pulls* a record if it has learned that the record is chosen, but does not have it. Peers are given by their slots.
-//! - `stored` is what this node's store has of the key: its committed row, and the shard's GC floor.
+//! - `files` is the journal and the shard files. `stored` is what they have of a key: its committed row, and the shard's GC floor.
+//!   `stored.ballot()` is the row's ballot, or that floor if the key has no row.
+//! - `mark_settled` (`open.rs`) wakes the tasks and the local reads that waited for this node's vote on a key to be decided.
 
 use super::Rounds;
 use crate::clock::Now;
@@ -39,6 +48,7 @@ impl Rounds {
     pub(crate) fn on_visible(&mut self, commit: &Commit) {
         self.acceptor.on_applied(commit);
         self.proposer.on_chosen(&commit.address, &commit.record);
+        // A change of voters waits for the votes from before its joint epoch. The caller wakes all other waiters, with `mark_settled`.
         self.mark_pre_joint_vote_settled(&commit.address, commit.record.ballot);
     }
 
@@ -74,28 +84,26 @@ impl Rounds {
         ballot: Ballot,
         stored: &Stored,
     ) -> Option<Message> {
-        match stored.row.as_ref().filter(|row| row.ballot >= ballot) {
-            Some(row) => {
-                let body = Body::Chosen { record: self.acceptor.record_of(&address, row.clone()) };
-                return Some(Message { address, body });
-            }
-            // The key has since been deleted and garbage-collected. The next comparison will show that.
-            None if stored.ballot() >= ballot => {}
-            // Chosen, but not on this disk yet: answered when it is.
-            None if self.pulls.len() < PULLS_MAX => {
-                let needed = self.pulls.entry(address).or_default().entry(from).or_default();
-                *needed = ballot.max(*needed);
-            }
-            None => {}
+        if let Some(row) = stored.row.as_ref().filter(|row| row.ballot >= ballot) {
+            let body = Body::Chosen { record: self.acceptor.record_of(&address, row.clone()) };
+            return Some(Message { address, body });
+        }
+        // If the key has since been deleted and garbage-collected, the peer learns that from its next comparison of rows.
+        let is_garbage_collected = stored.ballot() >= ballot;
+        // Otherwise the record is not on this disk yet, and the pull waits until it is.
+        if !is_garbage_collected && self.pulls.len() < PULLS_MAX {
+            let needed_ballot_by_peer = self.pulls.entry(address).or_default();
+            let needed_ballot = needed_ballot_by_peer.entry(from).or_default();
+            *needed_ballot = ballot.max(*needed_ballot);
         }
         None
     }
 
     /// Removes the waiting pulls that a record of this ballot answers, and returns their peers.
     pub(crate) fn take_pulls(&mut self, address: &Address, ballot: Ballot) -> Vec<usize> {
-        let Some(peers) = self.pulls.get_mut(address) else { return Vec::new() };
-        let answered = peers.extract_if(.., |_, needed| *needed <= ballot).map(|(to, _)| to).collect();
-        if peers.is_empty() {
+        let Some(needed_ballot_by_peer) = self.pulls.get_mut(address) else { return Vec::new() };
+        let answered = needed_ballot_by_peer.extract_if(.., |_, needed| *needed <= ballot).map(|(to, _)| to).collect();
+        if needed_ballot_by_peer.is_empty() {
             self.pulls.remove(address);
         }
         answered

@@ -193,7 +193,7 @@ impl Rounds {
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
-        // Entries that no effect waits for are written lazily. `hasten` has them written now.
+        // Entries that no effect waits for are written lazily. Have them written now.
         self.acceptor.hasten();
         self.acceptor.on_slow_tick(now);
     }

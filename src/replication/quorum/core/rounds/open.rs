@@ -109,7 +109,6 @@ impl Rounds {
     /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome. `me` is this node's slot.
     pub(crate) fn drop_unreplicated_votes(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
         let Some(me) = me else { return };
-        // `let_go` drops the votes of all shards that are not kept.
         let is_kept = |shard: &ShardId| membership.is_replica(shard, me);
         let dropped = self.acceptor.let_go(is_kept);
         for (address, ballot) in dropped {

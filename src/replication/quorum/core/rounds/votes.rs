@@ -90,13 +90,14 @@ impl Rounds {
         };
         Ok(answer.map(|body| {
             let message = BundleMessage { shard, body };
-            // A `Prepare` takes a claim, if its round asks for one, unless it was refused for another reason than a higher ballot.
-            // Every later request of the round renews the claim.
+            // A `Prepare` that was promised or outbid takes a claim. An outbid one does too, because on a busy key a long `Prepare` is
+            // always outbid, and the claim then protects its retry. Every later request of the round renews the claim.
             let is_promised_or_outbid =
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
             if (is_prepare && is_promised_or_outbid) || self.claims.is_held_by(ballot) {
                 // The more bytes a round has to move, the longer its claim lasts.
                 let round_bytes = (request_bytes + message.weight()).max(keys.len() * KEY_COST_BYTES);
+                // This does nothing unless the ballot is of the kind that claims its keys.
                 self.claims.on_step(now.monotonic, &message.shard, keys, ballot, round_bytes);
             }
             message
@@ -109,7 +110,7 @@ impl Rounds {
     }
 
     /// The unsettled bundle on this key, if it is known to be chosen and its ballot is at most `ballot`.
-    pub(crate) fn chosen_bundle_below(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
+    pub(crate) fn chosen_bundle_upto(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         self.acceptor.known_beneath(address, ballot)
     }
 
@@ -189,9 +190,12 @@ impl Rounds {
     /// Stops voting on a shard whose file failed. An error says why the node has to stop voting altogether.
     pub(crate) fn stop_voting_on_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
         let lost_before = self.acceptor.lost().len();
-        let Some(highest_vote) = self.acceptor.lose(shard).filter(|_| lost_before < LOST_SHARDS_MAX) else {
-            return Err(format!("the files of more than {lost_before} shards cannot be used"));
-        };
+        // There are two limits on the number of shards: the acceptor's on those in which it refuses ballots, and `LOST_SHARDS_MAX`.
+        let too_many = || format!("the files of more than {lost_before} shards cannot be used");
+        let highest_vote = self.acceptor.lose(shard).ok_or_else(too_many)?;
+        if lost_before >= LOST_SHARDS_MAX {
+            return Err(too_many());
+        }
         files.mark_lost(shard, highest_vote);
         Ok(())
     }
