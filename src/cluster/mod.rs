@@ -5,7 +5,7 @@
 //!   status       what the socket and the admin port report about a node
 //! ```
 //!
-//! The other modules are pure, and come from the crate `outrigger-protocol`.
+//! The other modules are pure, and come from the crate `outrigger-protocol`, where each is described.
 //!
 //! Gossip decides nothing, on purpose. The configuration says which nodes may vote, and the register decides whether a vote counts.
 

@@ -31,10 +31,10 @@ const ENTRY_BYTES_MAX: usize = 2 + NAME_BYTES_MAX + 8 + 19 + 3 * 8;
 /// The most that chitchat sends beside a digest: updates, which it limits to a UDP datagram, or the name of the cluster.
 const REST_BYTES_MAX: usize = 64 * 1024;
 /// The largest gossip message, in bytes: a digest of all nodes that a cluster may have, and what goes with it.
-pub const GOSSIP_BYTES_MAX: usize = HEAD.len() + 1 + 2 + INCARNATIONS_MAX * ENTRY_BYTES_MAX + REST_BYTES_MAX;
+pub const GOSSIP_BYTES_MAX: usize = MESSAGE_HEADER.len() + 1 + 2 + INCARNATIONS_MAX * ENTRY_BYTES_MAX + REST_BYTES_MAX;
 
 /// What every message begins with: chitchat's magic number, and the version of its protocol.
-const HEAD: [u8; 3] = [0x53, 0xb0, 0];
+const MESSAGE_HEADER: [u8; 3] = [0x53, 0xb0, 0];
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 /// An empty list of updates.
@@ -61,13 +61,13 @@ pub(super) enum OmissionCause {
 
 /// True for messages that have a digest.
 pub(super) fn is_digest_message(message: &[u8]) -> bool {
-    message.strip_prefix(&HEAD).is_some_and(|rest| matches!(rest, [SYN | SYN_ACK, ..]))
+    message.strip_prefix(&MESSAGE_HEADER).is_some_and(|rest| matches!(rest, [SYN | SYN_ACK, ..]))
 }
 
 impl<'a> DigestMessage<'a> {
     /// Reads a message that [`is_digest_message`].
     pub(super) fn read(message: &'a [u8]) -> anyhow::Result<Self> {
-        let mut rest = message.get(HEAD.len()..).unwrap_or_default();
+        let mut rest = message.get(MESSAGE_HEADER.len()..).unwrap_or_default();
         let kind = u8::deserialize(&mut rest)?;
         let count = u16::deserialize(&mut rest)?;
         let mut entries = Vec::new();
@@ -158,7 +158,7 @@ fn with_digest<'a>(kind: u8, entries: impl Iterator<Item = &'a [u8]>, rest: &[u8
         body.extend_from_slice(entry);
         count += 1;
     }
-    [&HEAD[..], &[kind], &count.to_le_bytes(), &body, rest].concat()
+    [&MESSAGE_HEADER[..], &[kind], &count.to_le_bytes(), &body, rest].concat()
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
     /// The SYN of a peer that knows these nodes: a SYN-ACK with another kind byte, and the cluster's name in place of the updates.
     fn syn(known: &Known, cluster: &str) -> Vec<u8> {
         let mut message = answer(known.iter());
-        message[HEAD.len()] = SYN;
+        message[MESSAGE_HEADER.len()] = SYN;
         message.pop();
         cluster.to_owned().serialize(&mut message);
         message
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_syn_is_shown_as_a_syn_ack() {
+    fn a_syn_is_converted_to_a_syn_ack() {
         let known = known(3, 1);
         let syn = syn(&known, "blue");
         assert!(matches!(ChitchatMessage::deserialize(&mut &syn[..]), Ok(ChitchatMessage::Syn { .. })));

@@ -159,7 +159,7 @@ struct OwnState {
     /// Its resource usage, as JSON.
     vitals: Option<String>,
     /// Whether it has announced that it is shutting down.
-    left: bool,
+    is_leaving: bool,
     voters: BTreeSet<NodeId>,
     observers: usize,
 }
@@ -186,7 +186,7 @@ impl Gossip {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
         let own_state =
-            OwnState { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
+            OwnState { card, vitals: None, is_leaving: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
         let shared = Arc::new(GossipState {
             channel: Arc::new(GossipChannel::new(config.cluster_id.clone(), transport.clone(), inbox)),
             dialer: DialList::new(transport.clone(), config.advertise),
@@ -270,7 +270,7 @@ impl Gossip {
 
     /// Tells the others that this node leaves, so that they need not find out by its silence; takes two intervals.
     pub async fn leave(&self) {
-        self.shared.own_state.lock().left = true;
+        self.shared.own_state.lock().is_leaving = true;
         self.shared.changed.notify_one();
         tokio::time::sleep(self.shared.config.interval * 2).await;
     }
@@ -374,7 +374,7 @@ impl GossipState {
         };
         let own_state = self.own_state.lock().clone();
         let pairs =
-            own_state.card.pairs(own_state.left).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+            own_state.card.pairs(own_state.is_leaving).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         let opener = SocketOpener::new(self.channel.clone());
         let handle = chitchat::spawn_chitchat(chitchat, pairs, &opener)
             .await

@@ -1,8 +1,10 @@
 //! One run of the gossip: at every interval and on every change, it publishes this node's state, reads the other nodes', and starts
-//! exchanges with peers. chitchat is the gossip library.
+//! exchanges with peers. chitchat is the gossip library, and `shared.channel` carries its messages over this node's transport.
 //!
-//! - A *card* is the state that a node publishes (`GossipedState`).
+//! - A *card* is the state that a node publishes (`GossipedState`). Beside it a node publishes its version and its resource usage
+//!   (`vitals`).
 //! - An *incarnation* is one start of a node, which chitchat numbers with a *generation*.
+//! - An exchange begins with a *SYN*, a message with a *digest*: the list of the state versions that its sender knows, one entry per node.
 //! - A small cluster gossips as a full *mesh*. In a *star*, which a large fleet uses, observers talk only to voters (`star.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -14,13 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::star::{MESH_OBSERVERS_MAX, Star};
 use super::state::{self, GossipedState};
-use super::{GossipState, PEERS_MAX, Peer, PeerDetails};
+use super::{GossipState, OwnState, PEERS_MAX, Peer, PeerDetails};
 use crate::transport::Link;
 use crate::types::NodeId;
 
-/// The most digest entries that are sent at once for one change. A *digest* is chitchat's list of the state versions that a node knows,
-/// with one entry per node. Each peer that is notified at once gets a digest of all nodes, so this limit covers every peer in a cluster of
-/// 32. In a larger cluster the rest hear of the change later, from other nodes or in round-robin order.
+/// The most digest entries that are sent at once for one change. Each peer that is notified at once gets a digest of all nodes, so this
+/// limit covers every peer in a cluster of 32. In a larger cluster the rest hear of the change later, from other nodes or in round-robin
+/// order.
 const ENTRIES_AT_ONCE_MAX: usize = 1024;
 
 /// What woke the session for an exchange.
@@ -38,13 +40,13 @@ pub(super) struct GossipSession {
     shared: Arc<GossipState>,
     handle: ChitchatHandle,
     /// The malformed cards that were counted already, by incarnation and version.
-    malformed: HashSet<(ChitchatId, Version)>,
+    counted_as_malformed: HashSet<(ChitchatId, Version)>,
     /// The round-robin position: which live peer is next to be notified of a change.
-    turn: usize,
+    next_index: usize,
     /// Counts intervals in a star. It starts at random, so that observers which have started together do not gossip together.
     intervals: usize,
     /// The voters' addresses, as last sent to the observers of a star.
-    voters_at: Vec<SocketAddr>,
+    voter_addresses: Vec<SocketAddr>,
 }
 
 impl GossipSession {
@@ -52,10 +54,10 @@ impl GossipSession {
         Self {
             shared,
             handle,
-            malformed: HashSet::new(),
-            turn: 0,
+            counted_as_malformed: HashSet::new(),
+            next_index: 0,
             intervals: rand::random::<u8>().into(),
-            voters_at: Vec::new(),
+            voter_addresses: Vec::new(),
         }
     }
 
@@ -84,57 +86,60 @@ impl GossipSession {
         Ok(())
     }
 
-    /// Publishes this node's state, and reads that of the other nodes.
+    /// Publishes this node's state, reads that of the other nodes, and starts the exchanges that are due.
     async fn exchange(&mut self, cause: ExchangeCause) {
         let own_state = self.shared.own_state.lock().clone();
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
-        // All keys, every time: chitchat drops those that did not change, and a value that came back from a peer's
-        // memory of an earlier session is overruled.
-        for (key, value) in own_state.card.pairs(own_state.left) {
-            chitchat.self_node_state().set(key, value);
-        }
-        chitchat.self_node_state().set(state::VERSION, env!("CARGO_PKG_VERSION"));
-        if let Some(vitals) = &own_state.vitals {
-            chitchat.self_node_state().set(state::VITALS, vitals);
-        }
-        // Read the peers' cards, and dial the voters at the addresses in them.
-        let view = self.view(&chitchat, &own_state.voters);
-        self.shared.channel.set_names(view.names);
-        let voters = view.peers.iter().filter(|peer| own_state.voters.contains(&peer.node));
-        let voters_at: Vec<_> = voters.map(|peer| peer.address).collect();
-        self.shared.dialer.set_voters(voters_at.iter().copied());
-        let has_moved = self.voters_at != voters_at;
-        self.voters_at = voters_at;
-        // Start exchanges with peers. In a star, only a voter's new address or this node's departure is sent to all at once.
+        publish_own_state(&own_state, &mut chitchat);
+        let GossipView { peers, names } = self.read_peers(&chitchat, &own_state.voters);
+        self.shared.channel.set_names(names);
+        let voter_addresses_changed = self.dial_voters(&peers, &own_state.voters);
+
         let star = (own_state.observers > MESH_OBSERVERS_MAX)
             .then(|| Star { me: self.shared.config.node.clone(), voters: own_state.voters });
         self.shared.channel.set_star(star.clone());
+        let own_state_changed = cause == ExchangeCause::OwnState;
         match star {
             Some(star) => {
-                let is_urgent = has_moved || (own_state.left && cause == ExchangeCause::OwnState);
-                self.gossip_in_star(&star, &view.peers, cause, is_urgent, &chitchat);
+                // Only a voter's new address, or this node's departure, is sent to all peers at once.
+                let is_urgent = voter_addresses_changed || (own_state.is_leaving && own_state_changed);
+                self.gossip_in_star(&star, &peers, cause, is_urgent, &chitchat);
             }
-            None => self.gossip_in_mesh(&view.peers, cause == ExchangeCause::OwnState),
+            None => self.gossip_in_mesh(&peers, own_state_changed),
         }
         drop(chitchat);
-        // Wake the watchers of the peer list only if it has changed.
-        self.shared.peers.send_if_modified(|peers| {
-            let changed = **peers != view.peers;
-            if changed {
-                *peers = Arc::new(view.peers);
+        self.publish_peer_list(peers);
+    }
+
+    /// Dials the voters at the addresses in their cards. Returns whether those addresses have changed.
+    fn dial_voters(&mut self, peers: &[Peer], voters: &BTreeSet<NodeId>) -> bool {
+        let addresses: Vec<_> =
+            peers.iter().filter(|peer| voters.contains(&peer.node)).map(|peer| peer.address).collect();
+        self.shared.dialer.set_voters(addresses.iter().copied());
+        let have_changed = self.voter_addresses != addresses;
+        self.voter_addresses = addresses;
+        have_changed
+    }
+
+    /// Wakes the watchers of the peer list, if it has changed.
+    fn publish_peer_list(&self, peers: Vec<Peer>) {
+        self.shared.peers.send_if_modified(|published| {
+            let has_changed = **published != peers;
+            if has_changed {
+                *published = Arc::new(peers);
             }
-            changed
+            has_changed
         });
     }
 
     /// chitchat only picks peers that it knows to be live. This starts an exchange with the connected peers that it
-    /// does not consider live, and with some live ones too if there is a change to spread `at_once`.
-    fn gossip_in_mesh(&mut self, peers: &[Peer], at_once: bool) {
+    /// does not consider live, and with some live ones too if this node `has_change` to spread.
+    fn gossip_in_mesh(&mut self, peers: &[Peer], has_change: bool) {
         let (live_links, mut to_contact): (Vec<_>, Vec<_>) =
             self.shared.transport.links().into_iter().partition(|link| is_live_peer(link, peers));
-        if at_once {
-            to_contact.extend(round_robin(live_links, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.turn));
+        if has_change {
+            to_contact.extend(round_robin(live_links, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.next_index));
         }
         for link in to_contact {
             // It fails only when the server has ended, which `run` notices.
@@ -159,16 +164,16 @@ impl GossipSession {
         let is_due =
             |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_live_peer(link, peers);
         for link in links.iter().filter(|link| is_urgent || (is_interval && is_due(link))) {
-            self.shared.channel.send_syn(link, &star.scope(&link.node), chitchat);
+            let nodes_in_digest = star.scope(&link.node);
+            self.shared.channel.send_syn(link, &nodes_in_digest, chitchat);
         }
     }
 
-    /// Builds the list of peers from chitchat's states, with one incarnation per node. Counts each malformed card once.
-    fn view(&mut self, chitchat: &Chitchat, voters: &BTreeSet<NodeId>) -> GossipView {
+    /// Builds the list of peers from chitchat's states, with one incarnation per node.
+    fn read_peers(&mut self, chitchat: &Chitchat, voters: &BTreeSet<NodeId>) -> GossipView {
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
-        let mut malformed = HashSet::new();
-        // Each node's best incarnation so far: whether it is live, its generation, and its state.
-        let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
+        let mut malformed_now = HashSet::new();
+        let mut best: BTreeMap<NodeId, BestIncarnation> = BTreeMap::new();
         let mut names = HashMap::new();
         let mut peer_details = self.shared.peer_details.lock();
         // Live nodes first, so that dead ones do not push them over the limit.
@@ -176,60 +181,94 @@ impl GossipSession {
             chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
         states.sort_by_key(|(is_live, ..)| !is_live);
         for (is_live, id, state) in states {
-            let (node, card, left) = match read_card(id, state) {
-                Ok(Some(known)) => known,
+            let (node, card, is_leaving) = match read_card(id, state) {
+                Ok(Some(complete)) => complete,
                 Ok(None) => continue,
                 Err(what) => {
-                    let key = (id.clone(), state.max_version());
-                    if !self.malformed.contains(&key) {
-                        tracing::debug!(node = ?id, what, "a malformed card, ignored");
-                        self.shared.channel.count_malformed();
-                    }
-                    malformed.insert(key);
+                    let card_version = (id.clone(), state.max_version());
+                    self.count_malformed_once(&card_version, what);
+                    malformed_now.insert(card_version);
                     continue;
                 }
             };
             if node == self.shared.config.node {
                 continue;
             }
-            if latest.len() >= PEERS_MAX && !latest.contains_key(&node) {
+            if best.len() >= PEERS_MAX && !best.contains_key(&node) {
                 if is_live {
                     self.shared.channel.log_too_many(node.as_str());
                 }
                 continue;
             }
             names.entry(id.gossip_advertise_addr).or_insert_with(|| node.clone());
-            // A live incarnation outranks a silent one, whatever their generations: the clock may have been set back in between.
-            let rank = (is_live, id.generation_id);
-            if latest.get(&node).is_none_or(|(is_live, generation, _)| rank >= (*is_live, *generation)) {
+            let rank = IncarnationRank { is_live, generation: id.generation_id };
+            if best.get(&node).is_none_or(|so_far| rank >= so_far.rank) {
                 peer_details.insert(node.clone(), PeerDetails::read(state));
                 let address = card.address;
-                latest.insert(node.clone(), (is_live, rank.1, Peer { node, card, live: is_live && !left, address }));
+                let peer = Peer { node: node.clone(), card, live: is_live && !is_leaving, address };
+                best.insert(node, BestIncarnation { rank, peer });
             }
         }
-        self.malformed = malformed;
+        self.counted_as_malformed = malformed_now;
         // A voter that chitchat has dropped stays in the list with its last card.
-        for known in self.shared.peers.borrow().iter().filter(|peer| voters.contains(&peer.node)) {
-            let silent = || (false, 0, Peer { live: false, ..known.clone() });
-            latest.entry(known.node.clone()).or_insert_with(silent);
+        for voter in self.shared.peers.borrow().iter().filter(|peer| voters.contains(&peer.node)) {
+            best.entry(voter.node.clone()).or_insert_with(|| BestIncarnation {
+                rank: IncarnationRank::default(),
+                peer: Peer { live: false, ..voter.clone() },
+            });
         }
-        peer_details.retain(|node, _| latest.contains_key(node));
-        GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
+        peer_details.retain(|node, _| best.contains_key(node));
+        GossipView { peers: best.into_values().map(|incarnation| incarnation.peer).collect(), names }
+    }
+
+    /// Logs and counts a malformed card, unless an earlier exchange has done so. `what` names the malformed part.
+    fn count_malformed_once(&self, card_version: &(ChitchatId, Version), what: &str) {
+        if !self.counted_as_malformed.contains(card_version) {
+            let (id, _) = card_version;
+            tracing::debug!(node = ?id, what, "a malformed card, ignored");
+            self.shared.channel.count_malformed();
+        }
+    }
+}
+
+/// Sets all keys of this node's state. chitchat ignores those that are unchanged. Setting them all overwrites stale values from an earlier
+/// session, which peers may gossip back to this node.
+fn publish_own_state(own_state: &OwnState, chitchat: &mut Chitchat) {
+    for (key, value) in own_state.card.pairs(own_state.is_leaving) {
+        chitchat.self_node_state().set(key, value);
+    }
+    chitchat.self_node_state().set(state::VERSION, env!("CARGO_PKG_VERSION"));
+    if let Some(vitals) = &own_state.vitals {
+        chitchat.self_node_state().set(state::VITALS, vitals);
     }
 }
 
 /// Whether gossip shows the node at the other end of `link` as live. `peers` is sorted by name.
 fn is_live_peer(link: &Link, peers: &[Peer]) -> bool {
     let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
-    found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
+    found.is_ok_and(|index| peers.get(index).is_some_and(|peer| peer.live))
 }
 
-/// Round robin: up to `most` items of `all` (at least one), beginning at index `turn`, which is advanced past them.
-pub(super) fn round_robin<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
-    let count = all.len().min(most.max(1));
-    let first = *turn % all.len().max(1);
-    *turn = first + count;
-    all.into_iter().cycle().skip(first).take(count).collect()
+/// Round robin: up to `count_max` items of `items` (at least one), beginning at index `next_index`, which is advanced past them.
+pub(super) fn round_robin<T: Clone>(items: Vec<T>, count_max: usize, next_index: &mut usize) -> Vec<T> {
+    let count = items.len().min(count_max.max(1));
+    let first = *next_index % items.len().max(1);
+    *next_index = first + count;
+    items.into_iter().cycle().skip(first).take(count).collect()
+}
+
+/// Orders the incarnations of one node. A live one outranks a silent one whatever their generations, because the clock may have been set
+/// back in between.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct IncarnationRank {
+    is_live: bool,
+    generation: u64,
+}
+
+/// A node's incarnation with the highest rank so far.
+struct BestIncarnation {
+    rank: IncarnationRank,
+    peer: Peer,
 }
 
 /// What gossip knows at one moment.
@@ -242,5 +281,5 @@ struct GossipView {
 /// A node's name, its card, and whether it is leaving. `None` until all of the card has arrived. An error names the malformed part.
 fn read_card(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, GossipedState, bool)>, &'static str> {
     let node = NodeId::parse(&id.node_id).map_err(|_| "name")?;
-    Ok(GossipedState::read(state.key_values())?.map(|(card, left)| (node, card, left)))
+    Ok(GossipedState::read(state.key_values())?.map(|(card, is_leaving)| (node, card, is_leaving)))
 }

@@ -18,7 +18,7 @@ pub struct GossipedState {
     pub slot: Option<Slot>,
     /// The epoch that it has installed.
     pub epoch: u64,
-    /// A random number that its process drew at its start; see [`Figures::run`].
+    /// A random number that its process drew at its start; see [`DiskReport::run`].
     pub run: u64,
     /// Its clock ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,

@@ -1,8 +1,7 @@
 //! Tests of a cluster whose digests are larger than a UDP datagram. Three nodes are real, and the rest exist only in injected gossip.
 //!
 //! Gossip uses the chitchat crate. Its *SYN* message carries a *digest*, which here is a list of all nodes that the sender knows. Its *ACK*
-//! carries their *cards*, the states that they publish. `at(n)` is the loopback address with port n, and `net.inject(from, to, bytes)`
-//! delivers a forged message. No real node is at port 9.
+//! carries their *cards*, the states that they publish. `net.inject(from, to, bytes)` delivers a forged message. No real node is at port 9.
 
 use super::*;
 use crate::types::NAME_BYTES_MAX;
@@ -14,12 +13,12 @@ const FAKE_NODES_PER_MESSAGE: usize = 100;
 
 /// The encoded SYN of a node that knows the nodes `names`.
 fn syn(names: &[String]) -> Bytes {
-    let mut bytes = HEAD.to_vec();
+    let mut bytes = MESSAGE_HEADER.to_vec();
     // The message type: SYN.
     bytes.push(0);
     u16::try_from(names.len()).unwrap().serialize(&mut bytes);
     for name in names {
-        ChitchatId::new(name.as_str(), 1 << RESTART_BITS, at(9)).serialize(&mut bytes);
+        ChitchatId::new(name.as_str(), 1 << RESTART_BITS, loopback(9)).serialize(&mut bytes);
         // The node's heartbeat, its last garbage-collected version and its highest version.
         [1_u64, 0, 0].iter().for_each(|number| number.serialize(&mut bytes));
     }
@@ -30,14 +29,14 @@ fn syn(names: &[String]) -> Bytes {
 
 /// The encoded ACK that gives each of the nodes `names` a card.
 fn cards(names: &[String]) -> Bytes {
-    let pairs = card(at(9), 1).pairs(false);
+    let pairs = card(loopback(9), 1).pairs(false);
     let keys: Vec<_> = pairs.iter().zip(1..).map(|((key, value), version)| (*key, value.as_str(), version)).collect();
-    ack(&names.iter().flat_map(|name| encode_node_delta(name, at(9), &keys)).collect::<Vec<_>>())
+    ack(&names.iter().flat_map(|name| encode_node_delta(name, loopback(9), &keys)).collect::<Vec<_>>())
 }
 
 /// A node's settings with a slower gossip interval. The messages are large, and nodes that sent fifty a second would do nothing else.
 fn slow_gossip_config(name: &str, port: u16, seeds: &[&str]) -> Config {
-    Config { interval: Duration::from_millis(300), ..config(name, at(port), 1, seeds) }
+    Config { interval: Duration::from_millis(300), ..config(name, loopback(port), 1, seeds) }
 }
 
 /// Regression: from some 600 nodes on, all gossip was larger than a datagram, and was dropped or stopped chitchat's
@@ -45,20 +44,20 @@ fn slow_gossip_config(name: &str, port: u16, seeds: &[&str]) -> Config {
 #[tokio::test(start_paused = true)]
 async fn nodes_of_a_large_cluster_find_a_new_one() {
     let net = Arc::new(Net::default());
-    let seed = at(1).to_string();
+    let seed = loopback(1).to_string();
     let a = start(&net, slow_gossip_config("a", 1, &[])).await;
     let b = start(&net, slow_gossip_config("b", 2, &[&seed])).await;
     all_hear_each_other(&[&a, &b]).await;
     // Names of the greatest length, which make the digests as large as possible.
     let names: Vec<_> = (0..FAKE_NODES).map(|n| format!("{n:0>NAME_BYTES_MAX$}")).collect();
     for some in names.chunks(FAKE_NODES_PER_MESSAGE) {
-        assert!(net.inject(at(2), at(1), syn(some)));
+        assert!(net.inject(loopback(2), loopback(1), syn(some)));
     }
 
     // A node that joins now must be found, and a change of its card must still spread.
     let c = start(&net, slow_gossip_config("c", 3, &[&seed])).await;
     all_hear_each_other(&[&a, &b, &c]).await;
-    let published = GossipedState { open_shards: 7, ..card(at(3), 1) };
+    let published = GossipedState { open_shards: 7, ..card(loopback(3), 1) };
     c.say(published.clone());
     until(&b, |peers| peers.iter().any(|peer| peer.card == published)).await;
     assert_eq!([&a, &b, &c].map(|gossip| gossip.malformed()), [0; 3]);
@@ -72,10 +71,10 @@ async fn dead_nodes_do_not_push_live_ones_over_the_limit() {
     let a = start(&net, slow_gossip_config("a", 1, &[])).await;
     let gone: Vec<_> = (0..PEERS_MAX).map(|n| format!("gone-{n}")).collect();
     for some in gone.chunks(FAKE_NODES_PER_MESSAGE) {
-        assert!(net.inject(at(9), at(1), syn(some)) && net.inject(at(9), at(1), cards(some)));
+        assert!(net.inject(loopback(9), loopback(1), syn(some)) && net.inject(loopback(9), loopback(1), cards(some)));
     }
     until(&a, |peers| peers.len() == PEERS_MAX).await;
-    let _z = start(&net, slow_gossip_config("z", 2, &[&at(1).to_string()])).await;
+    let _z = start(&net, slow_gossip_config("z", 2, &[&loopback(1).to_string()])).await;
     let shown = until(&a, |peers| live(peers) == ["z"]).await;
     assert_eq!(shown.len(), PEERS_MAX);
 }
