@@ -123,8 +123,8 @@ async fn wait_for_connection<L: LiveConnection>(
     time_limit: Duration,
 ) -> bool {
     let mut changes = registry.changes();
-    let stands = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };
-    tokio::time::timeout(time_limit, stands).await.is_ok()
+    let established = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };
+    tokio::time::timeout(time_limit, established).await.is_ok()
 }
 
 /// Returns once no connection serves `addr`, or it is time to check an address whose node is connected from elsewhere.

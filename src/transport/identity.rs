@@ -168,12 +168,12 @@ fn exposed_access(mode: u32) -> &'static str {
 
 /// What an identity's files held at one moment; equal contents make equal configurations.
 #[derive(PartialEq, Eq)]
-pub(super) enum Sources {
+pub(super) enum IdentityContents {
     Secrets(Vec<Vec<u8>>),
     Pem { ca: PemFile, cert: PemFile, key: PemFile },
 }
 
-impl fmt::Display for Sources {
+impl fmt::Display for IdentityContents {
     /// Prints nothing secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -201,13 +201,13 @@ impl Identity {
     }
 
     /// Reads the files. Blocking, but they are small.
-    pub(super) fn read(&self) -> Result<Sources, Error> {
+    pub(super) fn read(&self) -> Result<IdentityContents, Error> {
         match self {
             Self::KeyFile(path) => {
                 let contents = read(KEY_FILE, path, SECRET_BYTES_MAX, Secrecy::Secret)?;
-                Ok(Sources::Secrets(secrets(path, &contents)?))
+                Ok(IdentityContents::Secrets(secrets(path, &contents)?))
             }
-            Self::Pem { ca, cert, key } => Ok(Sources::Pem {
+            Self::Pem { ca, cert, key } => Ok(IdentityContents::Pem {
                 ca: PemFile::read("CA file", ca, Secrecy::Public)?,
                 cert: PemFile::read("certificate file", cert, Secrecy::Public)?,
                 key: PemFile::read(PRIVATE_KEY_FILE, key, Secrecy::Secret)?,
@@ -262,12 +262,12 @@ fn why_not_a_key(line: &[u8]) -> Option<String> {
     }
 }
 
-impl Sources {
+impl IdentityContents {
     /// Warns of characters that count as part of a key but look unintended. Such a key is neither cleaned nor refused, because that
     /// would cut the node off from peers that run with the same file.
     pub(super) fn warn_of_suspicious_keys(&self) {
         let Self::Secrets(secrets) = self else { return };
-        for (odd, key) in secrets.iter().zip(1..).filter_map(|(secret, key)| Some((oddity(secret)?, key))) {
+        for (odd, key) in secrets.iter().zip(1..).filter_map(|(secret, key)| Some((suspicious_content(secret)?, key))) {
             tracing::warn!(
                 "key {key} of the key file counts byte for byte, so it fits only peers whose file also has {odd}"
             );
@@ -276,7 +276,7 @@ impl Sources {
 }
 
 /// Describes what looks unintended in a key, if anything does.
-fn oddity(secret: &[u8]) -> Option<String> {
+fn suspicious_content(secret: &[u8]) -> Option<String> {
     if matches!(secret, [_, 0, _, 0, _, 0, ..] | [0, _, 0, _, 0, _, ..]) {
         return Some("the encoding UTF-16".to_owned());
     }

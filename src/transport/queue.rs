@@ -17,7 +17,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 pub(super) struct SendQueue {
     waiting: Mutex<QueuedMessages>,
     /// Wakes the reader when a message is queued or the queue is closed.
-    filled: Notify,
+    wake_reader: Notify,
     dropped: Counter,
     bytes_max: usize,
 }
@@ -32,16 +32,16 @@ struct QueuedMessages {
 impl SendQueue {
     /// An empty queue. Messages that find it full are counted in `dropped`.
     pub(super) fn new(dropped: Counter, bytes_max: usize) -> Self {
-        Self { waiting: Mutex::default(), filled: Notify::new(), dropped, bytes_max }
+        Self { waiting: Mutex::default(), wake_reader: Notify::new(), dropped, bytes_max }
     }
 
     /// Queues a message, or says at once why not.
     pub(super) fn push(&self, message: Bytes) -> Result<(), SendError> {
-        self.push_sharing(message, 1)
+        self.push_with_shared_limit(message, 1)
     }
 
     /// Like `push`, but the limit on bytes is divided by `queues`, the number of queues that share it.
-    pub(super) fn push_sharing(&self, message: Bytes, queues: usize) -> Result<(), SendError> {
+    pub(super) fn push_with_shared_limit(&self, message: Bytes, queues: usize) -> Result<(), SendError> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(SendError::TooLarge);
         }
@@ -51,39 +51,40 @@ impl SendQueue {
                 return Err(SendError::NotConnected);
             }
             // An empty queue takes any message, or a large one could never go.
-            let is_too_much = waiting.bytes > 0 && waiting.bytes + message.len() > self.bytes_max / queues.max(1);
-            if waiting.messages.len() >= LANE_MESSAGES_MAX || is_too_much {
+            let exceeds_bytes = waiting.bytes > 0 && waiting.bytes + message.len() > self.bytes_max / queues.max(1);
+            if waiting.messages.len() >= LANE_MESSAGES_MAX || exceeds_bytes {
                 self.dropped.increment(1);
                 return Err(SendError::QueueFull);
             }
             waiting.bytes += message.len();
             waiting.messages.push_back(message);
         }
-        self.filled.notify_one();
+        self.wake_reader.notify_one();
         Ok(())
     }
 
     /// Refuses further messages. The reader still gets those that are queued.
     pub(super) fn close(&self) {
         self.waiting.lock().closed = true;
-        self.filled.notify_one();
+        self.wake_reader.notify_one();
     }
 
     /// Refuses further messages, and drops those that are queued.
-    pub(super) fn abandon(&self) {
+    pub(super) fn close_and_clear(&self) {
         let mut waiting = self.waiting.lock();
         *waiting = QueuedMessages { closed: true, ..QueuedMessages::default() };
         drop(waiting);
-        self.filled.notify_one();
+        self.wake_reader.notify_one();
     }
 
-    /// Waits for messages and moves a batch of them into `batch`; false once closed and empty. Only one task may read.
+    /// Waits for messages and moves a batch of them into `batch`, which must be empty. Returns false once the queue is closed and empty.
+    /// Only one task may read.
     pub(super) async fn take(&self, batch: &mut Vec<Bytes>) -> bool {
         loop {
             if let Some(more) = self.try_take(batch) {
                 return more;
             }
-            self.filled.notified().await;
+            self.wake_reader.notified().await;
         }
     }
 

@@ -8,7 +8,7 @@
 //! 2. The smaller node keeps the new connection if it has no open one, if the peer has restarted, or if the report shows that the peer has
 //!    lost the current one (`admit`). Otherwise it closes the new one as a duplicate. A report that names an older token proves nothing,
 //!    since the peer may not have heard of the current connection yet.
-//! 3. If it keeps the connection, it sends the token, and the larger node replaces whatever connection it had (`register_as_decided`).
+//! 3. If it keeps the connection, it sends the token, and the larger node replaces whatever connection it had (`register_unconditionally`).
 //!
 //! A peer's `Down` event must come before its next `Up`. So the registry remembers a closed connection until its end has been reported, and
 //! hands it to the successor to wait for.
@@ -154,7 +154,7 @@ impl<L: LiveConnection> Registry<L> {
     }
 
     /// Keeps `link`, as the other node has decided.
-    pub(super) fn register_as_decided(&self, link: &Arc<L>) -> Registration<L> {
+    pub(super) fn register_unconditionally(&self, link: &Arc<L>) -> Registration<L> {
         self.put(link, |_| true)
     }
 
@@ -285,7 +285,7 @@ mod tests {
     fn a_new_connection_waits_until_the_end_of_the_old_one_is_reported() {
         let registry = Registry::new();
         let (first, second, third) = (link(1, 10), link(2, 11), link(3, 12));
-        registry.register_as_decided(&first);
+        registry.register_unconditionally(&first);
         registry.remove(&first);
         assert!(registry.get(first.node()).is_none());
         assert!(
@@ -294,7 +294,7 @@ mod tests {
         registry.on_down_reported(&first);
         registry.remove(&second);
         registry.on_down_reported(&second);
-        assert!(matches!(registry.register_as_decided(&third), Registration::Kept(None)));
+        assert!(matches!(registry.register_unconditionally(&third), Registration::Kept(None)));
     }
 
     #[test]
@@ -326,8 +326,8 @@ mod tests {
     fn removing_a_replaced_connection_leaves_its_successor() {
         let registry = Registry::new();
         let (first, second) = (link(1, 10), link(1, 11));
-        registry.register_as_decided(&first);
-        registry.register_as_decided(&second);
+        registry.register_unconditionally(&first);
+        registry.register_unconditionally(&second);
         registry.remove(&first);
         assert_eq!(registry.get(first.node()).map(|link| link.token), Some(11));
         assert_eq!(registry.report_for(first.node()), PeerReport { last_token: 11, is_open: true });

@@ -19,7 +19,7 @@ use rustls::{
 
 use super::certificate::{self, NoName};
 pub use super::identity::{Error, Identity, KEYS_MAX, Line, PEM_BYTES_MAX};
-use super::identity::{PRIVATE_KEY_FILE, Sources};
+use super::identity::{PRIVATE_KEY_FILE, IdentityContents};
 use crate::types::NodeId;
 
 /// The name of the protocol that both ends must offer in TLS (application-layer protocol negotiation).
@@ -46,7 +46,7 @@ fn configure(
         .build()
         .map_err(|error| rustls::Error::General(error.to_string()))?;
     let verifier = Arc::new(NodeVerifier { roots, clients, algorithms: provider.signature_verification_algorithms });
-    check_own(&verifier, &chain, node)?;
+    verify_own_certificate(&verifier, &chain, node)?;
     let expires = chain.iter().filter_map(certificate::expiry_of).min().unwrap_or(i64::MAX);
 
     Ok(TlsConfigs {
@@ -56,7 +56,7 @@ fn configure(
     })
 }
 
-impl Sources {
+impl IdentityContents {
     /// Makes configurations for `node`. Checks what its peers will check, so that a wrong file is found here.
     pub(super) fn configure(&self, node: &NodeId) -> Result<TlsConfigs, Error> {
         let mut roots = RootCertStore::empty();
@@ -83,7 +83,7 @@ impl Sources {
 }
 
 /// Verifies this node's own certificate as its peers will, both as a server's and as a client's.
-fn check_own(verifier: &NodeVerifier, chain: &[CertificateDer<'static>], node: &NodeId) -> Result<(), Error> {
+fn verify_own_certificate(verifier: &NodeVerifier, chain: &[CertificateDer<'static>], node: &NodeId) -> Result<(), Error> {
     let Some((leaf, intermediates)) = chain.split_first() else { return Err(Error::NoName(NoName::Nameless)) };
     let found = certificate::name_of(leaf)?;
     if found != *node {

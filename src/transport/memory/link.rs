@@ -18,7 +18,7 @@ use super::super::registry::LiveConnection;
 use super::super::signal::Signal;
 use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, LANE_BYTES_MAX, Lane};
 use super::MemoryNode;
-use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, Transit, deliver_packet, resend_until_delivered};
+use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, DelayQueue, deliver_packet, resend_until_delivered};
 use crate::types::NodeId;
 
 /// One end of a link.
@@ -111,9 +111,9 @@ impl MemoryLink {
     }
 
     /// Drops the messages that wait to be sent, as the death of the sending process would.
-    pub(super) fn abandon(&self) {
-        self.protocol.abandon();
-        self.gossip.abandon();
+    pub(super) fn close_and_clear(&self) {
+        self.protocol.close_and_clear();
+        self.gossip.close_and_clear();
     }
 
     fn peer_is_dead(&self) -> bool {
@@ -166,7 +166,7 @@ pub(super) async fn run_link_end(
 async fn receive(local: &MemoryNode, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
     let model = local.model();
     // `transit` holds the messages that the network model delays.
-    let (mut transit, mut batch, mut sender_is_open) = (Transit::default(), Vec::new(), true);
+    let (mut transit, mut batch, mut sender_is_open) = (DelayQueue::default(), Vec::new(), true);
     while sender_is_open || !transit.is_empty() {
         tokio::select! {
             biased;

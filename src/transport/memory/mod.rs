@@ -160,14 +160,14 @@ impl Network {
     /// break. The next node with that name counts as another process.
     pub fn kill(&self, node: &NodeId, ending: Ending) {
         let mut topology = self.topology.lock();
-        let namesakes: Vec<_> =
+        let same_named_nodes: Vec<_> =
             topology.nodes.values().filter_map(Weak::upgrade).filter(|joined_node| joined_node.node == *node).collect();
-        for killed in namesakes {
+        for killed in same_named_nodes {
             killed.dead.store(true, Ordering::Release);
             killed.dialer.close();
             topology.nodes.remove(&killed.addr);
             for link in killed.registry.all() {
-                link.abandon();
+                link.close_and_clear();
                 if ending == Ending::Reset || self.model.idle_limit().is_none() {
                     link.wire.cut("its process is gone");
                 }
@@ -322,7 +322,7 @@ fn connect_pair(
         Registration::Duplicate => return DialOutcome::Connected,
         Registration::TooMany => return DialOutcome::Refused,
     };
-    let Registration::Kept(replaced_at_larger) = larger.registry.register_as_decided(&larger_end) else {
+    let Registration::Kept(replaced_at_larger) = larger.registry.register_unconditionally(&larger_end) else {
         wire.cut("no room for another peer");
         smaller.registry.remove(&smaller_end);
         return DialOutcome::Refused;

@@ -1,7 +1,7 @@
 //! Network fault injection. The owner of a [`Network`](super::Network) decides for each message whether it is delayed, duplicated or lost.
 //!
 //! A *link* is the connection between two nodes, and has an *end* at each. It carries one-way messages on several *lanes*, and *calls*,
-//! which are requests with an answer. `Transit` holds the delayed messages of one lane.
+//! which are requests with an answer. `DelayQueue` holds the delayed messages of one lane.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,13 +99,13 @@ pub(super) async fn deliver_packet(model: &dyn NetworkModel, from: &NodeId, to: 
 
 /// The messages of one lane that are on their way, in the order in which they will arrive.
 #[derive(Default)]
-pub(super) struct Transit {
+pub(super) struct DelayQueue {
     /// By time of arrival, then by the order of sending.
     arriving: BTreeMap<(Instant, u64), Bytes>,
     sent: u64,
 }
 
-impl Transit {
+impl DelayQueue {
     /// Applies `fate` to a message. Returns the message if it arrives without delay. Delayed copies are queued for `next`.
     pub(super) fn send(&mut self, message: Bytes, fate: Fate) -> Option<Bytes> {
         match fate {

@@ -55,7 +55,7 @@ async fn read_answers(
             Ok(Some(answer)) => Ok(answer),
             // The normal end: the stream has ended without an error, and not in the middle of a message.
             Ok(None) if answers.broken.is_none() && answers.is_at_boundary() => return,
-            Ok(None) => Err(broken(&link, &why(answers.broken.take()))),
+            Ok(None) => Err(broken(&link, &describe_failure(answers.broken.take()))),
             Err(reason) => Err(broken(&link, &reason)),
         };
         let last = answer.is_err();
@@ -66,7 +66,7 @@ async fn read_answers(
 }
 
 /// Why a stream of answers broke, in words. `None` means that it ended in the middle of a message.
-fn why(error: Option<ReadError>) -> String {
+fn describe_failure(error: Option<ReadError>) -> String {
     match error {
         None => "an answer was cut short".to_owned(),
         Some(ReadError::ConnectionLost(error)) => CloseCause::of(&error).into_reason(),

@@ -11,7 +11,7 @@ pub(super) const DUPLICATE: u32 = 2;
 /// Both ends are the same process.
 pub(super) const MYSELF: u32 = 3;
 /// The node shuts down.
-pub(super) const LEAVING: u32 = 4;
+pub(super) const SHUTTING_DOWN: u32 = 4;
 /// What arrived cannot be understood.
 pub(super) const MALFORMED: u32 = 5;
 /// Another connection between the two nodes replaced this one.

@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::keep_alive::DATAGRAM_BUFFER_BYTES;
 use super::shared::QuicState;
 use super::{Config, Error};
-use crate::transport::identity::Sources;
+use crate::transport::identity::IdentityContents;
 use crate::transport::tls::Identity;
 use crate::transport::{CALLS_PER_PEER_MAX, IDLE_TIMEOUT, KEEP_ALIVE};
 use crate::types::NodeId;
@@ -52,7 +52,7 @@ pub(super) struct Configs {
 }
 
 /// Builds both configurations from `sources`, the contents of the key and certificate files.
-pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Error> {
+pub(super) fn configure(sources: &IdentityContents, node: &NodeId) -> Result<Configs, Error> {
     let tls = sources.configure(node)?;
     let expires = tls.expires;
     let setup_error = |error: &dyn std::fmt::Display| Error::Setup(error.to_string());
@@ -126,9 +126,9 @@ fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
 ///
 /// A change is applied only after it was read twice. Files that belong together are written one after the other, and a
 /// half-written key would be a valid key that no other node has.
-pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used: Sources, every: Duration) {
-    // `used` is the contents in use, and `seen` the changed contents that were read last.
-    let mut seen: Option<Sources> = None;
+pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut active: IdentityContents, every: Duration) {
+    // `active` is the contents in use, and `last_read` the changed contents that were read last.
+    let mut last_read: Option<IdentityContents> = None;
     loop {
         tokio::time::sleep(every).await;
         let identity = identity.clone();
@@ -136,16 +136,16 @@ pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used
         let Some(shared) = shared.upgrade() else { return };
         let reload_error = match read {
             Err(error) => Some(error.to_string()),
-            Ok(sources) if sources == used => None,
-            Ok(sources) if seen.as_ref() == Some(&sources) => match refresh(&shared, &sources) {
+            Ok(sources) if sources == active => None,
+            Ok(sources) if last_read.as_ref() == Some(&sources) => match refresh(&shared, &sources) {
                 Ok(()) => {
-                    used = sources;
+                    active = sources;
                     None
                 }
                 Err(error) => Some(error.to_string()),
             },
             Ok(sources) => {
-                seen = Some(sources);
+                last_read = Some(sources);
                 continue;
             }
         };
@@ -154,7 +154,7 @@ pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used
 }
 
 /// Uses these keys and certificates for new connections.
-fn refresh(shared: &QuicState, sources: &Sources) -> Result<(), Error> {
+fn refresh(shared: &QuicState, sources: &IdentityContents) -> Result<(), Error> {
     let configs = configure(sources, &shared.node)?;
     shared.endpoint.set_server_config(Some(configs.server));
     *shared.client.write() = configs.client;
@@ -172,7 +172,7 @@ fn report_reload_error(shared: &QuicState, reload_error: Option<String>) {
     let former = std::mem::replace(&mut *shared.reload_error.lock(), reload_error.clone());
     match reload_error {
         Some(reload_error) if former.as_ref() != Some(&reload_error) => {
-            tracing::error!("changed key or certificate files cannot be used, the former ones are: {reload_error}");
+            tracing::error!("changed key or certificate files cannot be used, so the previous ones stay in use: {reload_error}");
         }
         None if former.is_some() => tracing::info!("key and certificate files can be used again"),
         _ => {}

@@ -271,7 +271,7 @@ impl QuicState {
         let token = token.map_err(|_| HandshakeStop::Malformed("a token that is cut short".to_owned()))?;
         let link = Arc::new(self.new_link(&stream, process_id, token));
         // A token has arrived, so the peer keeps this connection. Register it here too.
-        let replaced = replaced_link(self.registry.register_as_decided(&link))?;
+        let replaced = replaced_link(self.registry.register_unconditionally(&link))?;
         lanes::start(Arc::clone(self), link, hello, replaced, None);
         Ok(())
     }

@@ -46,7 +46,7 @@ pub(super) fn start(
 ) {
     tokio::spawn(async move {
         // If the notice cannot be sent, the link is dropped without any event.
-        let peer_knows = match keep_notice {
+        let is_notice_sent = match keep_notice {
             Some(notice) => send_keep_notice(notice).await.is_ok(),
             None => true,
         };
@@ -54,7 +54,7 @@ pub(super) fn start(
         if let Some(replaced) = replaced {
             replaced.down_reported.wait().await;
         }
-        if peer_knows {
+        if is_notice_sent {
             run_link(&shared, &link, hello).await;
         } else {
             shared.registry.remove(&link);

@@ -38,7 +38,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use self::close::LEAVING;
+use self::close::SHUTTING_DOWN;
 pub use self::shared::{Config, Error};
 use self::shared::{QuicMetrics, QuicState};
 use super::dialer::{BACKOFF_MAX, Dialer};
@@ -141,7 +141,7 @@ impl Transport for QuicTransport {
     }
 
     fn send_sharing(&self, to: &NodeId, message: Bytes, peers: usize) -> Result<(), SendError> {
-        self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push_sharing(message, peers)
+        self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push_with_shared_limit(message, peers)
     }
 
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {
@@ -175,7 +175,7 @@ impl Transport for QuicTransport {
             }
         };
         let _ = timeout(CLOSE_TIMEOUT / 2, flush).await;
-        self.shared.endpoint.close(LEAVING.into(), b"leaving");
+        self.shared.endpoint.close(SHUTTING_DOWN.into(), b"leaving");
         let _ = timeout(CLOSE_TIMEOUT / 2, self.shared.endpoint.wait_idle()).await;
     }
 }
@@ -183,6 +183,6 @@ impl Transport for QuicTransport {
 impl Drop for QuicTransport {
     fn drop(&mut self) {
         self.shared.dialer.close();
-        self.shared.endpoint.close(LEAVING.into(), b"leaving");
+        self.shared.endpoint.close(SHUTTING_DOWN.into(), b"leaving");
     }
 }

@@ -44,7 +44,7 @@ conformance! {
     simultaneous_dials_end_with_one_connection
     a_restarted_peer_is_dialled_again
     a_forgotten_peer_is_not_dialled_again
-    a_full_queue_says_so_and_keeps_what_it_took
+    a_full_queue_refuses_more_and_delivers_what_it_accepted
     gossip_goes_by_address_both_ways
     closing_sends_what_was_queued
     twins_refuse_each_other
@@ -53,16 +53,16 @@ conformance! {
 
 #[tokio::test(start_paused = true)]
 async fn both_ends_learn_of_each_other_over_memory() {
-    both_ends_learn_of_each_other_and_of_the_end(OverMemory::default()).await;
+    both_ends_report_connect_and_disconnect(OverMemory::default()).await;
 }
 
 /// Runs in real time, because the test expects a round-trip time above zero, which a paused clock would not show.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_ends_learn_of_each_other_over_quic() {
-    both_ends_learn_of_each_other_and_of_the_end(OverQuic::default()).await;
+    both_ends_report_connect_and_disconnect(OverQuic::default()).await;
 }
 
-async fn both_ends_learn_of_each_other_and_of_the_end(harness: impl Harness) {
+async fn both_ends_report_connect_and_disconnect(harness: impl Harness) {
     let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
     assert_eq!(a.transport.send(&b.node, Bytes::from_static(b"x")), Err(SendError::NotConnected));
     b.transport.dial(a.addr);
@@ -196,8 +196,8 @@ async fn calls_beyond_the_bound_wait(harness: impl Harness) {
 /// If one end refuses the other's hello, neither reports a connection, and both record the reason.
 async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     // b's hello is "go away to a". a refuses it, as every node from `start` would, with that text plus "? no" as the reason.
-    let rude = Arc::new(FixedHandshake { sends: "go away", refuses: "nothing" });
-    let (mut a, mut b) = (harness.start("a").await, harness.start_with_handshake("b", rude).await);
+    let unwelcome = Arc::new(FixedHandshake { sends: "go away", refuses: "nothing" });
+    let (mut a, mut b) = (harness.start("a").await, harness.start_with_handshake("b", unwelcome).await);
     b.transport.dial(a.addr);
     let refusal = a.refusal("go away to a? no").await;
     assert_eq!(refusal.node.as_ref(), Some(&b.node));
@@ -254,7 +254,7 @@ async fn a_forgotten_peer_is_not_dialled_again(harness: impl Harness) {
 }
 
 /// If the receiver reads nothing, `send` eventually fails with `QueueFull`. Every message accepted before that still arrives, in order.
-async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
+async fn a_full_queue_refuses_more_and_delivers_what_it_accepted(harness: impl Harness) {
     let (a, mut b) = harness.connected("a", "b").await;
     let message = |n: usize| Bytes::from(format!("{n:>2048}"));
     let mut taken = 0;
@@ -302,7 +302,7 @@ async fn closing_sends_what_was_queued(harness: impl Harness) {
 /// Two nodes with the same name, at different addresses, do not connect.
 async fn twins_refuse_each_other(harness: impl Harness) {
     let mut a = harness.start("a").await;
-    let mut twin = harness.twin("a").await;
+    let mut twin = harness.start_duplicate("a").await;
     assert_ne!(a.addr, twin.addr);
     a.transport.dial(twin.addr);
     a.refusal("two nodes are called a").await;

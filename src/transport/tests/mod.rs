@@ -155,7 +155,7 @@ pub(in crate::transport) trait Harness: Default {
     }
 
     /// Starts a second node with the name of a running one, at another address.
-    async fn twin(&self, name: &str) -> Peer<Self::UnderTest> {
+    async fn start_duplicate(&self, name: &str) -> Peer<Self::UnderTest> {
         self.start(name).await
     }
 
@@ -254,7 +254,7 @@ impl Harness for OverQuic {
         self.listen(self.config(name), handshake).await
     }
 
-    async fn twin(&self, name: &str) -> QuicPeer {
+    async fn start_duplicate(&self, name: &str) -> QuicPeer {
         self.ports.lock().remove(name);
         self.start(name).await
     }

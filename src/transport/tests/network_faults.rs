@@ -82,8 +82,8 @@ impl Machine {
     }
 
     /// The result of a task that must have finished.
-    fn done<T>(&self, task: JoinHandle<T>) -> T {
-        assert!(task.is_finished(), "not yet");
+    fn expect_finished<T>(&self, task: JoinHandle<T>) -> T {
+        assert!(task.is_finished(), "the task has not finished");
         self.runtime.block_on(task).unwrap()
     }
 }
@@ -130,13 +130,13 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
         a.transport.send(&b.node, Bytes::from(n.to_string())).unwrap();
     }
     // By delay, the messages arrive in this order: 5, 3, then 1 and 4, 0, and the second copy of 3. Message 2 is lost.
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for _ in 0..7 {
         advance(&mut [&mut a, &mut b], ms(5));
-        heard.push(b.events().join(" "));
+        received.push(b.events().join(" "));
     }
     // One entry for every 5 ms. A message that is due exactly at the end of one shows in the next.
-    assert_eq!(heard, ["5", "3", "1 4", "", "0", "", "3"]);
+    assert_eq!(received, ["5", "3", "1 4", "", "0", "", "3"]);
 }
 
 #[test]
@@ -151,16 +151,16 @@ fn equal_delays_keep_the_order_and_closing_delivers_what_was_queued() {
     advance(&mut [&mut a, &mut b], 30 * MS);
     assert_eq!(b.events(), Vec::<String>::new());
     advance(&mut [&mut a, &mut b], 20 * MS);
-    a.done(closing);
-    let mut heard = b.events();
-    assert_eq!(heard.pop().unwrap(), "a down: leaving");
-    assert_eq!(heard, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
+    a.expect_finished(closing);
+    let mut received = b.events();
+    assert_eq!(received.pop().unwrap(), "a down: leaving");
+    assert_eq!(received, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
 /// After a cut from a to b, messages that way vanish without an error. The link times out at both ends after `IDLE`, and comes back only
 /// once the cut is over.
 #[test]
-fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
+fn a_link_cut_one_way_drops_messages_then_breaks_and_stays_down() {
     let (model, _network, mut a, mut b) = connected();
     model.cut.lock().push(("a", "b"));
     a.transport.send(&b.node, Bytes::from_static(b"lost")).unwrap();
@@ -183,7 +183,7 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
 
 #[test]
 fn a_paused_machine_times_out_and_answers_no_dial() {
-    let (_told, _network, mut a, mut b) = connected();
+    let (_model, _network, mut a, mut b) = connected();
     // Only a is ticked, so b is paused.
     advance(&mut [&mut a], 2 * IDLE);
     assert_eq!(a.events(), ["b down: it is silent"]);
@@ -196,7 +196,7 @@ fn a_paused_machine_times_out_and_answers_no_dial() {
 /// With `Reset`, a peer notices the kill at once. With `Silent`, it notices after `IDLE`. Either way, a restarted node of the same name
 /// gets connected.
 #[test]
-fn a_killed_node_is_missed_at_once_or_after_a_while_and_its_successor_is_welcome() {
+fn a_killed_node_is_noticed_at_once_or_by_timeout_and_can_reconnect() {
     for ending in [Ending::Reset, Ending::Silent] {
         let (model, network, mut a, mut b) = connected();
         *model.delay.lock() = 10 * MS;
@@ -237,7 +237,7 @@ fn call(a: &mut Machine, b: &mut Machine) -> (Answers, Call) {
     let (transport, to) = (Arc::clone(&a.transport), b.node.clone());
     let answers = a.runtime.spawn(async move { transport.call(&to, Bytes::from_static(b"tell")).await });
     advance(&mut [a, b], 20 * MS);
-    (a.done(answers).unwrap(), b.inbox.calls.try_recv().unwrap())
+    (a.expect_finished(answers).unwrap(), b.inbox.calls.try_recv().unwrap())
 }
 
 /// The answers to a call are delayed by the network. A short cut loses none of them, and the call then ends normally.
@@ -266,7 +266,7 @@ fn a_call_takes_its_time_and_outlasts_a_short_cut() {
 #[test]
 fn a_call_to_a_killed_node_breaks_and_never_ends_as_if_it_were_complete() {
     for ending in [Ending::Reset, Ending::Silent] {
-        let (_told, network, mut a, mut b) = connected();
+        let (_model, network, mut a, mut b) = connected();
         let (mut answers, call) = call(&mut a, &mut b);
         call.answers.try_send(Bytes::from_static(b"half")).unwrap();
         advance(&mut [&mut a, &mut b], 10 * MS);

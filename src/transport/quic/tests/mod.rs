@@ -2,7 +2,7 @@
 //! and the limits on peers and handshakes.
 //!
 //! The helpers are from `transport::tests`. `up` and `down` expect the next event to be that a peer has connected or disconnected.
-//! `refusal(words)` waits for a refused connection whose reason contains the words.
+//! `refusal(text)` waits for a refused connection whose reason contains the text.
 
 mod handshakes;
 mod rotation;
@@ -31,7 +31,7 @@ fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
 }
 
 impl QuicPeer {
-    /// Begins a connection with this node's certificate, on which nothing is said.
+    /// Begins a connection with this node's certificate, on which no hello is ever sent.
     fn connect_silently(&self, to: SocketAddr) -> quinn::Connecting {
         let shared = &self.transport.shared;
         shared.endpoint.connect_with(shared.client.read().clone(), to, "x").unwrap()
@@ -108,15 +108,17 @@ async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
         let link = a.transport.shared.registry.get(&b.node).unwrap();
         let mut stream = link.connection.open_uni().await.unwrap();
         stream.write_all(bytes).await.unwrap();
-        for words in [a.down("b").await, b.down("a").await] {
-            assert!(words.contains(reason), "{words}");
+        for reported_reason in [a.down("b").await, b.down("a").await] {
+            assert!(reported_reason.contains(reason), "{reported_reason}");
         }
         a.up("b").await;
     }
 }
 
+/// The node that accepted a connection keeps it alive with datagrams. So the connection is never idle for long enough that QUIC has to send
+/// its own pings.
 #[tokio::test(start_paused = true)]
-async fn the_accepting_node_keeps_idle_connections_alive_in_place_of_their_own_timers() {
+async fn keep_alive_datagrams_replace_quic_pings() {
     let harness = OverQuic::default();
     let (mut voter, mut observer) = (harness.start("voter").await, harness.start("observer").await);
     observer.connect(&mut voter).await;
@@ -134,7 +136,7 @@ async fn the_accepting_node_keeps_idle_connections_alive_in_place_of_their_own_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_says_nothing_is_closed() {
+async fn a_connection_without_a_hello_is_closed() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
     let mut b = harness.start("b").await;
@@ -159,7 +161,12 @@ fn run_until(runtimes: [&Runtime; 2], what: &str, condition: impl Fn() -> bool) 
             runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
         }
     }
-    panic!("waited in vain for {what}");
+    panic!("timed out waiting for {what}");
+}
+
+/// Runs both runtimes until each of two nodes, one on each runtime, has an event. The first event of a node is its new connection.
+fn run_until_connected(runtimes: [&Runtime; 2], nodes: [&QuicPeer; 2]) {
+    run_until(runtimes, "a connection", || nodes.iter().all(|node| !node.inbox.events.is_empty()));
 }
 
 /// Node b has a runtime of its own, `peer_runtime`, so that it can be killed without closing its connection. `step_the_clock` advances the
@@ -171,9 +178,7 @@ fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
     let mut a = own_runtime.block_on(harness.start("a"));
     let mut b = peer_runtime.block_on(harness.start("b"));
     own_runtime.block_on(async { a.transport.dial(b.addr) });
-    run_until([&own_runtime, &peer_runtime], "a connection", || {
-        !a.inbox.events.is_empty() && !b.inbox.events.is_empty()
-    });
+    run_until_connected([&own_runtime, &peer_runtime], [&a, &b]);
     own_runtime.block_on(a.up("b"));
     peer_runtime.block_on(b.up("a"));
     // With its runtime gone, the node sends nothing more.
@@ -188,38 +193,38 @@ fn a_restart_of_a_killed_peer_is_noticed_before_the_idle_timeout() {
     });
 }
 
+/// A peer is killed, restarts, and dials the survivor, which still holds the old connection. The node with the smaller name decides which
+/// connection is kept, so the test runs with both orders of names.
 #[test]
 fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
-    for (name, peer) in [("a", "b"), ("b", "a")] {
+    for (survivor_name, victim_name) in [("a", "b"), ("b", "a")] {
         let harness = OverQuic::default();
         let (own_runtime, peer_runtime) = (runtime(), runtime());
-        let mut stays = own_runtime.block_on(harness.start(name));
-        let mut dies = peer_runtime.block_on(harness.start(peer));
-        peer_runtime.block_on(async { dies.transport.dial(stays.addr) });
-        run_until([&own_runtime, &peer_runtime], "a connection", || {
-            !stays.inbox.events.is_empty() && !dies.inbox.events.is_empty()
-        });
-        peer_runtime.block_on(dies.up(name));
-        own_runtime.block_on(stays.up(peer));
+        let mut survivor = own_runtime.block_on(harness.start(survivor_name));
+        let mut victim = peer_runtime.block_on(harness.start(victim_name));
+        peer_runtime.block_on(async { victim.transport.dial(survivor.addr) });
+        run_until_connected([&own_runtime, &peer_runtime], [&survivor, &victim]);
+        peer_runtime.block_on(victim.up(survivor_name));
+        own_runtime.block_on(survivor.up(victim_name));
         // Send more than the inbox holds. The old connection's messages and its `Down` must still come before the new connection's `Up`.
-        (0..2 * INBOX_EVENTS_MAX).for_each(|n| dies.send(&stays, format!("{n}")));
-        run_until([&own_runtime, &peer_runtime], "a full inbox", || stays.inbox.events.len() == INBOX_EVENTS_MAX);
+        (0..2 * INBOX_EVENTS_MAX).for_each(|n| victim.send(&survivor, format!("{n}")));
+        run_until([&own_runtime, &peer_runtime], "a full inbox", || survivor.inbox.events.len() == INBOX_EVENTS_MAX);
         drop(peer_runtime);
-        drop(dies);
+        drop(victim);
         own_runtime.block_on(async {
             step_the_clock();
-            let mut back = harness.start(peer).await;
-            back.transport.dial(stays.addr);
-            back.up(name).await;
+            let mut restarted = harness.start(victim_name).await;
+            restarted.transport.dial(survivor.addr);
+            restarted.up(survivor_name).await;
             let down = loop {
-                match stays.event().await {
+                match survivor.event().await {
                     Event::Message { .. } => (),
                     other => break other,
                 }
             };
             assert!(matches!(down, Event::Down { .. }), "{down:?}");
-            stays.up(peer).await;
-            back.assert_delivers(&mut stays, "x").await;
+            survivor.up(victim_name).await;
+            restarted.assert_delivers(&mut survivor, "x").await;
         });
     }
 }
@@ -290,18 +295,18 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     a.refusal("same key_file").await;
     b.refusal("same key_file").await;
 
-    // A broken CA file is reported by `trouble`, and the previous one stays in use.
+    // A broken CA file is reported, and the previous one stays in use.
     harness.file("a-ca.pem", "-----BEGIN CERTIFICATE-----\nnonsense\n");
-    until("the trouble", || a.transport.trouble()).await;
+    until("a reload error", || a.transport.trouble()).await;
     let mut c = harness.start_with(old.config(&harness, "c", "c", &old.pem)).await;
     c.connect(&mut a).await;
 
     // Once a trusts both CAs it admits b, and its existing connection to c survives the reload.
     harness.file("a-ca.pem", &both);
-    until("the end of the trouble", || a.transport.trouble().is_none().then_some(())).await;
+    until("a successful reload", || a.transport.trouble().is_none().then_some(())).await;
     b.transport.forget(a.addr);
     b.connect(&mut a).await;
-    a.assert_delivers(&mut c, "what stood still stands").await;
+    a.assert_delivers(&mut c, "sent over the connection from before the reload").await;
     assert!(!matches!(a.inbox.events.try_recv(), Ok(Event::Down { .. })));
 }
 
@@ -312,7 +317,7 @@ async fn wrong_certificates_are_found_at_start() {
     let error = |config: Config| match QuicTransport::start(config, default_handshake()) {
         Err(Error::Identity(error)) => error,
         Err(error) => panic!("{error}"),
-        Ok(_) => panic!("it should not start"),
+        Ok(_) => panic!("the transport should have refused to start"),
     };
     // In turn: a certificate for another name, one from an untrusted CA, an empty CA file, and a key that does not match.
     let other_name = error(ours.config(&harness, "a", "b", &ours.pem));
@@ -325,7 +330,7 @@ async fn wrong_certificates_are_found_at_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_port_that_is_taken_is_named() {
+async fn the_error_for_a_port_in_use_names_the_address() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
     let config = Config { listen: a.addr, ..harness.config("b") };
@@ -339,11 +344,12 @@ async fn a_peer_over_the_limit_is_told_the_limit() {
     let harness = OverQuic::default();
     let (b, a) = harness.connected("b", "a").await;
     let connection = a.transport.shared.registry.get(&b.node).unwrap().connection.clone();
-    // Fill a's table of peers with dummy links that all share the connection to b. `register_as_decided` registers a link unconditionally.
+    // Fill a's table of peers with dummy links that all share the connection to b. Their numbers do not matter.
+    let (process_id, token, queue_bytes_max, dropped) = (1, 1, 1, metrics::Counter::noop());
     for n in 1..PEERS_MAX {
         let other = node(&format!("n{n}"));
-        let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop(), 1);
-        a.transport.shared.registry.register_as_decided(&Arc::new(link));
+        let link = QuicLink::new(connection.clone(), other, b.addr, process_id, token, &dropped, queue_bytes_max);
+        a.transport.shared.registry.register_unconditionally(&Arc::new(link));
     }
     let c = harness.start("c").await;
     c.transport.dial(a.addr);

@@ -36,7 +36,7 @@ impl QuicPeer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_rolled_node_by_node_while_connections_stand() {
+async fn a_key_is_rolled_node_by_node_while_connections_stay_open() {
     let harness = OverQuic::default();
     let mut a = start(&harness, "a", &[OLD]).await;
     let mut b = start(&harness, "b", &[OLD]).await;
@@ -98,16 +98,16 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let key = harness.dir.path().join("key of a");
     let raw = Arc::clone(&a.transport);
     // Waits until the transport reports, in these words, why it cannot use the key file.
-    let trouble = async |words: &str| until(words, || raw.trouble().filter(|trouble| trouble.contains(words))).await;
+    let expect_reload_error = async |words: &str| until(words, || raw.trouble().filter(|error| error.contains(words))).await;
     harness.file("key of a", "");
-    trouble("holds 0 bytes").await;
+    expect_reload_error("holds 0 bytes").await;
     harness.file("key of a", format!("{NEW}\nshort\n"));
-    trouble("5 bytes on line 2").await;
+    expect_reload_error("5 bytes on line 2").await;
     harness.file("key of a", OLD);
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
-    trouble("mode 0644").await;
+    expect_reload_error("mode 0644").await;
     std::fs::remove_file(&key).unwrap();
-    trouble("cannot read").await;
+    expect_reload_error("cannot read").await;
     // Meanwhile the former key is in use.
     let mut b = start(&harness, "b", &[OLD]).await;
     b.connect(&mut a).await;

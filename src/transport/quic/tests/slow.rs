@@ -26,7 +26,7 @@ struct SlowLink {
     /// Where to dial it.
     addr: SocketAddr,
     /// How many bytes came back from the node.
-    returned: Arc<AtomicUsize>,
+    bytes_from_node: Arc<AtomicUsize>,
 }
 
 impl SlowLink {
@@ -37,7 +37,7 @@ impl SlowLink {
         let addr = near.local_addr().unwrap();
         let (to_node, from_caller) = mpsc::channel(ROUTER_PACKETS_MAX);
         let (to_caller, from_node) = mpsc::channel(ROUTER_PACKETS_MAX);
-        let (there, returned) = (Arc::default(), Arc::default());
+        let (bytes_to_node, bytes_from_node) = (Arc::default(), Arc::default());
         let (near_in, far_in) = (Arc::clone(&near), Arc::clone(&far));
         tokio::spawn(async move {
             let mut packet = vec![0; DATAGRAM_BYTES_MAX];
@@ -48,13 +48,13 @@ impl SlowLink {
             tokio::spawn(receive_packets(far_in, to_caller));
             receive_packets(near_in, to_node).await;
         });
-        tokio::spawn(forward_packets(from_caller, far, there));
-        tokio::spawn(forward_packets(from_node, near, Arc::clone(&returned)));
-        Self { addr, returned }
+        tokio::spawn(forward_packets(from_caller, far, bytes_to_node));
+        tokio::spawn(forward_packets(from_node, near, Arc::clone(&bytes_from_node)));
+        Self { addr, bytes_from_node }
     }
 
-    fn returned(&self) -> usize {
-        self.returned.load(Ordering::Relaxed)
+    fn bytes_from_node(&self) -> usize {
+        self.bytes_from_node.load(Ordering::Relaxed)
     }
 }
 
@@ -111,20 +111,20 @@ async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     let link = SlowLink::to(b.addr).await;
     a.connect_at(link.addr, &mut b).await;
     ask_for_bulk(&a, &mut b).await;
-    until("bulk", || (link.returned() > ANSWER_BYTES).then_some(())).await;
+    until("bulk", || (link.bytes_from_node() > ANSWER_BYTES).then_some(())).await;
     // Delay is measured in the bytes that cross the link meanwhile. `assert_delivers` sends a message and waits until it has arrived.
     for round in 0..10 {
-        let before = link.returned();
+        let before = link.bytes_from_node();
         b.assert_delivers(&mut a, "a vote").await;
-        let passed = link.returned() - before;
+        let passed = link.bytes_from_node() - before;
         assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a vote");
 
-        let before = link.returned();
+        let before = link.bytes_from_node();
         let mut answers = b.transport.call(&a.node, Bytes::from_static(b"small")).await.unwrap();
         let call = with_timeout("a call", a.inbox.calls.recv()).await.unwrap();
         call.answers.send(call.request.clone()).await.unwrap();
         assert_eq!(with_timeout("an answer", answers.recv()).await.unwrap().unwrap(), "small");
-        let passed = link.returned() - before;
+        let passed = link.bytes_from_node() - before;
         assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a small call");
     }
 }
