@@ -85,8 +85,8 @@ pub enum Error {
     },
     /// A secret that could be guessed.
     #[error(
-        "the key file {} holds {bytes} bytes{line}, too few for a secret: want {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}, as \
-         from 'openssl rand -hex 32', on each line", path.display()
+        "the key file {} holds {bytes} bytes{line}, too few for a secret: want at least {SECRET_BYTES_MIN}, as \
+         from 'openssl rand -hex 32', on each line, and at most {SECRET_BYTES_MAX} in the whole file", path.display()
     )]
     SecretTooShort {
         /// Where it is.

@@ -65,6 +65,8 @@ async fn white_space_around_the_secret_does_not_matter_but_its_length_does() {
     };
     // The padding to 40 bytes is white space, and does not count.
     assert!(start(format!("{:>40}", "fifteen bytes..")).contains("holds 15 bytes, too few"));
+    let too_short = start("short".to_owned());
+    assert!(too_short.contains("at most 4096 in the whole file"), "the limit is on the file, not a line: {too_short}");
     assert!(start("x".repeat(4097)).contains("more than 4096 bytes"));
     let missing = Config { identity: tls::Identity::KeyFile("/nowhere/key".into()), ..harness.config("c") };
     let error = QuicTransport::start(missing, default_handshake()).map(drop).unwrap_err();
