@@ -244,7 +244,7 @@ impl QuicState {
     ) -> Result<(), HandshakeStop> {
         let mut report = stream.read(REPORT_BYTES).await?;
         let (Ok(last_token), Ok(is_open)) = (report.try_get_u64(), report.try_get_u8()) else {
-            return Err(HandshakeStop::Malformed("a verdict that is cut short".to_owned()));
+            return Err(HandshakeStop::Malformed("a report that is cut short".to_owned()));
         };
         let token = rand::random_range(1..=u64::MAX);
         let link = Arc::new(self.new_link(&stream, process_id, token));
