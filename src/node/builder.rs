@@ -2,7 +2,7 @@
 
 use super::member::{NodeEnvironment, Start};
 use super::{Error, Node};
-use crate::config::{Config, Setup};
+use crate::config::Setup;
 
 /// A node that has not started yet. [`Node::builder`] makes one.
 #[must_use = "the node runs only after `start`"]
@@ -34,33 +34,5 @@ impl NodeBuilder {
     /// answers; see [`Member::wait_ready`](super::Member::wait_ready).
     pub async fn start(self) -> Result<Node, Error> {
         Node::start_as(self.start, self.setup, self.environment.unwrap_or_default()).await
-    }
-}
-
-// Constructors that earlier releases published. They are not marked as deprecated, because that would break programs that deny warnings.
-impl Node {
-    #[doc(hidden)]
-    pub async fn start(config: Config) -> Result<Self, Error> {
-        Self::builder(config).start().await
-    }
-
-    #[doc(hidden)]
-    pub async fn start_in(config: Config, environment: NodeEnvironment) -> Result<Self, Error> {
-        Self::builder(config).environment(environment).start().await
-    }
-
-    #[doc(hidden)]
-    pub async fn start_over(config: Config) -> Result<Self, Error> {
-        Self::builder(config).starting_over().start().await
-    }
-
-    #[doc(hidden)]
-    pub async fn start_with(setup: Setup) -> Result<Self, Error> {
-        Self::builder(setup).start().await
-    }
-
-    #[doc(hidden)]
-    pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
-        Self::builder(setup).starting_over().start().await
     }
 }

@@ -18,12 +18,12 @@ const OPEN_SHARDS_MIN: usize = 8;
 /// The fewest connections to the socket.
 const CONNECTIONS_MIN: usize = 16;
 /// The fewest connections to the admin port.
-const PROBES_MIN: usize = 8;
+const ADMIN_CONNECTIONS_MIN: usize = 8;
 /// The fewest connections over the limit that can be sent an error at once.
 const REFUSALS_MIN: usize = 4;
 
 /// The fewest open files that a node starts with.
-pub const OPEN_FILES_MIN: usize = reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + PROBES_MIN + REFUSALS_MIN;
+pub const OPEN_FILES_MIN: usize = reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + ADMIN_CONNECTIONS_MIN + REFUSALS_MIN;
 /// With this many, none of the node's limits has to be lowered.
 pub const OPEN_FILES_WANTED: usize =
     reserved_files(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
@@ -66,34 +66,34 @@ impl FileBudget {
         }
         let too_few = || Error::TooFewFiles { limit, min: OPEN_FILES_MIN, wanted: OPEN_FILES_WANTED };
         // The admin port and the refusals each get a small fixed fraction of the limit.
-        let probes = (limit / 32).clamp(PROBES_MIN, all.admin_connections);
+        let admin_connections = (limit / 32).clamp(ADMIN_CONNECTIONS_MIN, all.admin_connections);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
-        let rest = limit.checked_sub(reserved_files(0) + probes + refusals).ok_or_else(too_few)?;
+        let rest = limit.checked_sub(reserved_files(0) + admin_connections + refusals).ok_or_else(too_few)?;
         // Half of the rest is for shards and half for clients. Clients also get what shards do not need.
         let open_shards = (rest / 2 / FILES_PER_SHARD_MAX).clamp(OPEN_SHARDS_MIN, all.open_shards);
         let connections = rest.saturating_sub(open_shards * FILES_PER_SHARD_MAX).min(all.connections);
         if connections < CONNECTIONS_MIN {
             return Err(too_few());
         }
-        Ok(Self { open_shards, connections, refusals, admin_connections: probes })
+        Ok(Self { open_shards, connections, refusals, admin_connections })
     }
 
     /// Logs the resulting limits.
     pub(super) fn log_limits(&self, limit: Option<u64>) {
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
-        let Self { open_shards, connections, admin_connections: probes, .. } = *self;
+        let Self { open_shards, connections, admin_connections, .. } = *self;
         if connections < api::CONNECTIONS_MAX || open_shards < OPEN_SHARDS_MAX {
             tracing::warn!(
                 limit,
                 wanted = OPEN_FILES_WANTED,
                 connections,
                 open_shards,
-                admin_connections = probes,
-                "the limit of open files is low: so many connections to the socket and open shards at once, no more; \
+                admin_connections,
+                "the limit of open files is low: connections to the socket and open shards are limited to these numbers; \
                  raise the hard limit (ulimit -Hn, LimitNOFILE=, the container runtime's nofile)"
             );
         } else {
-            tracing::info!(limit, connections, open_shards, admin_connections = probes, "open files suffice");
+            tracing::info!(limit, connections, open_shards, admin_connections, "open files suffice");
         }
     }
 }

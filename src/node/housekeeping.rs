@@ -84,10 +84,10 @@ async fn report_leaving_peers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplica
     let mut reported = Vec::new();
     while peers.changed().await.is_ok() {
         let gone = |peer: &gossip::Peer| (!peer.live).then(|| peer.node.clone());
-        let leavers: Vec<_> = peers.borrow_and_update().iter().filter_map(gone).collect();
-        if leavers != reported {
-            replicator.avoid(leavers.clone()).await;
-            reported = leavers;
+        let leaving_peers: Vec<_> = peers.borrow_and_update().iter().filter_map(gone).collect();
+        if leaving_peers != reported {
+            replicator.avoid(leaving_peers.clone()).await;
+            reported = leaving_peers;
         }
     }
 }

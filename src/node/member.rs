@@ -31,7 +31,7 @@ use crate::config::{Config, StatefulSet};
 use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
-use crate::replication::quorum::{Foundations as DriverParts, Installed, NodeHandshake, QuorumStatus};
+use crate::replication::quorum::{DriverParts, Installed, NodeHandshake, QuorumStatus};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, free_space_to_start};
 use crate::transport::{Inbox, Transport, alone, memory, quic};
@@ -41,7 +41,7 @@ const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
 /// How long the driver may take to end.
 const DRAIN_DRIVER: Duration = Duration::from_secs(3);
 /// How long a stopping observer waits to be removed from the membership.
-const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
+const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's environment: the real machine by default, or a test's substitutes.
 pub struct NodeEnvironment {
@@ -104,7 +104,7 @@ impl Member {
     /// Starts the journal, the store, the transport, the driver, gossip and the service, in that order. In Kubernetes, the pods of
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
-        start: Start,
+        start_kind: Start,
         config: &Config,
         memory: MemoryBounds,
         stateful_set: Option<StatefulSet>,
@@ -119,7 +119,7 @@ impl Member {
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
         free_space_to_start(&*disk, data_dir);
-        let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
+        let (journal, recovered) = open_journal(start_kind, config, &disk, segment_bytes).await?;
         // This fails if the directory belongs to another node.
         let has_owner_file = has_owner_file(&*disk, data_dir, node)?;
         let store = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;
@@ -178,14 +178,8 @@ impl Member {
     }
 
     /// From now on, this node is not ready while `socket_error` reports why clients cannot connect.
-    pub(super) fn watch_socket_error(&self, socket_error: watch::Receiver<Option<String>>) {
+    pub(crate) fn watch_socket_error(&self, socket_error: watch::Receiver<Option<String>>) {
         *self.view.socket_error.write() = Some(socket_error);
-    }
-
-    /// The released name of `watch_socket_error`.
-    #[doc(hidden)]
-    pub fn mind(&self, socket_error: watch::Receiver<Option<String>>) {
-        self.watch_socket_error(socket_error);
     }
 
     /// Starts this node's backup scheduler.
@@ -308,7 +302,7 @@ impl Member {
             tracing::warn!("updates under way did not end in time; what became of them is unknown");
         }
         // An observer that gets no answer is deregistered later, like one that has vanished.
-        let _ = tokio::time::timeout(UNREGISTER_WITHIN, self.view.replicator.unregister()).await;
+        let _ = tokio::time::timeout(UNREGISTER_TIMEOUT, self.view.replicator.unregister()).await;
     }
 
     /// Closes every connection and every file, after [`Member::leave`]. Until then this node still answers its peers.
@@ -324,7 +318,7 @@ impl Member {
 }
 
 async fn open_journal(
-    start: Start,
+    start_kind: Start,
     config: &Config,
     disk: &Arc<dyn Disk>,
     segment_bytes: u64,
@@ -341,7 +335,7 @@ async fn open_journal(
         // A restart within this process that finds a new journal has lost its directory. Record that in the header. Otherwise, nodes
         // whose directories vanish together would mistake their empty disks for those of a new cluster.
         let is_new_journal = journal.header().boot() <= 1;
-        if start == Start::AfterFencing && is_new_journal && journal.header().replaces_earlier_disk().is_none() {
+        if start_kind == Start::AfterFencing && is_new_journal && journal.header().replaces_earlier_disk().is_none() {
             journal.header_mut().mark_as_replacement("its data directory was deleted or moved away while it ran")?;
         }
         Ok::<_, journal::JournalError>((journal, recovered))

@@ -2,7 +2,8 @@
 //! all the others.
 //!
 //! A [`Member`] is the part that takes part in the cluster: journal, shards, peer connections, driver and gossip. A [`Node`] is a member
-//! plus its listeners (the client socket and the admin port) and its background tasks. [`Error`] says why one did not start.
+//! plus its listeners (the client socket and the admin port) and its background tasks. [`Error`] says why one did not start. A member's
+//! `view` holds a handle to each of its parts, and builds the node's status from them (`view.rs`).
 //!
 //! A node starts its member first and its listeners after that, so that no client meets a half-built node. It stops in these steps:
 //!
@@ -58,7 +59,7 @@ use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
 use crate::store;
 use crate::token;
-use crate::traces::Exporter;
+use crate::traces::{Exporter, TraceSettings};
 use crate::transport::quic;
 use crate::types::NodeId;
 
@@ -188,8 +189,10 @@ impl Node {
         NodeBuilder::new(setup.into())
     }
 
-    /// Starts the member, then the listeners, then the background tasks. `start` says whether this process has run the node before.
-    async fn start_as(start: Start, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
+    /// Starts the member, then the listeners, then the background tasks.
+    ///
+    /// `start_kind` tells a first start from a restart within this process. A restart that finds no journal has lost its data directory.
+    async fn start_as(start_kind: Start, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
@@ -200,7 +203,7 @@ impl Node {
 
         // 1. Join the cluster, and start the backup scheduler.
         let disk = Arc::clone(&environment.disk);
-        let member = Member::start_as(start, &config, memory, setup.stateful_set, environment).await?;
+        let member = Member::start_as(start_kind, &config, memory, setup.stateful_set, environment).await?;
         let may_restore_from_backups = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.start_backups(backup).await),
@@ -211,25 +214,23 @@ impl Node {
         log_access_rules(&authorizer, &config);
         member.service().set_serves_key_browser(browser);
         member.service().quotas.set_limits(shard_limits);
-        let started = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
-        let exporter = started.map(|(tracer, exporter)| {
-            member.service().set_tracer(tracer);
-            exporter
-        });
+        let exporter = traces.and_then(|traces| start_tracing(traces, &config, &member));
 
-        // 3. Open the listeners. The warm-up begins first: it makes early Redis clients wait until the node accepts writes.
-        let warm_up = member.warm_up();
+        // 3. Open the listeners. From `warm_up()` on, Redis clients have to wait. The future that it returns, which is spawned below,
+        // ends that wait once the node accepts writes.
+        let end_warm_up = member.warm_up();
         let socket_config = socket_config(&config, &file_budget, &memory, Arc::clone(&authorizer));
         let mut server = api::serve(socket_config, member.service()).await?;
         server.set_tls(tls);
-        // The server's `obstacle` says why clients cannot connect, as when the socket file was removed.
+        // The node is not ready while clients cannot connect, as when the socket file was removed.
         member.watch_socket_error(server.obstacle());
         let (socket_path, admin_connections_max) = (Some(config.socket.path.clone()), file_budget.admin_connections);
+        let status_source = Arc::clone(&member.view);
         let admin = Admin::start_with_socket(
             socket_path,
             config.admin.listen,
             admin_connections_max,
-            member.view(),
+            status_source,
             metrics.clone(),
         )
         .await?;
@@ -247,7 +248,7 @@ impl Node {
             is_stopping: false,
             tasks: JoinSet::new(),
         };
-        node.tasks.spawn(warm_up);
+        node.tasks.spawn(end_warm_up);
         node.spawn_background_tasks(sampler, may_restore_from_backups);
         node.tasks.spawn(housekeeping::watch_directory(node.member.view.clone(), disk, config.node.data_dir.clone()));
         Ok(node)
@@ -260,7 +261,8 @@ impl Node {
         if let Some(scaling) = view.scaling.clone() {
             tasks.spawn(scaling.run(view.replicator.clone()));
         }
-        // With `restore_if_new`, a new cluster restores itself from its backups. An operator cancels that by restarting without it.
+        // A node that was started without the setting `restore_if_new` cancels any restore from backups that this setting began earlier.
+        // That is how an operator stops such a restore.
         if !may_restore_from_backups {
             tasks.spawn(give_up_initial_restore(view.store.clone(), view.replicator.clone()));
         }
@@ -277,14 +279,14 @@ impl Node {
         self.server.listen(address)
     }
 
-    /// Starts a task that rereads the configuration through `read`, and applies changed access rules and limits. All other settings stay
-    /// as they were at startup.
-    pub fn follow(&mut self, read: Reader) {
-        let read = move || Ok((read()?, None));
+    /// Starts a task that rereads the configuration through `read_config`, and applies changed access rules and limits. All other settings
+    /// stay as they were at startup.
+    pub fn follow(&mut self, read_config: Reader) {
+        let read_rules = move || Ok((read_config()?, None));
         self.tasks.spawn(rules::reload_periodically(
             Arc::clone(&self.authorizer),
             self.member.service(),
-            Arc::new(read),
+            Arc::new(read_rules),
             self.member.view.replicator.idle.clone(),
         ));
     }
@@ -319,11 +321,11 @@ impl Node {
         }
     }
 
-    /// Runs the first part of [`Node::drain`], for a caller that wants to know whether the backups are complete. An error says why they
-    /// may lack writes that this node has acknowledged.
+    /// Runs the first two steps of [`Node::drain`], for a caller that wants to know whether the backups are complete.
     ///
-    /// This begins the shutdown, with or without backups: the node becomes unready, and ends the connections of Redis clients. With
-    /// [`Setup::backup`], it then refuses writes, and waits until the last ones are in the backup repository. It takes about 20 s at most.
+    /// The node becomes unready, and closes the connections of Redis clients. With [`Setup::backup`], it then refuses writes, and waits
+    /// until the last ones are in the backup repository. That takes about 20 s at most. An error says why the backups may lack writes
+    /// that this node has acknowledged.
     pub async fn finish_backups(&mut self) -> Result<(), String> {
         self.begin_shutdown().await;
         let Some(backup_scheduler) = self.backup_scheduler.take() else { return Ok(()) };
@@ -355,6 +357,13 @@ impl Node {
         }
         self.admin.shutdown().await;
     }
+}
+
+/// Starts the exporter of OpenTelemetry spans, and has the member's service trace its requests.
+fn start_tracing(traces: TraceSettings, config: &Config, member: &Member) -> Option<Exporter> {
+    let (tracer, exporter) = Exporter::start(traces, config.node.name.as_str(), OsClock::shared())?;
+    member.service().set_tracer(tracer);
+    Some(exporter)
 }
 
 /// The settings of the client socket.
@@ -393,7 +402,7 @@ fn log_access_rules(authorizer: &Authorizer, config: &Config) {
     }
     if directory::is_open_to_others(&config.node.data_dir) {
         let path = config.node.data_dir.display();
-        tracing::warn!(%path, "other users of this machine may look into the data directory, past all rules of [access]; chmod o-rwx it");
+        tracing::warn!(%path, "other users of this machine may look into the data directory, which bypasses the rules of [access]; chmod o-rwx it");
     }
     tracing::info!(rules, "what no rule of [access] allows is denied on the socket");
 }

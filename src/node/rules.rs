@@ -34,7 +34,7 @@ pub(super) async fn reload_periodically(
     loop {
         idle.sleep(REREAD_EVERY).await;
         let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
-        let renew = move || {
+        let reload = move || {
             let (config, shard_limits) = read().map_err(|why| why.to_string())?;
             // Refuse rules that would leave an open TCP port unprotected from other machines.
             authorizer.check_ports(&config.access).map_err(|why| why.to_string())?;
@@ -42,12 +42,12 @@ pub(super) async fn reload_periodically(
                 authorizer.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
             Ok::<_, String>(shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed)
         };
-        let Ok(renewed) = blocking::spawn(renew).await else { continue };
-        outdated.set(if renewed.is_err() { 1.0 } else { 0.0 });
-        if renewed == Ok(true) {
+        let Ok(reloaded) = blocking::spawn(reload).await else { continue };
+        outdated.set(if reloaded.is_err() { 1.0 } else { 0.0 });
+        if reloaded == Ok(true) {
             tracing::info!("the rules of [access] and [limits] have changed");
         }
-        let why = renewed.err();
+        let why = reloaded.err();
         if let Some(why) = why.as_ref().filter(|_| why != last_error) {
             tracing::error!(%why, "the configuration has changed and cannot be used: the former rules of [access] and [limits] stay");
         }

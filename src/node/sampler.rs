@@ -1,7 +1,7 @@
 //! Samples the node's load, resource usage and stored data in the background, at no cost to requests.
 //!
-//! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `update_pool_gauges` publishes how full the memory pools are,
-//! and `count_stored` counts keys and bytes. They sample the node through its `NodeView` or its `Service`.
+//! There are three loops. `Sampler::run` measures load and resource usage (`Vitals`), `publish_pool_metrics` publishes how full the memory
+//! pools are, and `count_stored` counts keys and bytes. They sample the node through its `NodeView` or its `Service`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::{blocking, telemetry};
 const SAMPLE_EVERY: Duration = Duration::from_secs(2);
 /// Every node receives every other's resource usage. Larger clusters send it less often, so that it never crowds membership state out of
 /// the gossip.
-const VITALS_HEARD_PER_SAMPLE_MAX: usize = 32;
+const GOSSIPED_SAMPLES_PER_INTERVAL_MAX: usize = 32;
 /// After counting keys, the sampler pauses for this many times the count's duration, within the bounds below.
 const KEY_COUNT_PAUSE_FACTOR: u32 = 100;
 const KEY_COUNT_PAUSE_MIN: Duration = Duration::from_secs(5);
@@ -57,11 +57,11 @@ impl Sampler {
             vitals.uptime_s = totals.at.saturating_sub(started.monotonic).as_secs();
             {
                 let mut samples = view.samples.lock();
-                (vitals.keys, vitals.stored_bytes) = samples.stored.map(|held| (held.keys, held.bytes)).unzip();
+                (vitals.keys, vitals.stored_bytes) = samples.stored.map(|stored| (stored.keys, stored.bytes)).unzip();
                 (samples.vitals, samples.cpu) = (Some(vitals), totals.cpu);
             }
             // Gossip gets only every `gossip_every`-th sample.
-            let gossip_every = view.handshake.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
+            let gossip_every = view.handshake.membership().members().len().div_ceil(GOSSIPED_SAMPLES_PER_INTERVAL_MAX).max(1);
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| sample_number.is_multiple_of(gossip_every)) {
                 gossip.set_vitals(&vitals);
             }
@@ -119,9 +119,9 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
     loop {
         tokio::time::sleep(pause).await;
         let (store, began) = (view.store.clone(), clock.monotonic());
-        // `take` counts the keys and bytes of each org. The counter moves to the blocking thread, and comes back as `kept`.
-        let Ok((orgs, kept)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await else { return };
-        key_counter = kept;
+        // Count the keys and bytes of each org. The counter moves to the blocking thread, and is returned with the counts.
+        let Ok((orgs, returned_counter)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await else { return };
+        key_counter = returned_counter;
         match orgs {
             Ok(orgs) => view.samples.lock().set_stored(orgs),
             Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),

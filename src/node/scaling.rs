@@ -16,7 +16,7 @@ use crate::types::NodeId;
 /// How long a scale-down may keep a node from stopping. Usually the pod's grace period ends first.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(3600);
 /// How long to wait for the voters to announce the latest epoch by gossip, and how often to check.
-const EPOCH_SHOWN_WITHIN: Duration = Duration::from_secs(5);
+const EPOCH_GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
 const EPOCH_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) struct PodScaling {
@@ -78,6 +78,6 @@ impl PodScaling {
                 tokio::time::sleep(EPOCH_CHECK_EVERY).await;
             }
         };
-        let _ = tokio::time::timeout(EPOCH_SHOWN_WITHIN, epoch_announced).await;
+        let _ = tokio::time::timeout(EPOCH_GOSSIP_TIMEOUT, epoch_announced).await;
     }
 }

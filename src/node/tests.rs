@@ -28,12 +28,12 @@ const COMMANDS: [&str; 3] = [
 ];
 
 /// All nodes are equally far apart. One may be silent, as a paused process is.
-struct Distance {
+struct UniformLatency {
     one_way: Duration,
     silent: Mutex<Option<NodeId>>,
 }
 
-impl NetworkModel for Distance {
+impl NetworkModel for UniformLatency {
     fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
         self.packet(from, to).map_or(Fate::Lost, Fate::Arrives)
     }
@@ -54,7 +54,7 @@ impl NetworkModel for Distance {
 
 struct HotCluster {
     /// The network model, through which a test can silence a node.
-    model: Arc<Distance>,
+    model: Arc<UniformLatency>,
     network: Arc<memory::Network>,
     /// Each node, and its Redis server for in-memory connections.
     nodes: Vec<(Member, RespInMemory)>,
@@ -70,7 +70,7 @@ struct ClientWaits {
 
 impl HotCluster {
     async fn start(one_way_millis: u64) -> Self {
-        let model = Arc::new(Distance { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
+        let model = Arc::new(UniformLatency { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
         let (network, directory) = (memory::Network::under(model.clone()), tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
         for name in NAMES {
@@ -95,7 +95,7 @@ impl HotCluster {
 
     /// Has clients of the nodes with the indexes `at` increment the counter for `time`. Each result must be unique, and no number may be
     /// skipped.
-    async fn count(&self, at: &[usize], time: Duration) -> Vec<ClientWaits> {
+    async fn run_increments(&self, at: &[usize], time: Duration) -> Vec<ClientWaits> {
         let clock = paused::clock();
         let (until, numbers) = (clock.monotonic() + time, RefCell::new(Vec::new()));
         let waits: Vec<_> = at.iter().map(|_| ClientWaits::default()).collect();
@@ -128,7 +128,7 @@ impl HotCluster {
 async fn no_node_starves_on_hot_keys_and_nobody_waits_long_whatever_the_distance() {
     for (one_way_millis, seconds, wait_millis_max) in [(1, 2, 200), (25, 12, 1_000)] {
         let cluster = HotCluster::start(one_way_millis).await;
-        let waits = cluster.count(&[0, 1, 2], Duration::from_secs(seconds)).await;
+        let waits = cluster.run_increments(&[0, 1, 2], Duration::from_secs(seconds)).await;
         let all: usize = waits.iter().map(|waits| waits.done.get()).sum();
         // A fair share is a third of all commands. A node with less than an eighth counts as starved.
         assert!(waits.iter().all(|waits| waits.done.get() >= all / 8), "{one_way_millis} ms: {waits:?}");
@@ -151,7 +151,7 @@ async fn clients_of_hot_keys_hardly_notice_that_another_node_is_killed_or_paused
             }
         };
         let others: Vec<_> = (0..NAMES.len()).filter(|node| *node != victim).collect();
-        let (waits, ()) = tokio::join!(cluster.count(&others, Duration::from_secs(2)), disturb);
+        let (waits, ()) = tokio::join!(cluster.run_increments(&others, Duration::from_secs(2)), disturb);
         let longest = waits.iter().map(|waits| waits.longest.get()).max().unwrap();
         assert!(longest <= Duration::from_millis(500), "{victim}, {is_killed}: {waits:?}");
     }

@@ -1,11 +1,22 @@
 //! The node's status and health as the socket and the admin port show them, assembled from all modules.
 //!
-//! `NodeView` implements `Observe`, which reports them, and `Govern`, which passes an operator's commands on to the replicator.
+//! `NodeView` implements two traits: `Observe` reports the status, and `Govern` passes an operator's commands on to the replicator.
+//!
+//! The status has four verdicts:
+//!
+//! - *healthy*: the node can serve an operation that needs a quorum.
+//! - *ready*: it is healthy, has caught up with its peers, accepts connections, and is not shutting down.
+//! - *degraded*: the cluster works, but some voters cannot vote.
+//! - *notes*: warnings that do not keep the node from serving.
+//!
+//! The verdicts come mostly from the driver's `QuorumStatus`. Its fields `barred` (the node is fenced), `no_quorum`, `not_joined` and
+//! `not_replaced` each hold the reason for a problem, or `None` if the node does not have that problem.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::watch;
@@ -36,7 +47,7 @@ pub(super) struct NodeView {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
-    /// The latest measurements of resource usage (`vitals`).
+    /// The latest measurements of resource usage.
     pub(super) samples: parking_lot::Mutex<Samples>,
     replay: ReplayProgress,
     /// Set once the node is shutting down.
@@ -100,7 +111,7 @@ impl NodeView {
     /// Waits until the changes from before the restart no longer cause writes to be refused.
     pub(super) async fn wait_replayed(&self) {
         // The appliers have no event for this, so poll.
-        const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
+        const CHECK_INTERVAL: Duration = Duration::from_millis(20);
         while self.replay.check(self.store.is_overloaded()).is_err() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -120,7 +131,6 @@ impl NodeView {
             ceiling: disk.ceiling,
             position: disk.position,
             protocol: PROTOCOL_VERSIONS.max,
-            // How often the data directory was opened.
             boot: self.handshake.boot(),
             open_shards: self.store.open_shard_count() as u64,
             pending_frames: self.replicator.status().pending as u64,
@@ -136,6 +146,8 @@ impl NodeView {
         let membership = self.handshake.membership();
         let is_fenced = status.barred.is_some();
         let is_voter = self.handshake.slot().is_some_and(|slot| membership.is_voter(slot.replica()));
+        // A clock that is ahead gets a negative correction, so the skew has the opposite sign.
+        let clock_skew_us = -status.clock_correction_us;
         NodeStatus {
             node: self.node.clone(),
             me: true,
@@ -148,17 +160,24 @@ impl NodeView {
             epoch: Some(membership.epoch()),
             open_shards: Some(self.store.open_shard_count() as u64),
             pending_frames: Some(status.pending as u64),
-            clock_skew_us: Some(-status.clock_correction_us).filter(|skew| *skew != 0),
+            clock_skew_us: (clock_skew_us != 0).then_some(clock_skew_us),
             in_step: status.ready().is_ok(),
             lag_frames: Some(self.store.apply_backlog()),
         }
     }
 
     /// A note if some shards may lack a majority although the voters have one.
-    fn short_of_replicas(&self, status: &QuorumStatus) -> Option<String> {
-        let me = self.handshake.slot().map(Slot::replica);
-        let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !has_lost_data(peer));
-        self.handshake.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
+    fn missing_replicas_note(&self, status: &QuorumStatus) -> Option<String> {
+        let own_slot = self.handshake.slot().map(Slot::replica);
+        let peer_can_vote = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !has_lost_data(peer));
+        self.handshake.membership().short_of_replicas(|slot| own_slot == Some(slot) || peer_can_vote(slot))
+    }
+
+    /// How far the cluster's time, of which versions are made, is behind the date. It falls behind if the system clocks are set forward,
+    /// because it does not jump along.
+    fn lag_behind_date(&self) -> Option<Duration> {
+        let offset_seconds = self.store.clock_offset().seconds();
+        (offset_seconds < 0).then(|| Duration::from_secs(offset_seconds.unsigned_abs()))
     }
 
     /// Adds a possible reason why peers are missing, such as a different cluster key.
@@ -173,12 +192,12 @@ impl NodeView {
     /// The entries of all nodes in the cluster's status, sorted by name.
     fn node_statuses(&self, status: &QuorumStatus, membership: &Membership) -> Vec<NodeStatus> {
         let links = self.transport.links();
-        let gossiped = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
-        let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer_status(peer, &links, &gossiped)).collect();
+        let gossiped_peers = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
+        let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer_status(peer, &links, &gossiped_peers)).collect();
         if !membership.has_vote(&self.node) {
             // Observers are not connected with each other, and in a large fleet they hear no gossip of each other.
             for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
-                other.live |= gossiped.iter().any(|peer| peer.live && peer.node == other.node);
+                other.live |= gossiped_peers.iter().any(|peer| peer.live && peer.node == other.node);
             }
             // In such a fleet, leave out the observers of which this node knows nothing, rather than show them as down.
             if membership.observer_count() > gossip::MESH_OBSERVERS_MAX {
@@ -191,9 +210,9 @@ impl NodeView {
     }
 
     /// A peer's entry in the cluster's status, from what the driver, the transport and gossip each know of it.
-    fn peer_status(&self, peer: &PeerStatus, links: &[transport::Link], gossiped: &[gossip::Peer]) -> NodeStatus {
+    fn peer_status(&self, peer: &PeerStatus, links: &[transport::Link], gossiped_peers: &[gossip::Peer]) -> NodeStatus {
         let link = links.iter().find(|link| link.node == peer.node);
-        let state = gossiped.iter().find(|known| known.node == peer.node).map(|known| &known.card);
+        let state = gossiped_peers.iter().find(|known| known.node == peer.node).map(|known| &known.card);
         NodeStatus {
             node: peer.node.clone(),
             me: false,
@@ -256,8 +275,9 @@ impl Observe for NodeView {
     fn cluster(&self) -> ClusterStatus {
         let status = self.replicator.status();
         let membership = self.handshake.membership();
+        // During a change of voters, show the placement that it leads to. Otherwise this is the current one.
         let placement = membership.next_placement();
-        let cluster = ClusterStatus {
+        let mut cluster = ClusterStatus {
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -286,10 +306,12 @@ impl Observe for NodeView {
             refusals: self.transport.refusals().iter().map(describe_refusal).collect(),
             degraded: None,
         };
-        // A cluster that works although voters are missing is reported as degraded.
-        let mut cluster = if status.health().is_ok() { cluster.with_missing_votes() } else { cluster };
-        if let (Some(degraded), Some(short)) = (&mut cluster.degraded, self.short_of_replicas(&status)) {
-            *degraded = format!("{degraded}; {short}");
+        if status.health().is_ok() {
+            // The cluster works. This sets `degraded` if some voters cannot vote.
+            cluster = cluster.with_missing_votes();
+        }
+        if let (Some(degraded), Some(note)) = (&mut cluster.degraded, self.missing_replicas_note(&status)) {
+            *degraded = format!("{degraded}; {note}");
         }
         cluster
     }
@@ -306,6 +328,7 @@ impl Observe for NodeView {
 
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let mut vitals = self.gossip.read().as_ref().map(|gossip| gossip.vitals()).unwrap_or_default();
+        // Add this node's own resource usage to that of its peers.
         vitals.extend(self.samples.lock().vitals.map(|own| (self.node.clone(), own)));
         vitals
     }
@@ -329,9 +352,16 @@ impl Observe for NodeView {
     fn health(&self) -> Result<(), String> {
         let status = self.replicator.status();
         // A script that replaces disks one by one moves on as soon as this node is healthy, so a pending replacement counts as unhealthy.
-        let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
-        let health = health.map_err(|why| self.add_connection_hint(&status, why));
-        health.and(self.replay.check(self.store.is_overloaded())).and(self.backups.check_initial_restore_is_over())
+        let no_pending_replacement = match &status.not_replaced {
+            Some(why) => Err(why.clone()),
+            None => Ok(()),
+        };
+        status
+            .health()
+            .and(no_pending_replacement)
+            .map_err(|why| self.add_connection_hint(&status, why))
+            .and(self.replay.check(self.store.is_overloaded()))
+            .and(self.backups.check_initial_restore_is_over())
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -355,11 +385,9 @@ impl Observe for NodeView {
         let mut notes = status.notes();
         notes.extend(self.replicator.lost_note());
         notes.extend(self.backups.notes.lock().iter().cloned());
-        notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
-        // If the system clocks are set forward, the cluster's steady time does not jump along. Versions are made of that time, so they
-        // then lag the date. The clock offset is negative in that case.
-        if let Ok(seconds @ 1..) = u64::try_from(self.store.clock_offset().seconds().saturating_neg()) {
-            let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
+        notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_note()));
+        if let Some(lag) = self.lag_behind_date() {
+            let behind = humantime::format_duration(lag);
             notes.push(format!(
                 "versions are {behind} behind the date, as clocks were set ahead; they are not to be read as dates"
             ));
@@ -367,6 +395,7 @@ impl Observe for NodeView {
         notes
     }
 
+    /// The peers that are in sync: the last comparison found the same rows on them.
     fn in_step(&self) -> Vec<NodeId> {
         let peers = self.replicator.status().peers;
         peers.into_iter().filter(|peer| peer.in_step).map(|peer| peer.node).collect()
