@@ -126,8 +126,8 @@ impl Replicator for Unreplicated {
     async fn close(&self) {}
 }
 
-/// Evaluates a proposal at Unix time `wall` in nanoseconds, and commits what it writes: to the shard, then to `also`.
-fn update(shard: &Shard, proposal: &Proposal, wall: i64, also: impl FnOnce(&Frame)) -> Decision<Outcome> {
+/// Evaluates a proposal at Unix time `wall` in nanoseconds, and commits what it writes: to the shard, then to `on_commit`.
+fn update(shard: &Shard, proposal: &Proposal, wall: i64, on_commit: impl FnOnce(&Frame)) -> Decision<Outcome> {
     decide(shard, |counters| {
         let (before, floor) = row(shard, &proposal.key)?;
         let upd = counters.version_above(floor, wall)?;
@@ -138,14 +138,14 @@ fn update(shard: &Shard, proposal: &Proposal, wall: i64, also: impl FnOnce(&Fram
             let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
             let frame = counters.frame(shard, &proposal.key, op, upd);
             shard.commit(std::slice::from_ref(&frame));
-            also(&frame);
+            on_commit(&frame);
         }
         Ok(outcome)
     })
 }
 
 /// Evaluates and commits a transaction, as [`update`] does a proposal.
-fn transact(shard: &Shard, transaction: &Transaction, wall: i64, also: impl FnOnce(&[Frame])) -> Decision<Transacted> {
+fn transact(shard: &Shard, transaction: &Transaction, wall: i64, on_commit: impl FnOnce(&[Frame])) -> Decision<Transacted> {
     decide(shard, |counters| {
         let mut rows = BTreeMap::new();
         for key in transaction.keys() {
@@ -158,7 +158,7 @@ fn transact(shard: &Shard, transaction: &Transaction, wall: i64, also: impl FnOn
             transaction.writes(&transacted).map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
         if !frames.is_empty() {
             shard.commit(&frames);
-            also(&frames);
+            on_commit(&frames);
         }
         Ok(transacted)
     })

@@ -37,6 +37,7 @@ struct HeaderBody {
     boot: u64,
     /// A bound on the ballots that this disk has promised or accepted, as of the last start.
     ceiling: Ballot,
+    /// Always 1, and never read. It stays because it is part of the file format.
     epoch: u64,
     /// The number of the last journal batch, as of the last start.
     position: u64,
@@ -126,7 +127,7 @@ impl Header {
         let (path, unfinished) = (directory.join(Self::NAME), directory.join("node.new"));
         let file = disk.create(&unfinished).map_err(io("create", &unfinished))?;
         // Reserve all its space now: a full disk must not keep a node from recording that it may not vote.
-        file.reserve(2 * COPY_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
+        file.reserve(2 * COPY_BYTES as u64).map_err(io("reserve space in", &unfinished))?;
         let body = HeaderBody {
             format: FIRST_FORMAT,
             storage_id: StorageId(fresh_storage_id),
@@ -151,7 +152,8 @@ impl Header {
         Ok(header)
     }
 
-    /// Records a start of the node, with the ceiling, position and `damage` that its journal showed. Damage fences the disk.
+    /// Records a start of the node, with the ceiling, position and `damage` that its journal showed. `damage` replaces the stored reason
+    /// for fencing, so the caller must pass that reason on if the disk is fenced already.
     pub(super) fn begin_boot(
         &mut self,
         ceiling: Ballot,
@@ -301,37 +303,6 @@ impl Header {
         // Advance only after the write: a retry after a torn write must not touch the other copy.
         self.generation = generation;
         self.file.sync().map_err(io("sync", &self.path))
-    }
-}
-
-/// The names under which some of the methods above were released.
-#[doc(hidden)]
-impl Header {
-    #[must_use]
-    pub fn barred(&self) -> Option<&str> {
-        self.fenced()
-    }
-
-    pub fn bar(&mut self, why: &str) -> Result<(), JournalError> {
-        self.fence(why)
-    }
-
-    #[must_use]
-    pub fn displaced(&self) -> Option<&str> {
-        self.replaces_earlier_disk()
-    }
-
-    pub fn displace(&mut self, why: &str) -> Result<(), JournalError> {
-        self.mark_as_replacement(why)
-    }
-
-    #[must_use]
-    pub fn was_level(&self, epoch: u64) -> bool {
-        self.was_caught_up(epoch)
-    }
-
-    pub fn set_level(&mut self, epoch: u64) -> Result<(), JournalError> {
-        self.set_caught_up(epoch)
     }
 }
 

@@ -22,7 +22,7 @@
 //! After any other failed write, and after every failed sync, the journal is poisoned, and the header says so: what the
 //! page cache now claims to hold may not be on the disk, and no later process can tell.
 //!
-//! A damaged or poisoned disk is *fenced* (`barred` in the code): it must not vote under its id again. It may *start over* under a new id.
+//! A damaged or poisoned disk is *fenced*: it must not vote under its id again. It may *start over* under a new id.
 
 mod blocks;
 mod header;
@@ -48,14 +48,13 @@ use crate::types::{Ballot, StorageId};
 /// The journal's directory within the data directory. It is not a valid org name.
 pub const DIRECTORY: &str = ".outrigger";
 
-/// The size at which a segment is tried again if the disk is too full for a larger one. It is no lower bound: with little free space,
-/// segments are made smaller from the start.
+/// If the disk is too full for a new segment, creating it is retried with at most this size.
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
 /// A new segment takes at most the free space divided by this: several segments exist at once, and the shard files need space too.
-const SEGMENTS_PER_FREE_SPACE: u64 = 12;
-/// The lower bound of that share of the free space. It holds a few hundred deletions.
-const SHARE_BYTES_MIN: u64 = 128 * 1024;
+const FREE_SPACE_DIVISOR: u64 = 12;
+/// However little space is free, a segment may take this much. It holds a few hundred deletions.
+const SPACE_ALLOWANCE_BYTES_MIN: u64 = 128 * 1024;
 
 /// Where a batch has to be before it counts as durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +168,8 @@ pub struct Journal {
     next_number: u64,
     /// The failure after which nothing more may be written.
     poisoned: Option<JournalError>,
-    /// When it was opened, it had the marker which says that this data directory has held expiring values (`mark.rs`).
+    /// Whether the journal contained the expiry marker when it was opened. The marker keeps builds that know no expiry from starting on
+    /// this data (`mark.rs`), so the driver must write it again before it drops old segments.
     was_marked: bool,
     _lock: Lock,
 }
@@ -179,7 +179,7 @@ impl Journal {
     /// has to start over.
     pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
         let directory = config.data_dir.join(DIRECTORY);
-        if config.disk.is_link(&directory).map_err(io("look at", &directory))? {
+        if config.disk.is_link(&directory).map_err(io("inspect", &directory))? {
             return Err(JournalError::Linked(directory));
         }
         disk::create_directory(&*config.disk, &directory).map_err(io("create", &directory))?;
@@ -187,27 +187,22 @@ impl Journal {
         // Read the header and the segments. The disk is damaged if an earlier run fenced it, or if batches are missing or corrupt.
         let files = segment::find(&*config.disk, &directory)?;
         let mut header = Header::open(&*config.disk, &directory, fresh_storage_id, !files.is_empty())?;
-        let found = read_needed(&*config.disk, &directory, files, &header)?;
-        let mut damage = header.fenced().map(str::to_owned);
-        if let Some(found) = find_damage(&directory, &found, &header) {
-            damage.get_or_insert(found);
-        }
+        let scanned = read_needed(&*config.disk, &directory, files, &header)?;
+        let mut damage = header.fenced().map(str::to_owned).or_else(|| find_damage(&directory, &scanned, &header));
         // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
         let mut replay = Replay::default();
-        found.iter().flat_map(|scanned| &scanned.batches).for_each(|entries| replay.apply(entries));
+        scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));
         if let Some(why) = damage.take_if(|_| config.may_start_over) {
-            drop(found);
+            drop(scanned);
             return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);
         }
-        let was_marked = found.iter().flat_map(|scanned| &scanned.batches).any(|batch| mark::is_in(batch));
-        // Skip every batch number that was seen, even behind damage, so that no new segment overwrites an old one.
-        let unused = found.iter().map(segment::Scanned::unused_number).chain(header.kept_from());
-        let next_number = unused.max().unwrap_or(1).max(header.position().saturating_add(1));
+        let was_marked = scanned.iter().flat_map(|segment| &segment.batches).any(|batch| mark::is_in(batch));
+        let next_number = first_unused_number(&scanned, &header);
         let mut recovered = replay.finish(header.ceiling());
         recovered.damage.clone_from(&damage);
         header.begin_boot(recovered.restored.ceiling, next_number - 1, damage)?;
-        // A segment that never got a complete batch has the same name as the next one, which replaces it.
-        let segments = found.into_iter().filter(|scanned| scanned.first < next_number);
+        // A segment is named after its first batch. So one that never got a complete batch will be overwritten by the next: leave it out.
+        let segments = scanned.into_iter().filter(|segment| segment.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
         Ok((Self { segments, next_number, was_marked, ..Self::empty(config, directory, header, lock) }, recovered))
     }
@@ -232,21 +227,21 @@ impl Journal {
         config: JournalConfig,
         directory: PathBuf,
         lock: Lock,
-        was: &Header,
+        old_header: &Header,
         fresh_storage_id: u64,
         why: &str,
         replay: Replay,
     ) -> Result<(Self, Recovered), JournalError> {
-        tracing::error!(why, given_up = %was.storage_id(), "this disk must not vote: it starts over as another one");
-        move_aside(&*config.disk, &directory, was.storage_id())?;
+        tracing::error!(why, given_up = %old_header.storage_id(), "this disk must not vote: it starts over as another one");
+        move_aside(&*config.disk, &directory, old_header.storage_id())?;
         let mut header = Header::create(&*config.disk, &directory, fresh_storage_id, Some(why))?;
         header.begin_boot(Ballot::ZERO, 0, None)?;
         let Recovered { chosen, outbox, .. } = replay.finish(Ballot::ZERO);
         let mut journal = Self::empty(config, directory, header, lock);
-        let written: Vec<_> =
+        let local_writes: Vec<_> =
             outbox.iter().map(|(address, write)| Entry::Local(address.clone(), write.clone())).collect();
-        if !written.is_empty() {
-            journal.append(&written, Lsn(0))?;
+        if !local_writes.is_empty() {
+            journal.append(&local_writes, Lsn(0))?;
         }
         Ok((journal, Recovered { chosen, outbox, ..Recovered::default() }))
     }
@@ -314,14 +309,18 @@ impl Journal {
 
     /// Makes an empty segment with at least `bytes_min` bytes the current one, and closes the previous one.
     fn begin_segment(&mut self, bytes_min: usize) -> Result<&mut segment::Segment, JournalError> {
-        // Reuse the current segment if it is still empty, and large enough.
-        let fresh = self.current.take_if(|current| current.is_empty() && current.has_capacity(bytes_min));
-        // An empty segment has the same name as the new one, which replaces it. Any other segment is closed now, even if there
-        // is no space for the new one, because the new one's name may be on the disk from now on.
-        let last = self.current.take().filter(|last| !last.is_empty());
-        self.segments.extend(last.map(segment::Segment::close));
-        let next = match fresh {
-            Some(fresh) => fresh,
+        let next = match self.current.take() {
+            Some(current) if current.is_empty() && current.has_capacity(bytes_min) => current,
+            // A segment is named after its first batch. So the new file has the same name as an empty segment's, and replaces it.
+            Some(too_small) if too_small.is_empty() => {
+                drop(too_small);
+                self.create_segment(bytes_min)?
+            }
+            // Close it first. Even a failed attempt may leave the new file behind, and no batch may then go into the older segment.
+            Some(written) => {
+                self.segments.push(written.close());
+                self.create_segment(bytes_min)?
+            }
             None => self.create_segment(bytes_min)?,
         };
         Ok(self.current.insert(next))
@@ -329,8 +328,9 @@ impl Journal {
 
     /// Creates the next segment's file, with at least `bytes_min` bytes. It is smaller than configured if free space is short.
     fn create_segment(&mut self, bytes_min: usize) -> Result<segment::Segment, JournalError> {
-        let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_SPACE;
-        let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(bytes_min as u64);
+        let free_bytes = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
+        let allowance = (free_bytes / FREE_SPACE_DIVISOR).max(SPACE_ALLOWANCE_BYTES_MIN);
+        let bytes = self.config.segment_bytes.min(allowance).max(bytes_min as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // A small segment lasts for a while, and leaves some of the remaining space to the shard files.
@@ -374,8 +374,8 @@ pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bo
 }
 
 /// Moves the header and segments of the old disk identity aside, for an operator to inspect.
-fn move_aside(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
-    let aside = directory.join(format!("given-up-{was}"));
+fn move_aside(disk: &dyn Disk, directory: &Path, old_id: StorageId) -> Result<(), JournalError> {
+    let aside = directory.join(format!("given-up-{old_id}"));
     disk::create_directory(disk, &aside).map_err(io("create", &aside))?;
     for (_, path) in segment::find(disk, directory)? {
         let Some(name) = path.file_name() else { continue };
@@ -396,20 +396,26 @@ fn read_needed(
     header: &Header,
 ) -> Result<Vec<segment::Scanned>, JournalError> {
     let kept_from = header.kept_from().unwrap_or(0);
-    let (given_up, needed): (Vec<_>, Vec<_>) = files.into_iter().partition(|(first, _)| *first < kept_from);
-    for (_, path) in &given_up {
+    let (obsolete, needed): (Vec<_>, Vec<_>) = files.into_iter().partition(|(first, _)| *first < kept_from);
+    for (_, path) in &obsolete {
         disk.remove(path).map_err(io("remove", path))?;
     }
-    if !given_up.is_empty() {
+    if !obsolete.is_empty() {
         disk.sync_directory(directory).map_err(io("sync", directory))?;
     }
     needed.into_iter().map(|(first, path)| segment::read(disk, path, first)).collect()
 }
 
+/// The number for the next batch. It is above every number that was seen, even behind damage, so that no new segment overwrites an old one.
+fn first_unused_number(segments: &[segment::Scanned], header: &Header) -> u64 {
+    let after_segments = segments.iter().map(segment::Scanned::unused_number).chain(header.kept_from()).max();
+    after_segments.unwrap_or(1).max(header.position().saturating_add(1))
+}
+
 /// Describes what is missing or corrupt in a journal, if anything.
-fn find_damage(directory: &Path, found: &[segment::Scanned], header: &Header) -> Option<String> {
+fn find_damage(directory: &Path, segments: &[segment::Scanned], header: &Header) -> Option<String> {
     let mut expected = header.kept_from();
-    for scanned in found {
+    for scanned in segments {
         if let Some(missing) = expected.filter(|expected| *expected != scanned.first) {
             let path = scanned.path.display();
             return Some(format!("{path} begins at batch {} where {missing} belongs", scanned.first));
@@ -420,9 +426,11 @@ fn find_damage(directory: &Path, found: &[segment::Scanned], header: &Header) ->
         expected = Some(scanned.next_number());
     }
     // The segments that were found are contiguous. Check against the header that none is missing at the end.
-    let is_gone =
-        |newest: &u64| header.kept_from() <= Some(*newest) && found.iter().all(|scanned| scanned.first < *newest);
-    if let Some(newest) = header.newest_segment().filter(is_gone) {
+    let is_missing = |newest: &u64| {
+        let is_needed = header.kept_from().is_none_or(|kept_from| kept_from <= *newest);
+        is_needed && segments.iter().all(|scanned| scanned.first < *newest)
+    };
+    if let Some(newest) = header.newest_segment().filter(is_missing) {
         return Some(format!("{}: the segment that begins at batch {newest} is gone", directory.display()));
     }
     let (last, position) = (expected.unwrap_or(1).saturating_sub(1), header.position());

@@ -72,7 +72,7 @@ impl Segment {
         if let Err(error) = file.reserve(capacity).and_then(|()| file.sync()) {
             // Free the reserved space if possible. The file stays, because the node header may already name it.
             let _ = disk.create(&path);
-            return Err(full_or_io("reserve room in", &path)(error));
+            return Err(full_or_io("reserve space in", &path)(error));
         }
         disk.sync_directory(directory).map_err(io("sync", directory))?;
         Ok(Self { path, file, first, end: 0, zeroed: 0, last_block: Some(LastBlock::default()), capacity })

@@ -1,10 +1,11 @@
 //! The patch state of the link to one peer: the patches for the next batch, and recently patched messages, which are
-//! kept in case the peer cannot restore them and asks for them in full.
+//! kept in case the peer asks for them in full.
 //!
-//! A *patch* is a message encoded as its difference to values that the peer should have, its *bases* (`mod.rs`). Patches are numbered, and
-//! the peer reports the numbers of those that it could not restore. They are sent again in full if they are still kept. If not, they are
-//! lost, which Paxos tolerates for votes. But a *settled* bundle (a finished transaction) is announced only once, so the peer is then told
-//! to compare rows.
+//! - A *patch* is a message encoded as its difference to values that the peer should have, its *bases* (`mod.rs`). Patches are numbered.
+//! - A patch is *unrestored* if the peer could not rebuild the message from it. The peer reports the numbers of those patches.
+//!
+//! An unrestored message is sent again in full if it is still kept. Otherwise it is lost. Paxos tolerates the loss of a request or a vote.
+//! But the announcement that a bundle was chosen is sent only once, so after that loss the peer is told to compare rows.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,10 +39,10 @@ pub(in crate::replication) struct PatchLink {
     next_number: u64,
     /// The numbers of the peer's patches that this node could not restore and has yet to report.
     unrestored: Vec<u64>,
-    /// One above the number of the latest dropped patch that announced a settled bundle. If the peer lacks any patch below this, it may
-    /// have missed such a bundle, and has to compare rows.
-    settled_dropped_below: u64,
-    /// The peer may have missed a settled bundle, and has yet to be told to compare rows.
+    /// Among the patches with numbers below this, one that announced a bundle is no longer kept. A peer that could not restore any of them
+    /// may have missed that bundle.
+    dropped_announcement_below: u64,
+    /// The peer may have missed a chosen bundle, and has yet to be told to compare rows.
     peer_must_compare_rows: bool,
 }
 
@@ -67,7 +68,7 @@ impl PatchLink {
         self.unrestored.truncate(BATCH_MESSAGES_MAX);
     }
 
-    /// Records that the peer may have missed a settled bundle. The next batch tells it to compare rows, if its version has patches.
+    /// Records that the peer may have missed a chosen record. The next batch tells it to compare rows, if its version has patches.
     pub(in crate::replication) fn note_missed(&mut self) {
         self.peer_must_compare_rows |= self.peer_supports_patches;
     }
@@ -80,11 +81,16 @@ impl PatchLink {
     /// Handles the peer's report of patches that it could not restore. Pauses patching, and returns the messages to send again in full.
     pub(in crate::replication) fn on_unrestored(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
         self.paused_until = self.tick + PAUSE_TICKS;
-        let first = self.first_kept();
-        let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
-        self.peer_must_compare_rows |= numbers.iter().any(|number| *number < self.settled_dropped_below);
-        let numbers: BTreeSet<_> = numbers.iter().collect();
-        numbers.into_iter().filter_map(|number| Some(kept(number)?.1.full.clone())).collect()
+        self.peer_must_compare_rows |= numbers.iter().any(|number| *number < self.dropped_announcement_below);
+        let distinct_numbers: BTreeSet<u64> = numbers.iter().copied().collect();
+        distinct_numbers.into_iter().filter_map(|number| self.kept_message(number).cloned()).collect()
+    }
+
+    /// The full message of the patch with this number, if it is still kept.
+    fn kept_message(&self, number: u64) -> Option<&AnyMessage> {
+        let index = usize::try_from(number.checked_sub(self.first_kept())?).ok()?;
+        let (_, patched) = self.kept.get(index)?;
+        Some(&patched.full)
     }
 
     /// Encodes the next batch. `batch` has all its messages in full, in about this many `bytes`. Also returns how many go as patches.
@@ -93,23 +99,22 @@ impl PatchLink {
             return Ok((batch.encode(bytes)?, 0));
         }
         // The result is a marker byte, a prefix with the patches and reports, and then the batch without the patched messages.
-        let Self { next_number: first_number, peer_must_compare_rows: has_missed, .. } = *self;
         let mut prefix = PatchPrefix {
-            first_number,
+            first_number: self.next_number,
             patches: Vec::new(),
             unrestored: self.unrestored.clone(),
-            must_compare_rows: has_missed,
+            must_compare_rows: self.peer_must_compare_rows,
         };
         // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
-        let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
+        let (mut patched_messages, mut patched_bundles) = (Vec::new(), Vec::new());
         for (position, patched) in std::mem::take(&mut self.queued) {
-            let positions = if matches!(patched.full, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
+            let positions = if matches!(patched.full, AnyMessage::OfKey(_)) { &mut patched_messages } else { &mut patched_bundles };
             // The receiver needs the number of full messages before this one: its index, less the patches before it.
             prefix.patches.push((position - positions.len(), patched.patch.clone()));
             positions.push(position);
             self.keep(patched);
         }
-        let (messages, bundles) = (without(&batch.messages, &of_keys), without(&batch.bundles, &of_bundles));
+        let (messages, bundles) = (without(&batch.messages, &patched_messages), without(&batch.bundles, &patched_bundles));
         let mut encoded = vec![MARKER];
         rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
         Ok((Batch { messages, bundles, ..*batch }.append_to(encoded)?, prefix.patches.len()))
@@ -134,9 +139,8 @@ impl PatchLink {
             && let Some((_, patched)) = self.kept.pop_front()
         {
             self.kept_bytes -= patched.full.weight();
-            // Requests and votes are tied to an epoch (`is_of_epoch`). A bundle message that is not announces a settled bundle.
-            if matches!(&patched.full, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
-                self.settled_dropped_below = self.first_kept();
+            if announces_bundle(&patched.full) {
+                self.dropped_announcement_below = self.first_kept();
             }
         }
     }
@@ -152,15 +156,22 @@ impl PatchLink {
         self.kept.shrink_to(2 * self.kept.len());
     }
 
-    /// Handles a new epoch: queued messages go in full, and no vote of the old epoch is sent again.
+    /// Handles a new epoch: queued messages go in full, and all kept ones are dropped, so that no vote of the old epoch is sent again.
     pub(in crate::replication) fn drop_votes(&mut self) {
         self.queued.clear();
         self.evict_while(|_, _| true);
     }
 }
 
+/// Whether the message announces a chosen bundle.
+fn announces_bundle(message: &AnyMessage) -> bool {
+    let AnyMessage::OfBundle(message) = message else { return false };
+    let is_request_or_vote = message.is_of_epoch();
+    !is_request_or_vote
+}
+
 /// `all` without the elements at the indexes `positions`, which are sorted.
 fn without<T: Clone>(all: &[T], positions: &[usize]) -> Vec<T> {
     let others = all.iter().enumerate().filter(|(position, _)| positions.binary_search(position).is_err());
-    others.map(|(_, one)| one.clone()).collect()
+    others.map(|(_, element)| element.clone()).collect()
 }

@@ -25,7 +25,7 @@ struct State {
     /// The number of the next batch.
     next_batch: u64,
     /// The ceiling that the journal reported when it was last opened.
-    noted_ceiling: Ballot,
+    ceiling_at_open: Ballot,
     /// How often the journal was opened.
     boot: u64,
     /// Why the disk is fenced (must not vote), if it is.
@@ -49,7 +49,7 @@ struct JournalReport {
 impl State {
     /// What a journal in this state must report, computed independently of the real replay.
     fn expected_report(&self) -> JournalReport {
-        let (mut ceiling, mut outbox, mut refused) = (self.noted_ceiling, BTreeMap::new(), BTreeMap::new());
+        let (mut ceiling, mut outbox, mut refused) = (self.ceiling_at_open, BTreeMap::new(), BTreeMap::new());
         let (mut pending, mut chosen) = (BTreeMap::new(), BTreeMap::new());
         for entry in self.batches.values().flatten() {
             match entry {
@@ -117,7 +117,7 @@ impl Run {
         self.journal = None;
         let (journal, recovered) = open(self.dir.path());
         self.state.boot += 1;
-        self.state.noted_ceiling = recovered.restored.ceiling;
+        self.state.ceiling_at_open = recovered.restored.ceiling;
         assert_eq!(actual_report(&journal, &recovered), self.state.expected_report());
         self.journal = Some(journal);
         self.end_step();

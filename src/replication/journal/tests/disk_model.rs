@@ -1,4 +1,4 @@
-//! A model of a disk that gives only the minimum guarantees, to find every state in which a crash could leave it.
+//! A model of a disk that gives only the minimum guarantees, to sample the states in which a crash could leave it.
 //!
 //! A file's bytes are durable after its sync, and a directory's entries after the directory's sync. Before that, each block of 512 bytes,
 //! each size and each entry may or may not have reached the disk, in any order, and one block may be half written.

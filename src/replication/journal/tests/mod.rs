@@ -72,7 +72,7 @@ fn tail(journal: &Journal) -> (PathBuf, u64) {
 /// Regression: a vote on a shard that moved away was dropped only in memory. It was back after a restart, and might have
 /// outranked what others had chosen since.
 #[test]
-fn a_vote_that_was_dropped_stays_so() {
+fn a_dropped_vote_stays_dropped() {
     let (_dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10), accepted("b", 11), accepted("c", 12)], Lsn(3)).unwrap();
     let dropped = [("a", 10), ("b", 10)].map(|(key, ballot)| Entry::Dropped(address(key), Ballot(ballot)));
@@ -123,7 +123,7 @@ fn a_journal_that_ends_before_its_last_start_is_damaged() {
 }
 
 #[test]
-fn what_was_appended_is_there_again() {
+fn appended_entries_are_recovered() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, recovered) = open(dir.path());
     assert!(recovered.restored.pending.is_empty());
@@ -253,7 +253,7 @@ fn a_missing_segment_is_damage_wherever_it_was() {
         drop(journal);
         fs::remove_file(dir.path().join(DIRECTORY).join(format!("journal-{:016x}.log", missing + 1))).unwrap();
         let (_, recovered) = open(dir.path());
-        assert!(recovered.damage.is_some(), "segment {missing} of 3 was not missed");
+        assert!(recovered.damage.is_some(), "the loss of segment {missing} of 3 was not detected");
     }
 }
 
@@ -323,7 +323,8 @@ fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
     drop(journal);
     let may_start_over = JournalConfig { may_start_over: true, ..config(dir.path()) };
     let new = old_id.0 + 1;
-    for (opened, storage_id) in [(1, new), (2, new)] {
+    // The second start is offered another id, and must keep the one that it has.
+    for (opened, storage_id) in [(1, new), (2, new + 1)] {
         let (journal, recovered) = Journal::open(may_start_over.clone(), storage_id).unwrap();
         assert_eq!((journal.header().storage_id(), journal.header().boot()), (StorageId(new), opened));
         assert_eq!(journal.header().replaces_earlier_disk(), Some("it has forgotten"));
@@ -339,7 +340,7 @@ fn a_fenced_disk_starts_over_with_a_new_id_and_without_its_votes() {
 
 /// Entries as they were before there was an outbox.
 #[derive(serde::Serialize)]
-enum EntryBefore {
+enum LegacyEntry {
     #[serde(rename = "a")]
     Accepted(Address, Record),
     #[serde(rename = "h")]
@@ -353,10 +354,10 @@ enum EntryBefore {
 #[test]
 fn a_journal_from_before_there_was_an_outbox_reads_as_it_did() {
     let before = vec![
-        EntryBefore::Ceiling(Ballot(90)),
-        EntryBefore::Accepted(address("a"), record(10)),
-        EntryBefore::Chosen(address("b"), record(11)),
-        EntryBefore::Committed(address("a"), Ballot(10)),
+        LegacyEntry::Ceiling(Ballot(90)),
+        LegacyEntry::Accepted(address("a"), record(10)),
+        LegacyEntry::Chosen(address("b"), record(11)),
+        LegacyEntry::Committed(address("a"), Ballot(10)),
     ];
     let read: Vec<Entry> = crate::messagepack::decode(&rmp_serde::to_vec_named(&before).unwrap()).unwrap();
     let now = [
@@ -369,17 +370,17 @@ fn a_journal_from_before_there_was_an_outbox_reads_as_it_did() {
 }
 
 #[test]
-fn a_local_write_is_there_until_something_as_new_is_chosen() {
+fn a_local_write_is_kept_until_an_equal_or_newer_version_is_chosen() {
     let dir = tempfile::tempdir().unwrap();
-    let own = |key, upd| Entry::Local(address(key), LocalWrite { upd: Ballot(upd), op: Op::Del });
+    let local_write = |key, upd| Entry::Local(address(key), LocalWrite { upd: Ballot(upd), op: Op::Del });
     let (mut journal, recovered) = open(dir.path());
     assert!(recovered.outbox.is_empty());
-    journal.append(&[own("a", 10), own("b", 11), own("c", 12), own("c", 13), accepted("b", 20)], Lsn(5)).unwrap();
+    journal.append(&[local_write("a", 10), local_write("b", 11), local_write("c", 12), local_write("c", 13), accepted("b", 20)], Lsn(5)).unwrap();
     journal
         .append(&[Entry::Chosen(address("c"), record(12)), Entry::Chosen(address("a"), record(10))], Lsn(7))
         .unwrap();
     // A local write that is journalled after a newer chosen record is not recovered either.
-    journal.append(&[Entry::Chosen(address("d"), record(15)), own("d", 14)], Lsn(9)).unwrap();
+    journal.append(&[Entry::Chosen(address("d"), record(15)), local_write("d", 14)], Lsn(9)).unwrap();
     let (mut journal, recovered) = reopen(journal);
     let mut left: Vec<_> = recovered.outbox.iter().map(|(a, w)| (a.key.as_str(), w.upd.0)).collect();
     left.sort_unstable();
