@@ -67,11 +67,11 @@ async fn a_contended_key_is_written_at_its_home() {
     let (accepted, unknown) = assert_counted_once(clients, &cluster.nodes[0]).await;
     let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
     // Check that some update was in fact forwarded to the home.
-    wait_until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
+    wait_until(&format!("a write is forwarded to its home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn conditions_are_judged_on_what_is_chosen() {
+async fn conditions_are_evaluated_on_the_chosen_value() {
     let cluster = Cluster::start().await;
     let first = cluster.nodes[0].update_ok("k", put("1")).await.after.unwrap();
     let swap = |upd| Update { condition: Condition::UpdIs(upd), change: Change::Put(Value::from("2")) };
@@ -156,7 +156,7 @@ async fn old_journal_segments_are_removed_without_losing_rows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nonsense_from_a_peer_does_no_harm() {
+async fn malformed_messages_from_a_peer_do_no_harm() {
     let cluster = Cluster::start().await;
     // Node b sends two bad messages to node a: bytes that do not decode, and a batch from an epoch (7) that does not exist.
     let garbage = Bytes::from_static(b"\xc1 this is no batch");

@@ -42,13 +42,13 @@ async fn catching_up_fetches_rows_that_peers_have_committed() {
     let elsewhere = ShardId::parse("acme", "elsewhere").unwrap();
     let proposal = Proposal { shard: elsewhere.clone(), key: key("k"), update: put("v"), timeout: None };
     assert!(matches!(cluster.nodes[0].replicator.propose(proposal).await, Decision::Accept(_)));
-    let unaware = &cluster.nodes[2];
-    assert_eq!(unaware.read_local("k").await, None, "it was told nothing");
-    unaware.replicator.catch_up(&shard()).await.unwrap();
-    assert!(unaware.read_local("k").await.is_some());
-    assert!(unaware.replicator.shards().await.unwrap().contains(&elsewhere));
-    unaware.replicator.catch_up(&elsewhere).await.unwrap();
-    let open = unaware.store.get(&elsewhere).await.unwrap();
+    let lagging = &cluster.nodes[2];
+    assert_eq!(lagging.read_local("k").await, None, "the write must not have reached this node yet");
+    lagging.replicator.catch_up(&shard()).await.unwrap();
+    assert!(lagging.read_local("k").await.is_some());
+    assert!(lagging.replicator.shards().await.unwrap().contains(&elsewhere));
+    lagging.replicator.catch_up(&elsewhere).await.unwrap();
+    let open = lagging.store.get(&elsewhere).await.unwrap();
     assert!(open.read(&key("k")).unwrap().is_some());
 }
 
@@ -61,13 +61,13 @@ async fn catching_up_fetches_a_record_that_a_peer_had_only_accepted() {
     network_model.to_b.store(2, Ordering::Relaxed);
     cluster.nodes[0].update_ok("k", put("v")).await;
     cluster.isolate(0);
-    let (holder, unaware) = (&cluster.nodes[1], &cluster.nodes[2]);
-    assert!(holder.read_local("k").await.is_none() && unaware.read_local("k").await.is_none());
-    unaware.wait_reachable(2).await;
-    unaware.replicator.catch_up(&shard()).await.unwrap();
-    assert!(unaware.read_local("k").await.is_some());
+    let (holder, lagging) = (&cluster.nodes[1], &cluster.nodes[2]);
+    assert!(holder.read_local("k").await.is_none() && lagging.read_local("k").await.is_none());
+    lagging.wait_reachable(2).await;
+    lagging.replicator.catch_up(&shard()).await.unwrap();
+    assert!(lagging.read_local("k").await.is_some());
     // Without a majority, catching up is refused.
     cluster.isolate(1);
-    unaware.wait_reachable(1).await;
-    assert!(matches!(unaware.replicator.catch_up(&shard()).await, Err(Rejection::NoQuorum(_))));
+    lagging.wait_reachable(1).await;
+    assert!(matches!(lagging.replicator.catch_up(&shard()).await, Err(Rejection::NoQuorum(_))));
 }

@@ -401,7 +401,7 @@ async fn a_rolled_back_disk_does_not_vote_and_restarts_with_a_new_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told_to() {
+async fn with_two_of_three_disks_lost_the_last_one_decides_alone_after_recover() {
     let mut cluster = Cluster::start().await;
     cluster.put_everywhere("k", "v").await;
     cluster.isolate(0);
@@ -435,7 +435,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
 async fn a_fenced_disk_can_recover_alone_only_after_a_restart_with_a_new_id() {
     let mut cluster = with_rolled_back_disk("other").await;
     // Wait until c has connected to its peers, so that the lack of a quorum below comes from the isolation, not from its start.
-    cluster.nodes[2].wait_for_status("in reach", |status| status.no_quorum.is_none()).await;
+    cluster.nodes[2].wait_for_status("a quorum", |status| status.no_quorum.is_none()).await;
     cluster.isolate(2);
     cluster.nodes[2].wait_for_status("without a quorum", |status| status.no_quorum.is_some()).await;
 

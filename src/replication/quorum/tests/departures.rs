@@ -33,9 +33,9 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     let others: Vec<usize> = (0..3).filter(|n| *n != home).collect();
     // Wait until both other nodes forward to the home. Then `retire` it: it takes no new updates, and must finish those in flight although
     // more keep arriving.
-    wait_until("both others go home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
+    wait_until("both other nodes forward writes to the home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
     let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.retire()).await;
-    assert!(within.is_ok(), "what is under way ends, whatever comes on");
+    assert!(within.is_ok(), "the updates in flight must end, although new ones keep arriving");
     // The retired home still votes, and refuses forwarded updates explicitly. Wait until more are forwarded: their origins must then
     // propose them, or a client above panics.
     let before = others.iter().map(|n| forwarded(*n)).sum::<u64>();

@@ -12,7 +12,7 @@ fn put_with_ttl(node: &Node, value: &'static str, ttl: Duration) -> Update {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
+async fn expired_values_are_deleted_everywhere_and_watchers_see_them_as_expired() {
     let cluster = Cluster::start().await;
     let watch = cluster.nodes[1].watch("");
     watch.begin_now();
@@ -106,7 +106,7 @@ async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
         assert_eq!(taken.verdict, Verdict::Written);
         if restarts {
             cluster.restart_with_skew(0, 3_600).await;
-            cluster.nodes[0].wait_for_status("in reach of others", |status| status.reachable > 1).await;
+            cluster.nodes[0].wait_for_status("connected to a peer", |status| status.reachable > 1).await;
         } else {
             cluster.nodes[0].clock.set_skew_seconds(3_600);
         }

@@ -78,7 +78,7 @@ async fn a_cluster_is_founded_once_all_initial_voters_connect_even_on_replaced_d
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
+async fn a_new_cluster_begins_without_an_initial_voter_after_recover() {
     let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b) = (start(0, "a").await, start(1, "b").await);

@@ -105,7 +105,7 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
         let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].wait_reachable(1)).await;
         let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
         let is_refused = matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_))));
-        assert!(noticed.is_ok() && is_refused, "deaf: {drops_inbound}, mute: {drops_outbound}: {refused:?}");
+        assert!(noticed.is_ok() && is_refused, "drops inbound: {drops_inbound}, outbound: {drops_outbound}: {refused:?}");
     }
 }
 
@@ -119,7 +119,7 @@ async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slow() {
+async fn all_make_progress_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slow() {
     let loss = |share, is_everywhere, millis| -> Arc<dyn NetworkModel> {
         let (again_after, rng) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
         Arc::new(Loss { share, is_everywhere, again_after, rng })
@@ -132,13 +132,13 @@ async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slo
         ("slow", Arc::new(Bandwidth { bytes_per_second: 32_000 }), 3),
     ] {
         let cluster = Cluster::start_on(Network::under(network_model)).await;
-        let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.nodes[..writers].iter().map(ten_writes))).await;
-        assert!(went_on.is_ok(), "{links}");
+        let progress = timeout(PROGRESS_WITHIN, join_all(cluster.nodes[..writers].iter().map(ten_writes))).await;
+        assert!(progress.is_ok(), "{links}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_of_five_go_on_within_ten_seconds() {
+async fn three_of_five_make_progress_within_ten_seconds() {
     let partition = Arc::new(Partition { node: node("a"), drops_inbound: false.into(), drops_outbound: false.into() });
     let opts = NodeOptions { voters: &["a", "b", "c", "d", "e"], ..NodeOptions::default() };
     let cluster = Cluster::start_unconnected(Network::under(partition.clone()), opts).await.connected().await;
@@ -157,8 +157,8 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
         for (drops_inbound, drops_outbound) in [(true, true), (true, false), (false, true)] {
             join_all(cluster.nodes.iter().map(ten_writes)).await;
             partition.begin(drops_inbound, drops_outbound);
-            let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.all_but(n).map(ten_writes))).await;
-            assert!(went_on.is_ok(), "{name} deaf: {drops_inbound}, mute: {drops_outbound}");
+            let progress = timeout(PROGRESS_WITHIN, join_all(cluster.all_but(n).map(ten_writes))).await;
+            assert!(progress.is_ok(), "{name} drops inbound: {drops_inbound}, outbound: {drops_outbound}");
             partition.begin(false, false);
             join_all(cluster.nodes.iter().map(|node| node.wait_reachable(NAMES.len()))).await;
         }
@@ -175,7 +175,7 @@ async fn every_node_gets_its_share_of_contended_transactions() {
     let write = async |n: usize, client: usize| {
         while done.iter().map(Cell::get).sum::<usize>() < ALL {
             let other = format!("other/{}", (client + done[n].get()) % 4);
-            if let Decision::Accept(_) = cluster.nodes[n].puts_both(["same", &other], "v", TIMEOUT).await {
+            if let Decision::Accept(_) = cluster.nodes[n].put_both(["same", &other], "v", TIMEOUT).await {
                 done[n].update(|count| count + 1);
             }
             tokio::time::sleep(ONE_WAY).await;

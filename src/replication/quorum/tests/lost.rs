@@ -100,13 +100,13 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
     let only = Node::ready_alone(dir.path()).await;
     only.update_ok("k", put("v")).await;
     only.store.sync_all().unwrap();
-    let secret = only.store.shard_path(&shard());
+    let shard_file = only.store.shard_path(&shard());
     only.stop().await;
-    std::fs::write(&secret, [0x5a; 9_000]).unwrap();
+    std::fs::write(&shard_file, [0x5a; 9_000]).unwrap();
     for _ in 0..2 {
         let only = Node::ready_alone(dir.path()).await;
         // The write is refused for lack of a quorum. The error mentions the file, but must not reveal the shard's name.
-        wait_until("refused for want of others", async || {
+        wait_until("refused, as there is no other replica", async || {
             let refused = only.update("k", put("w")).await;
             assert!(!matches!(refused, Decision::Accept(_)));
             matches!(refused, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("file") && !why.contains("orders"))
@@ -118,11 +118,11 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         let _ = only.close().await;
     }
     // The damaged file is left untouched, since it is the only copy.
-    assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
+    assert_eq!(std::fs::read(&shard_file).unwrap(), [0x5a; 9_000], "the only copy must be left as it is");
     let only = Node::ready_alone(dir.path()).await;
     only.replicator.recover().await.unwrap();
     only.update_ok("k", put("w")).await;
-    assert!(secret.with_file_name("orders.db.lost").exists());
+    assert!(shard_file.with_file_name("orders.db.lost").exists());
     only.stop().await;
 }
 
@@ -139,7 +139,7 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     for n in [1, 2] {
         cluster.start_node(n).await;
         // The node reports the shard as lost.
-        wait_until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
+        wait_until("the file is reported as lost", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
     node.wait_reachable(2).await;

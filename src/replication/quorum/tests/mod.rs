@@ -10,11 +10,12 @@ mod catch_up;
 mod changes;
 mod departures;
 mod expiry;
+mod faults;
 mod founding;
-mod gains;
 mod heavy;
 mod latency;
 mod lost;
+mod new_voter_reads;
 mod outbox;
 mod pages;
 mod patches;
@@ -27,7 +28,6 @@ mod scrub;
 mod time;
 mod tombstones;
 mod transactions;
-mod trouble;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -258,7 +258,7 @@ impl Node {
             unused_drop_after,
             seed: 1,
         };
-        let foundations = Foundations {
+        let foundations = DriverParts {
             clock: clock.clone(),
             greeter: handshake,
             manager: store.clone(),
@@ -346,7 +346,7 @@ impl Node {
 
     /// Waits until exactly this many voters are connected, counting this node.
     async fn wait_reachable(&self, voters: usize) {
-        self.wait_for_status(&format!("{voters} in reach"), |status| status.reachable == voters).await;
+        self.wait_for_status(&format!("{voters} voters are reachable"), |status| status.reachable == voters).await;
     }
 
     /// Waits until the node has found the same rows on every peer.

@@ -189,7 +189,7 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_is_told_of_a_local_write_once() {
+async fn a_watcher_sees_a_local_write_once() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].put_ok("k", "before").await;
     cluster.all_show("k", Some("before")).await;
@@ -248,7 +248,7 @@ async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_i
         })
         .await;
     // The node reaches all voters, and still keeps the write in its outbox.
-    cluster.nodes[0].wait_for_status("whole", |status| status.reachable == 3 && status.outbox.entries == 1).await;
+    cluster.nodes[0].wait_for_status("fully connected", |status| status.reachable == 3 && status.outbox.entries == 1).await;
     // Quorum writes must stay readable. Two are made, because with the bug the local write would have replaced the first by then.
     for value in ["1", "2"] {
         let written = cluster.nodes[1].put_ok("k", value).await;

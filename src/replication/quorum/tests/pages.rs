@@ -72,8 +72,8 @@ async fn pages_of_many_deleted_collections_are_kept_for_one_reader() {
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
     // The old value is kept for exactly the pages of the covered generations, and for no head or anchor.
     for (key, value) in &rows {
-        let is_covered = Generation::of_page(key).is_some_and(|generation| generation != Generation(0));
-        let expected = if is_covered { vec![value.clone().into_bytes()] } else { Vec::new() };
+        let is_retained = Generation::of_page(key).is_some_and(|generation| generation != Generation(0));
+        let expected = if is_retained { vec![value.clone().into_bytes()] } else { Vec::new() };
         assert_eq!(old_pages.versions(key), expected, "{key:?}");
     }
     old_pages.clear();

@@ -45,7 +45,7 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     }
     for node in nodes {
         for (name, value) in rows {
-            wait_until("it is there", async || node.read_local(name).await.is_some_and(|row| row.value == *value))
+            wait_until("the value has arrived", async || node.read_local(name).await.is_some_and(|row| row.value == *value))
                 .await;
         }
     }
@@ -69,8 +69,8 @@ async fn amplification(versions: Versions, is_bundle: bool) -> f64 {
 #[tokio::test(start_paused = true)]
 async fn current_peers_get_patches_and_older_ones_full_values() {
     for is_bundle in [false, true] {
-        let times = amplification(PROTOCOL_VERSIONS, is_bundle).await;
-        assert!(times < 0.5, "{times} in a bundle: {is_bundle}");
+        let ratio = amplification(PROTOCOL_VERSIONS, is_bundle).await;
+        assert!(ratio < 0.5, "the amplification is {ratio}; in a bundle: {is_bundle}");
         // Patches came with version 7. Without them, each of the two peers gets the full value.
         assert!(amplification(Versions { min: 1, max: 6 }, is_bundle).await >= 2.0);
     }

@@ -71,11 +71,11 @@ impl Clock for PausedClock {
 
 /// The operating system's files, except that a sync is not carried out: it only takes simulated time.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PausedDisk(Arc<Mutex<Held>>);
+pub(super) struct PausedDisk(Arc<Mutex<Delays>>);
 
 /// Which operations are currently slow: all syncs, and the opening of this file.
 #[derive(Debug, Default)]
-struct Held {
+struct Delays {
     syncs: bool,
     opening: Option<PathBuf>,
 }
@@ -85,7 +85,7 @@ pub(super) struct Hold(PausedDisk);
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        *self.0.0.lock() = Held::default();
+        *self.0.0.lock() = Delays::default();
     }
 }
 

@@ -24,7 +24,7 @@ impl Cluster {
             node.dial(&cluster.nodes[from + 1..]);
         }
         for node in &cluster.nodes {
-            node.wait_for_status("whole", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
+            node.wait_for_status("fully connected", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
         }
         cluster
     }
@@ -86,7 +86,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     assert_eq!(
         cluster.nodes[first].read_local("k").await.unwrap().value,
         Value::from("v"),
-        "all of it is there at once"
+        "the first copy must be complete"
     );
     cluster.nodes[replicas[1]].update_ok("k", put("w")).await;
     cluster.nodes[first].wait_for_value("k", "w").await;
@@ -176,7 +176,7 @@ async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
         let node = &cluster.nodes[*n];
         // A former replica drops its file, unless it is the node that wrote the keys: that one still uses the shard.
         if *n != replicas[0] {
-            wait_until("given up", async || !node.holds_file()).await;
+            wait_until("the copy is dropped", async || !node.holds_file()).await;
         }
         // Whether it kept its copy or has to fetch one again, a local read finds the value.
         assert_eq!(node.read_local("k7").await.unwrap().value, Value::from("v"), "and fetched again where it is used");
@@ -237,7 +237,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
     let follower = &cluster.nodes[others[0]];
     follower.wait_for_value("k", "v").await;
     assert!(follower.holds_file());
-    wait_until("given up", async || !follower.holds_file()).await;
+    wait_until("the copy is dropped", async || !follower.holds_file()).await;
     cluster.nodes[replicas[0]].update_ok("k", put("w")).await;
     follower.wait_for_value("k", "w").await;
 }
@@ -276,7 +276,7 @@ async fn to_watch_a_shard_is_to_use_it() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(follower.replicator.copies.is_in_use(&shard()) && follower.holds_file());
     cluster.nodes[replicas[0]].update_ok("later", put("w")).await;
-    wait_until("told", async || follower.stored("later").await.is_some()).await;
+    wait_until("the change has arrived", async || follower.stored("later").await.is_some()).await;
     drop(watch);
-    wait_until("given up", async || !follower.holds_file()).await;
+    wait_until("the copy is dropped", async || !follower.holds_file()).await;
 }

@@ -59,7 +59,7 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
     // The level does not rise by itself.
     assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
     cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
-    // Start c again, with a correct clock. All nodes learn the level, and raising it has begun no new epoch.
+    // Start c again. All nodes learn the level, and raising it has begun no new epoch.
     cluster.start_node(2).await;
     for node in &cluster.nodes {
         node.wait_until_raised().await;

@@ -58,7 +58,7 @@ async fn a_missed_commit_is_found_by_comparing_root_digests() {
     .await;
     cluster.roots_agree().await;
     // Every node ends up reporting all its peers as in step.
-    wait_until("and know it", async || {
+    wait_until("the nodes report that they are in sync", async || {
         cluster.exchange_digests();
         cluster.nodes.iter().all(|node| is_in_sync(&node.replicator.status()))
     })
@@ -77,7 +77,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let root = cluster.nodes[1].root();
     let theirs: Vec<_> = ["b", "c"].map(|name| (node(name), root)).into();
     // The first node finds that both peers lack its row, and reports them as not in step.
-    wait_until("it is found out", async || {
+    wait_until("the difference is detected", async || {
         first.replicator.compare_root_digests(first.root(), theirs.clone());
         first.replicator.status().peers.iter().all(|peer| !peer.in_step)
     })
@@ -85,7 +85,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     // It stays ready, because it lacks nothing itself.
     assert!(first.replicator.status().ready().is_ok(), "it has what they have");
     // Once the peers check the roots too, they fetch the row.
-    wait_until("they have it, and are in step", async || {
+    wait_until("all have the row, and are in sync", async || {
         cluster.exchange_digests();
         is_in_sync(&first.replicator.status())
     })

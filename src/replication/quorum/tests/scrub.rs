@@ -3,8 +3,8 @@
 //! The ordinary comparison between nodes looks only at keys and versions. A *scrub* also reads the values, compares them with the other
 //! replicas', and repairs this node's rows by the majority. Its status counts the rows that it repaired (`mended`), and those on which no
 //! majority agrees (`unclear`). In the SQL below, `x'626164'` is "bad" and `x'6e6577'` is "new". `upd` is a row's version, which
-//! the tests move a little up or down. `cluster.put_everywhere` writes a key and waits until all nodes have it, `update_ok` runs an update through
-//! a quorum, and `wait_for_value` waits until a local read returns the value.
+//! the tests move a little up or down. `cluster.put_everywhere` writes a key and waits until all nodes have it, `update_ok` runs an update
+//! through a quorum, and `wait_for_value` waits until a local read returns the value.
 
 use super::*;
 use crate::store::feed::Cut;
@@ -43,7 +43,7 @@ impl Node {
 impl Cluster {
     /// Exchanges root digests (one hash over all of a node's rows) as gossip would, until all are equal and all nodes report being in sync.
     async fn agree(&self) {
-        wait_until("all agree, and know it", async || {
+        wait_until("all nodes report that they are in sync", async || {
             self.exchange_digests();
             let agrees = |node: &Node| node.root().is_some() && node.root() == self.nodes[0].root();
             self.nodes.iter().all(|node| agrees(node) && is_in_sync(&node.replicator.status()))
@@ -65,16 +65,16 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     victim.tamper(&shard(), "UPDATE kv SET value = x'626164' WHERE key = 'k'");
     // Before the scrub, even a quorum read returns the changed value. That is a documented limit.
     let read = victim.update_ok("k", Update::read()).await.before.unwrap();
-    assert_eq!(read.value, Value::from("bad"), "what is not promised: docs/reliability.md says so");
+    assert_eq!(read.value, Value::from("bad"), "before a scrub, the altered value is served (see docs/reliability.md)");
     // Another node's scrub repairs nothing, because a node repairs only its own file.
     cluster.nodes[1].scrub(&shard()).await;
-    assert_eq!((cluster.nodes[1].scrubbed().mended, victim.scrubbed().mended), (0, 0), "each mends its own");
+    assert_eq!((cluster.nodes[1].scrubbed().mended, victim.scrubbed().mended), (0, 0), "a node must repair only its own file");
     victim.scrub(&shard()).await;
     assert_eq!(victim.read_local("k").await, Some(written.clone()));
     assert_eq!(victim.update_ok("k", Update::read()).await.before, Some(written));
     assert_eq!((victim.scrubbed().mended, victim.scrubbed().unclear), (1, 0));
     // The repair ends the watch, because the watcher may have seen the wrong value.
-    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
+    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "the watcher must be disconnected");
     cluster.agree().await;
     victim.scrub(&shard()).await;
     // The counters are cumulative: the second scrub has repaired nothing more, and each scrub has read both rows.

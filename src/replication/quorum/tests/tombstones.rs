@@ -132,7 +132,7 @@ async fn a_replica_that_missed_a_collection_adopts_the_gc_floor() {
     for node in &cluster.nodes[..2] {
         node.open_shard().await.raise_floor(floor, &[]).unwrap();
     }
-    wait_until("the third has it, too", async || {
+    wait_until("the third node has caught up", async || {
         cluster.exchange_digests();
         cluster.nodes[2].floor().await == floor
     })
@@ -167,7 +167,7 @@ async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     .await;
     assert_eq!(stale.floor().await, floor);
     // The row vanished without an event, so its watcher is cut off and has to start again from a snapshot.
-    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "who watched it begins again");
+    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "the watcher must be disconnected");
     for node in &cluster.nodes {
         assert_eq!(node.read_local("k").await, None);
     }

@@ -12,7 +12,7 @@ impl Node {
     }
 
     /// Puts the value under both keys.
-    pub(super) async fn puts_both(
+    pub(super) async fn put_both(
         &self,
         names: [&str; 2],
         value: &'static str,
@@ -23,7 +23,7 @@ impl Node {
     }
 
     /// The values of both keys, read in one transaction.
-    async fn reads_both(&self, names: [&str; 2]) -> [Option<Value>; 2] {
+    async fn read_both(&self, names: [&str; 2]) -> [Option<Value>; 2] {
         let read = async {
             loop {
                 match self.transact(Transaction::read(names.map(key)), TEST_TIMEOUT).await {
@@ -45,7 +45,7 @@ impl Node {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_is_everywhere_and_survives_a_restart() {
     let mut cluster = Cluster::start().await;
-    let put = cluster.nodes[0].puts_both(["k", "l"], "v", TEST_TIMEOUT).await;
+    let put = cluster.nodes[0].put_both(["k", "l"], "v", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     assert!(cluster.nodes[0].read_local("k").await.is_some() && cluster.nodes[0].read_local("l").await.is_some());
     for n in 0..NAMES.len() {
@@ -55,7 +55,7 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
         node.wait_ready().await;
         node.wait_for_value("k", "v").await;
         node.wait_for_value("l", "v").await;
-        assert_eq!(node.reads_both(["k", "l"]).await, [(); 2].map(|()| Some("v".into())));
+        assert_eq!(node.read_both(["k", "l"]).await, [(); 2].map(|()| Some("v".into())));
     }
 }
 
@@ -63,35 +63,35 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
     let cluster = Cluster::start_with_latency_ms(3).await;
-    // Round `n` cuts the proposer off after `n` ms, on links with a latency of 3 ms. `half_way` counts the unknown outcomes.
-    let mut half_way = 0;
+    // Round `n` cuts the proposer off after `n` ms, on links with a latency of 3 ms.
+    let mut unknown_outcomes = 0;
     for round in 0..24 {
         let names = [format!("k{round}"), format!("l{round}")];
         let names = names.each_ref().map(String::as_str);
-        let (made, ()) = tokio::join!(cluster.nodes[0].puts_both(names, "v", Duration::from_millis(200)), async {
+        let (decision, ()) = tokio::join!(cluster.nodes[0].put_both(names, "v", Duration::from_millis(200)), async {
             tokio::time::sleep(Duration::from_millis(round)).await;
             cluster.isolate(0);
         });
-        let is_committed = match made {
+        let is_committed = match decision {
             Decision::Accept(_) => Some(true),
             Decision::Reject(_) => Some(false),
             Decision::Timeout => None,
         };
-        half_way += u32::from(is_committed.is_none());
+        unknown_outcomes += u32::from(is_committed.is_none());
         // The majority sees both writes or neither, and agrees with the answer that the proposer gave, if any.
-        let found = cluster.nodes[1].reads_both(names).await;
-        assert_eq!(found[0], found[1], "round {round}: a half of it");
+        let found = cluster.nodes[1].read_both(names).await;
+        assert_eq!(found[0], found[1], "round {round}: both keys must be written, or neither");
         assert!(
-            is_committed.is_none_or(|made| made == found[0].is_some()),
+            is_committed.is_none_or(|committed| committed == found[0].is_some()),
             "round {round}: {is_committed:?}, and {found:?}"
         );
         cluster.rejoin(0);
         cluster.nodes[0].wait_reachable(NAMES.len()).await;
         // The proposer's return does not change the outcome.
-        assert_eq!(cluster.nodes[0].reads_both(names).await, found, "round {round}: it came or went afterwards");
+        assert_eq!(cluster.nodes[0].read_both(names).await, found, "round {round}: a later read must find the same");
     }
     // The test is only meaningful if the cut interrupted some transactions, but not all.
-    assert!((1..24).contains(&half_way), "{half_way} of them were cut half way");
+    assert!((1..24).contains(&unknown_outcomes), "{unknown_outcomes} outcomes were unknown");
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,16 +100,16 @@ async fn observers_hear_of_each_other_s_transactions() {
     let (d, e) = cluster.join_apart().await;
     // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 transactions
     // would exceed the timeout.
-    let told = tokio::time::timeout(TEST_TIMEOUT, async {
+    let propagated = tokio::time::timeout(TEST_TIMEOUT, async {
         for n in 0..20 {
             let names = [format!("k{n}"), format!("l{n}")];
-            let put = cluster.nodes[d].puts_both(names.each_ref().map(String::as_str), "w", TEST_TIMEOUT).await;
+            let put = cluster.nodes[d].put_both(names.each_ref().map(String::as_str), "w", TEST_TIMEOUT).await;
             assert!(matches!(put, Decision::Accept(_)), "{put:?}");
             cluster.nodes[e].wait_for_value(&names[0], "w").await;
             cluster.nodes[e].wait_for_value(&names[1], "w").await;
         }
     });
-    told.await.expect("told at once");
+    propagated.await.expect("the commits must reach the other observer in time");
 }
 
 /// Regression: if the first key was in memory and the second only in a closed file, a replica gave no answer. Told that the bundle was
@@ -123,7 +123,7 @@ async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
         node.wait_for_value("known", "v").await;
         node.store.close_shard(&node.open_shard().await).await.unwrap();
     }
-    let put = cluster.nodes[0].puts_both(["known", "new"], "w", TEST_TIMEOUT).await;
+    let put = cluster.nodes[0].put_both(["known", "new"], "w", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     for node in &cluster.nodes {
         let is_there = async || node.store.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());

@@ -27,7 +27,7 @@ fn two_transactions() -> [Bundle; 2] {
 
 impl ScriptedPeer {
     /// Connects as `b`, which fails every call, so that the real node cannot repair its copy from it.
-    async fn join_mute(real: &RealNode) -> Self {
+    async fn join_failing_calls(real: &RealNode) -> Self {
         Self::join_as(real, 1, PeerScript { fails_calls: true, ..PeerScript::default() }).await
     }
 
@@ -60,7 +60,7 @@ impl RealNode {
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
     let (real, [one, two]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
-    let b = ScriptedPeer::join_mute(&real).await;
+    let b = ScriptedPeer::join_failing_calls(&real).await;
     // With only the second transaction, lists and backups (`copy`) fail, and watches get nothing. `salvage`, which copies whatever is
     // there, reports the gap as `Torn`. The arguments of `take` are just limits on events and bytes.
     b.announce(&two);
@@ -75,13 +75,13 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     assert_eq!(watch.take(9, 999).unwrap().events.len(), 3);
     assert_eq!(real.listed().await.unwrap(), "klm");
     // The repair is recorded on disk, so the copy is still consistent after a restart.
-    assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "that it is mended is written down");
+    assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "the repair must survive a restart");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majority() {
     let (real, [one, _]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
-    let b = ScriptedPeer::join_mute(&real).await;
+    let b = ScriptedPeer::join_failing_calls(&real).await;
     // Only one row of the transaction arrives. Its ballot shows that it is part of a bundle.
     b.send(address_of("k"), Body::Chosen { record: record(one.ballot, "v") });
     real.node.wait_for_value("k", "v").await;
@@ -97,7 +97,7 @@ async fn a_copy_stays_inconsistent_across_a_restart_until_fetched_from_a_majorit
 #[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
     let ([one, _], real) = (two_transactions(), RealNode::start(epoch_one(), Vec::new()).await);
-    let mut b = ScriptedPeer::join_mute(&real).await;
+    let mut b = ScriptedPeer::join_failing_calls(&real).await;
     b.obtain_vote("l", "later").await;
     b.announce(&one);
     real.node.wait_for_value("k", "v").await;

@@ -9,8 +9,10 @@
 //!
 //! A *hello* is the first message of a connection, in which a node describes itself and its disk.
 
-mod assurances;
+mod gc_floors;
 mod inconsistent;
+mod majorities;
+mod voter_changes;
 mod votes;
 mod waits;
 
@@ -35,16 +37,25 @@ use crate::types::{Slot, StorageId};
 const B: usize = 1;
 const C: usize = 2;
 
+/// The id of the real node's disk.
+const REAL_NODE_DISK: StorageId = StorageId(1);
+/// A disk id that no node of these tests has.
+const UNKNOWN_DISK: StorageId = StorageId(9);
+/// The process id in a scripted peer's hello. Any number would do.
+const PROCESS_ID: u64 = 7;
+/// The ballot of the stored configuration. It is lower than every `old_ballot`.
+const CONFIGURATION_BALLOT: Ballot = Ballot(1 << 12);
+
 /// The configuration of epoch 1, with the disks of `a`, `b` and `c`.
 fn epoch_one() -> Membership {
-    let disk = |of: &NodeId| NAMES.iter().position(|name| *name == of.as_str()).map(|n| StorageId(n as u64 + 1));
+    let disk = |member: &NodeId| NAMES.iter().position(|name| *name == member.as_str()).map(|n| StorageId(n as u64 + 1));
     Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
 }
 
 /// The configuration of epoch 2, in which `d` gets a vote. It is *joint*: decisions need a majority of the old voters and of the new.
 fn joint_epoch_two() -> Membership {
-    let four = epoch_one().register(&node("d"), StorageId(4)).unwrap().unwrap();
-    four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
+    let with_observer_d = epoch_one().register(&node("d"), StorageId(4)).unwrap().unwrap();
+    with_observer_d.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
 }
 
 /// A ballot from long ago. Ballots are timestamps in nanoseconds, with other fields in their low bits. These are ordered by `n`.
@@ -52,10 +63,12 @@ fn old_ballot(n: i64) -> Ballot {
     Ballot(n << 20)
 }
 
+/// A plain `Prepare`, from a sender that holds no version of the key.
 fn prepare(ballot: Ballot) -> Body {
     Body::Prepare { ballot, holds: None }
 }
 
+/// A plain `Accept`, which asks for no promise for a next round.
 fn accept(record: Record) -> Body {
     Body::Accept { record, next: None }
 }
@@ -73,12 +86,12 @@ impl RealNode {
     async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, opts: NodeOptions<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = JournalConfig { segment_bytes: 64 * 1024, ..JournalConfig::at(dir.path()) };
-        let (mut journal, _) = Journal::open(config, 1).unwrap();
+        let (mut journal, _) = Journal::open(config, REAL_NODE_DISK.0).unwrap();
         journal.header_mut().set_peers(peers).unwrap();
         // Mark the disk as caught up, and journal the configuration as chosen, as if the node had long been a member.
         journal.header_mut().set_caught_up(membership.epoch()).unwrap();
-        let known = Entry::Chosen(configuration_address(), record(Ballot(1 << 12), membership.encode()));
-        journal.append(&std::iter::once(known).chain(entries).collect::<Vec<_>>(), Lsn(1)).unwrap();
+        let configuration = Entry::Chosen(configuration_address(), record(CONFIGURATION_BALLOT, membership.encode()));
+        journal.append(&std::iter::once(configuration).chain(entries).collect::<Vec<_>>(), Lsn(1)).unwrap();
         drop(journal);
         Self::start_on(dir, membership, opts).await
     }
@@ -189,30 +202,36 @@ impl PeerScript {
     fn digest(&self) -> Digest {
         let mut digest = Digest::new(self.floor);
         for (key, record) in &self.rows {
-            digest.add(bucket_of(key.as_str()), Sum::of(key.as_str(), record.upd, true));
+            let is_live = true;
+            digest.add(bucket_of(key.as_str()), Sum::of(key.as_str(), record.upd, is_live));
         }
         digest
     }
 
     /// The answer to a call, computed from this peer's rows. `None` if the call is only acknowledged.
     fn answer(&self, request: &Request) -> Option<Answer> {
-        let pairs = |of: fn(&Record) -> Ballot| {
-            Answer::Pairs(self.rows.iter().map(|(key, record)| (key.clone(), of(record))).collect())
+        let keys_with = |ballot_of: fn(&Record) -> Ballot| {
+            Answer::Pairs(self.rows.iter().map(|(key, record)| (key.clone(), ballot_of(record))).collect())
         };
         match request {
+            // A comparison asks for a checksum of each shard, a shard's digest, its keys with their versions, and then rows.
             Request::Shards => Some(Answer::Shards(vec![(shard(), self.digest().summary())])),
-            Request::Digest(of) if *of == shard() => Some(Answer::Digest(self.digest())),
+            Request::Digest(asked) if *asked == shard() => Some(Answer::Digest(self.digest())),
             Request::Digest(_) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
-            // Keys with their versions, and keys with the ballots of their last votes.
-            Request::Pairs(of, _) if *of == shard() => Some(pairs(|record| record.upd)),
-            Request::Raised(of) if *of == shard() => Some(pairs(|record| record.ballot)),
+            Request::Pairs(asked, _) if *asked == shard() => Some(keys_with(|record| record.upd)),
             Request::Rows(..) => Some(Answer::Rows(self.rows.clone())),
+
+            // In a change of voters: "Settle your votes from before the joint epoch, and report your ceiling."
             Request::Inherited { .. } => Some(Answer::Ceiling(self.ceiling)),
-            // The first two steps of collecting tombstones: refuse old ballots, and report a digest of old rows. It reports no old rows.
-            Request::Refuse(_) => Some(Answer::Refused(Refused { floor: Ballot::ZERO, storage_id: StorageId(9) })),
-            Request::Old(..) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
-            // Asks with which old voters the peer has compared rows in a joint epoch. The answer is none.
+            // "List your keys with the ballots at which they were last chosen."
+            Request::Raised(asked) if *asked == shard() => Some(keys_with(|record| record.ballot)),
+            // "With which old voters have you compared rows?" The answer is none.
             Request::Scanned => Some(Answer::Scanned(0, BTreeSet::new())),
+
+            // In a collection of tombstones: "Refuse all ballots up to the new GC floor."
+            Request::Refuse(_) => Some(Answer::Refused(Refused { floor: Ballot::ZERO, storage_id: UNKNOWN_DISK })),
+            // "Report a digest of your rows up to that floor." The answer is that of no rows.
+            Request::Old(..) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
             _ => None,
         }
     }
@@ -240,7 +259,7 @@ impl ScriptedPeer {
             replication_factor: real.membership.placement().replication_factor,
             wall: 0,
             storage_id: StorageId(n as u64 + 1),
-            run: 7,
+            run: PROCESS_ID,
             ceiling: Ballot(1),
             position: 1,
             is_new: script.is_new,
@@ -262,7 +281,7 @@ impl ScriptedPeer {
         transport.dial(real.node.transport.local_addr());
         let (events, unread) = (inbox.events, VecDeque::new());
         let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, unread, behavior, node_hello };
-        wait_until("it is connected", async || !peer.transport.links().is_empty()).await;
+        wait_until("the peer is connected", async || !peer.transport.links().is_empty()).await;
         peer
     }
 
@@ -301,10 +320,10 @@ impl ScriptedPeer {
                 }
             }
         });
-        received.await.unwrap_or_else(|_| panic!("never heard: {what}"))
+        received.await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
     }
 
-    /// The next answer to a Prepare, an Accept or a Read.
+    /// The next answer to a `Prepare` (`Promised`), an `Accept` (`Accepted`) or a `Read` (`Held`), or the next refusal.
     async fn next_answer(&mut self) -> (Key, Body) {
         let matches = |message: &Message| {
             let is_answer = matches!(
@@ -333,10 +352,11 @@ impl ScriptedPeer {
         real.node.wait_for_config(|installed| installed == membership).await;
     }
 
-    /// Waits for the answer to an unrelated request, so that all earlier requests have had time to be handled.
+    /// Gives the real node time to handle all earlier requests: sleeps, and then makes a few calls that have no effect.
     async fn let_node_run(&self) {
         // This is longer than a simulated sync. The clock is paused, so the sleep ends only once all other tasks are idle.
         tokio::time::sleep(Duration::from_millis(10)).await;
+        // Each call is a round trip through the node's driver. There are several, since a request may need more than one such step.
         for _ in 0..3 {
             self.call(Request::Settle(other_shard())).await.unwrap();
         }

@@ -1,10 +1,18 @@
 //! Tests of restarts, full disks, locked files and connections at the wrong moment. A test's doc comment describes the fault that
 //! it guards against.
 //!
-//! In a node's status, `pending` counts its undecided votes, and `barred` says why it has stopped voting. `in_step` means that a comparison
-//! has found the same rows on a peer.
+//! The tests read these fields of a node's status:
+//!
+//! - `pending` counts its undecided votes, and `unsettled` the keys whose undecided vote dates from before its restart.
+//! - `barred` is the reason why the node is *fenced*, that is, has stopped voting.
+//! - `in_step` says that a peer is in sync: a comparison has found the same rows on it.
 
 use super::*;
+
+/// A ballot from long ago. These are ordered by `n`; the shift leaves the low bits, which hold a ballot's other fields, at zero.
+fn old_ballot(n: i64) -> Ballot {
+    Ballot(n << 12)
+}
 
 /// Regression: a commit that reached the shard file before its entry reached the journal left the record pending forever after a restart. A
 /// few hundred of those kept every other undecided record from being settled.
@@ -15,12 +23,12 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let name = |n: i64| format!("k{n}");
     let mut journal = journal_at(dir.path());
     let entries: Vec<_> =
-        (1..600).map(|n| Entry::Accepted(address_of(&name(n)), record(Ballot(n << 12), "v"))).collect();
+        (1..600).map(|n| Entry::Accepted(address_of(&name(n)), record(old_ballot(n), "v"))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
     let store = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
     for n in 1..590 {
-        store.on_commit(&frame(&name(n), Op::Put("v".into()), Ballot(n << 12)));
+        store.on_commit(&frame(&name(n), Op::Put("v".into()), old_ballot(n)));
     }
     store.close().await.unwrap();
     let node = Node::ready_alone(dir.path()).await;
@@ -63,34 +71,34 @@ async fn slow_files_are_read_ahead() {
 #[ignore = "long"]
 async fn a_shard_file_locked_by_another_program_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start_alone(dir.path()).await;
-    only.update_ok("k", put("v")).await;
-    only.stop().await;
-    let again = Node::ready_alone(dir.path()).await;
+    let first_run = Node::start_alone(dir.path()).await;
+    first_run.update_ok("k", put("v")).await;
+    first_run.stop().await;
+    let node = Node::ready_alone(dir.path()).await;
     let other = other_shard();
-    let path = again.store.shard_path(&other);
+    let path = node.store.shard_path(&other);
     // Lock the file of a shard that the node has not opened yet. A write is refused as busy, but the node keeps voting, and the write
     // succeeds once the lock is gone.
-    let locker = rusqlite::Connection::open(path).unwrap();
-    locker.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
+    let other_program = rusqlite::Connection::open(path).unwrap();
+    other_program.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
     let timeout = Some(Duration::from_secs(8));
     let proposal = Proposal { shard: other, key: key("k"), update: put("v"), timeout };
-    let refused = again.replicator.propose(proposal.clone()).await;
+    let refused = node.replicator.propose(proposal.clone()).await;
     assert!(matches!(refused, Decision::Reject(Rejection::Busy(_))), "{refused:?}");
-    assert_eq!(again.replicator.status().barred, None);
-    locker.execute_batch("COMMIT").unwrap();
-    drop(locker);
-    let accepted = again.replicator.propose(proposal).await;
+    assert_eq!(node.replicator.status().barred, None);
+    other_program.execute_batch("COMMIT").unwrap();
+    drop(other_program);
+    let accepted = node.replicator.propose(proposal).await;
     assert!(matches!(accepted, Decision::Accept(_)), "{accepted:?}");
-    again.update_ok("k", put("w")).await;
-    again.stop().await;
+    node.update_ok("k", put("w")).await;
+    node.stop().await;
 }
 
 /// Checks that the node is not ready, says why, and refuses writes that it could not keep.
 async fn assert_fenced(node: &Node, why: &str) {
-    node.wait_for_status("given up", |status| status.barred.is_some()).await;
-    let told = node.replicator.status().ready().unwrap_err();
-    assert!(told.contains("must not vote") && told.contains(why), "{told}");
+    node.wait_for_status("fenced", |status| status.barred.is_some()).await;
+    let reason = node.replicator.status().ready().unwrap_err();
+    assert!(reason.contains("must not vote") && reason.contains(why), "{reason}");
     let refused = node.update("late", put("v")).await;
     assert!(matches!(refused, Decision::Reject(Rejection::NoQuorum(_))), "{refused:?}");
 }
@@ -99,19 +107,19 @@ async fn assert_fenced(node: &Node, why: &str) {
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::ready_alone(dir.path()).await;
+    let node = Node::ready_alone(dir.path()).await;
     // Move the journal's directory away, and write until the journal needs a new segment, which it cannot create.
     std::fs::rename(dir.path().join(crate::replication::journal::DIRECTORY), dir.path().join("gone")).unwrap();
     let writes = async {
         for n in 0.. {
-            only.update(&format!("k{n}"), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
+            node.update(&format!("k{n}"), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
             // A refusal returns without waiting, so without this sleep the paused clock would never advance.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
         () = writes => {}
-        () = assert_fenced(&only, "journal") => {}
+        () = assert_fenced(&node, "journal") => {}
     }
 }
 
@@ -146,7 +154,7 @@ impl Drop for SmallDisk {
 
 /// Regression: a node with a full disk kept fetching the others' commits into memory without bound, and could not be stopped.
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
+async fn a_full_disk_neither_fills_the_memory_nor_blocks_the_shutdown() {
     let Some(disk) = SmallDisk::mount("24m") else {
         eprintln!("not allowed to mount a tmpfs here: a full disk was not tried");
         return;
@@ -172,12 +180,13 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
         first.update_ok(&format!("k{n}"), big.clone()).await;
     }
     small.wait_for_status("full", |status| status.full.is_some()).await;
-    let held = small.replicator.status().pending;
-    assert!(held < 30, "{held} records wait in memory for a full disk");
-    assert!(matches!(small.update("k", Update::read()).await, Decision::Accept(_)), "reads go on");
+    let pending = small.replicator.status().pending;
+    // A few records arrive before the node notices that the disk is full. Without a bound, all 150 would be pending.
+    assert!(pending < 30, "{pending} records wait in memory for a full disk");
+    assert!(matches!(small.update("k", Update::read()).await, Decision::Accept(_)), "reads must still work");
     // With free space again, it catches up.
     std::fs::remove_file(&ballast).unwrap();
-    small.wait_for_status("room", |status| status.full.is_none()).await;
+    small.wait_for_status("free space", |status| status.full.is_none()).await;
     small.wait_ready().await;
     for n in 0..150 {
         let name = format!("k{n}");
@@ -193,15 +202,16 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     })
     .await;
     let closed = tokio::time::timeout(TEST_TIMEOUT / 4, small.replicator.close()).await;
-    assert!(closed.is_ok(), "a full disk holds up the end");
+    assert!(closed.is_ok(), "a full disk must not block the shutdown");
 }
 
-/// Regression: a thousand long keys at once made a request that was too large to send: the node never got back in sync.
+/// Regression: many long keys at once made a request that was too large to send: the node never got back in sync.
 #[tokio::test(start_paused = true)]
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
     cluster.nodes[0].wait_reachable(2).await;
+    // Each key has the greatest length, 64 KiB. So 20 of them exceed the 1 MiB that one request may have.
     let long = |n: usize| format!("{n:02}{}", "k".repeat(crate::types::KEY_BYTES_LIMIT - 2));
     for n in 0..20 {
         cluster.nodes[0].update_ok(&long(n), put("v")).await;
@@ -210,19 +220,19 @@ async fn long_keys_are_fetched_in_parts() {
     let late = &cluster.nodes[2];
     late.wait_in_sync().await;
     for n in 0..20 {
-        assert!(late.read_local(&long(n)).await.is_some(), "{n} was missed");
+        assert!(late.read_local(&long(n)).await.is_some(), "key {n} must have been fetched");
     }
 }
 
 /// Regression: a peer compared rows with a node that had not yet noticed its connection, and so announced nothing to it. The peer counted
-/// as "in step" without the commits of that moment, until it reconnected.
+/// as in sync without the commits of that moment, until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
     let network = Network::new();
     let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
     // Hold back a's first transport event, b's connection, until the test sends `notice`.
     let (notice, noticed) = oneshot::channel::<()>();
-    let late = |mut events: mpsc::Receiver<Event>| {
+    let delay_first_event = |mut events: mpsc::Receiver<Event>| {
         let (forward, forwarded) = mpsc::channel(64);
         tokio::spawn(async move {
             let first = events.recv().await.unwrap();
@@ -234,31 +244,32 @@ async fn a_comparison_waits_until_the_peer_has_noticed_the_connection() {
         });
         forwarded
     };
-    let slow = Node::start_intercepted(&network, dirs[0].path(), "a", NodeOptions::default(), late).await;
+    let slow = Node::start_intercepted(&network, dirs[0].path(), "a", NodeOptions::default(), delay_first_event).await;
     let quick = Node::start(&network, dirs[1].path(), "b", &NAMES).await;
     quick.dial([&slow]);
     // b's `peers` are a and c, in that order. b must get in sync with c, but not with a until a has noticed the connection.
     quick.wait_for_status("connected", |status| status.peers[0].live).await;
     let third = Node::start(&network, dirs[2].path(), "c", &NAMES).await;
     third.dial([&quick]);
-    quick.wait_for_status("in step with c", |status| status.peers[1].in_step).await;
-    assert!(!quick.replicator.status().peers[0].in_step, "a does not know b");
+    quick.wait_for_status("in sync with c", |status| status.peers[1].in_step).await;
+    assert!(!quick.replicator.status().peers[0].in_step, "b must not be in sync with a before a has noticed it");
     notice.send(()).unwrap();
-    quick.wait_for_status("in step with a", |status| status.peers[0].in_step).await;
+    quick.wait_for_status("in sync with a", |status| status.peers[0].in_step).await;
 }
 
 /// Regression: a clock that was set back by an hour made a node that is the only voter refuse its own ballots for that hour.
 #[tokio::test(start_paused = true)]
-async fn one_node_alone_follows_its_own_clock() {
+async fn a_single_voter_writes_after_its_clock_is_set_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = journal_at(dir.path());
     let hour = i64::try_from(Duration::from_secs(3600).as_nanos()).unwrap();
+    // A ceiling an hour in the future is what the node finds after its clock was set back by an hour.
     journal.append(&[Entry::Ceiling(Ballot(now() + hour))], Lsn(1)).unwrap();
     drop(journal);
-    let only = Node::ready_alone(dir.path()).await;
-    only.update_ok("k", put("v")).await;
-    only.update_ok("k", Update::read()).await;
-    only.stop().await;
+    let node = Node::ready_alone(dir.path()).await;
+    node.update_ok("k", put("v")).await;
+    node.update_ok("k", Update::read()).await;
+    node.stop().await;
 }
 
 /// Regression: two replicas had reached their memory bound for undecided votes, and so refused forever the rounds that would decide them.
@@ -270,7 +281,9 @@ async fn replicas_with_too_many_open_votes_complete_them() {
     cluster.stop_all().await;
     // Give a and b eleven large undecided votes each, more than their memory bound allows. c stays down, so both are needed.
     for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
-        let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
+        // The votes are for rounds that c has proposed.
+        let slot_of_c = Slot::new(2).unwrap();
+        let ballot = Ballot(now()).next_of(slot_of_c);
         // b's values have expired already, so settling them writes deletions.
         let value = Value::from(vec![0; 512 << 10]).expiring((n == 1).then(|| crate::types::Expiry(now())));
         let vote = |key| Entry::Accepted(address_of(&format!("{n}.{key}")), record(ballot, value.clone()));

@@ -5,8 +5,7 @@
 //! and the new voters both count), and in epoch 3 the change is complete. `has_copy` says whether one shard can be read locally without
 //! fetching it first, and `holds_every_shard` says so of all shards.
 //!
-//! Nodes 0, 1, 2 … are named a, b, c …. `deaf.are(names)` keeps those nodes from comparing rows. The first argument of `wait_until` and
-//! `wait_for_status` only labels the wait: "level" means caught up, and "barred" means fenced (not allowed to vote).
+//! Nodes 0, 1, 2 … are named a, b, c …. The first argument of `wait_until` and `wait_for_status` only labels the wait.
 
 use std::collections::BTreeSet;
 
@@ -28,44 +27,45 @@ struct CatchUpBlocker(Mutex<BTreeSet<NodeId>>);
 
 impl CatchUpBlocker {
     /// Replaces the set of nodes that cannot compare rows.
-    fn are(&self, names: &[&str]) {
+    fn block_only(&self, names: &[&str]) {
         *self.0.lock() = names.iter().map(|name| node(name)).collect();
     }
 }
 
 impl NetworkModel for CatchUpBlocker {
-    fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
-        let compares = |bytes: &Bytes| {
+    fn said(&self, sender: &NodeId, kind: Words, bytes: Bytes) -> Bytes {
+        let is_comparison = |bytes: &Bytes| {
             matches!(wire::decode(bytes), Ok(Request::Shards | Request::Digest(_) | Request::Settle(_)))
         };
-        let is_lost = words == Words::Request && self.0.lock().contains(by) && compares(&bytes);
-        if is_lost { Bytes::from_static(b"?") } else { bytes }
+        let is_blocked = kind == Words::Request && self.0.lock().contains(sender) && is_comparison(&bytes);
+        // The receiver cannot decode this, and answers with an error.
+        if is_blocked { Bytes::from_static(b"?") } else { bytes }
     }
 }
 
-/// Three nodes that all have `k`, and the switch that keeps some from comparing rows.
-async fn three() -> (Cluster, Arc<CatchUpBlocker>) {
-    let deaf = Arc::<CatchUpBlocker>::default();
-    let cluster = Cluster::start_on(Network::under(deaf.clone())).await;
+/// Starts three nodes that all have the key `k`. Also returns the blocker of their network, which blocks no node yet.
+async fn start_three_with_key() -> (Cluster, Arc<CatchUpBlocker>) {
+    let blocker = Arc::<CatchUpBlocker>::default();
+    let cluster = Cluster::start_on(Network::under(blocker.clone())).await;
     cluster.put_everywhere("k", "v").await;
-    (cluster, deaf)
+    (cluster, blocker)
 }
 
 /// Regression: a restarted new voter read "not found", because the fact that it was still waiting for its rows was kept only in memory.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
-    let (mut cluster, deaf) = three().await;
-    deaf.are(&["c"]);
+    let (mut cluster, blocker) = start_three_with_key().await;
+    blocker.block_only(&["c"]);
     cluster.wipe(2).await;
     for restarts in 0..3 {
-        let waiting = &cluster.nodes[2];
-        waiting.wait_for_config(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
-        waiting.wait_reachable(3).await;
-        assert!(!waiting.replicator.has_copy(&shard()) && !waiting.replicator.holds_every_shard(), "{restarts}");
-        assert!(waiting.replicator.status().ready().is_err(), "{restarts}");
+        let new_voter = &cluster.nodes[2];
+        new_voter.wait_for_config(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
+        new_voter.wait_reachable(3).await;
+        assert!(!new_voter.replicator.has_copy(&shard()) && !new_voter.replicator.holds_every_shard(), "after {restarts} restarts");
+        assert!(new_voter.replicator.status().ready().is_err(), "after {restarts} restarts");
         cluster.restart(2).await;
     }
-    deaf.are(&[]);
+    blocker.block_only(&[]);
     cluster.nodes[2].wait_ready().await;
     assert_eq!(cluster.nodes[2].read_local("k").await.unwrap().value, Value::from("v"));
 }
@@ -73,11 +73,11 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
 /// Regression: an empty disk under a voter's name that was started twice before it heard of the others read "not found".
 #[tokio::test(start_paused = true)]
 async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
-    let (mut cluster, _) = three().await;
+    let (mut cluster, _) = start_three_with_key().await;
     cluster.isolate(2);
     cluster.wipe(2).await;
     for restarts in 0..3 {
-        assert!(!cluster.nodes[2].replicator.has_copy(&shard()), "{restarts}");
+        assert!(!cluster.nodes[2].replicator.has_copy(&shard()), "after {restarts} restarts");
         cluster.restart(2).await;
     }
     cluster.rejoin(2);
@@ -88,7 +88,7 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
 /// A caught-up node keeps serving local reads without its peers, whatever changed before its restart.
 #[tokio::test(start_paused = true)]
 async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
-    let (mut cluster, _) = three().await;
+    let (mut cluster, _) = start_three_with_key().await;
     cluster.isolate(2);
     cluster.restart(2).await;
     assert!(cluster.nodes[2].replicator.holds_every_shard());
@@ -102,8 +102,8 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
     cluster.nodes[2].wait_for_voters(&["a", "b", "c", "d"]).await;
     // The new voter d does gain shards, and catches up a moment later.
-    let gained = &cluster.nodes[d];
-    wait_until("level", async || gained.replicator.holds_every_shard()).await;
+    let new_voter = &cluster.nodes[d];
+    wait_until("caught up", async || new_voter.replicator.holds_every_shard()).await;
     // Both serve local reads when cut off from all peers, c even after another restart.
     for (n, name) in [(2, "c"), (d, "d")] {
         for other in NAMES.into_iter().chain(["d"]).filter(|other| *other != name) {
@@ -120,9 +120,9 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
 /// application's earlier write if that voter had missed it.
 #[tokio::test(start_paused = true)]
 async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
-    let deaf = Arc::<CatchUpBlocker>::default();
+    let blocker = Arc::<CatchUpBlocker>::default();
     // Without a replication factor, all five voters replicate every shard. Node a is cut off, and misses the write.
-    let mut cluster = Cluster::start_five(Network::under(deaf.clone()), NodeOptions { factor: None, ..opts() }).await;
+    let mut cluster = Cluster::start_five(Network::under(blocker.clone()), NodeOptions { factor: None, ..opts() }).await;
     cluster.isolate(0);
     cluster.nodes[4].wait_reachable(4).await;
     cluster.nodes[4].update_ok("k", put("v")).await;
@@ -132,49 +132,49 @@ async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     }
 
     // Node a reconnects, but cannot compare rows, so it still lacks the write. Node e restarts on an empty disk, and reaches only a.
-    deaf.are(&["a"]);
+    blocker.block_only(&["a"]);
     cluster.rejoin(0);
     FIVE[1..4].iter().for_each(|other| cluster.cut("e", other));
     cluster.restart_on(4, Some(tempfile::tempdir().unwrap())).await;
-    let new = &cluster.nodes[4];
-    new.wait_for_epoch(3).await;
+    let replacement = &cluster.nodes[4];
+    replacement.wait_for_epoch(3).await;
     let compared = |status: &QuorumStatus| status.peers.iter().filter(|peer| peer.caught_up).count() == 1;
-    new.wait_for_status("compared with a", compared).await;
+    replacement.wait_for_status("compared with a", compared).await;
     for _ in 0..CHECKS {
-        assert!(new.replicator.status().ready().is_err());
-        assert!(!new.replicator.has_copy(&shard()) && !new.replicator.holds_every_shard());
+        assert!(replacement.replicator.status().ready().is_err());
+        assert!(!replacement.replicator.has_copy(&shard()) && !replacement.replicator.holds_every_shard());
         tokio::time::sleep(CHECK_EVERY).await;
     }
     assert_eq!(cluster.nodes[0].stored("k").await, None);
 
     cluster.rejoin(4);
-    new.wait_ready().await;
-    wait_until("level", async || new.replicator.holds_every_shard()).await;
-    assert_eq!(new.read_local("k").await.unwrap().value, Value::from("v"));
+    replacement.wait_ready().await;
+    wait_until("caught up", async || replacement.replicator.holds_every_shard()).await;
+    assert_eq!(replacement.read_local("k").await.unwrap().value, Value::from("v"));
 }
 
 /// Regression: a new voter reported ready as soon as it had its vote, because it had compared rows earlier. Its local reads still waited,
 /// and so did the clients that sent it work.
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
-    let (mut cluster, deaf) = three().await;
+    let (mut cluster, blocker) = start_three_with_key().await;
     // Nodes a and b cannot compare rows, so they cannot confirm that they have the old epoch's rows, and the epoch stays joint.
-    deaf.are(&["a", "b"]);
+    blocker.block_only(&["a", "b"]);
     cluster.wipe(2).await;
-    let waiting = &cluster.nodes[2];
-    waiting.wait_for_config(|membership| membership.epoch() == 2).await;
-    wait_until("level", async || !waiting.replicator.copies.has_incomplete_shards()).await;
+    let new_voter = &cluster.nodes[2];
+    new_voter.wait_for_config(|membership| membership.epoch() == 2).await;
+    wait_until("caught up", async || !new_voter.replicator.copies.has_incomplete_shards()).await;
     // Node c has caught up once, in the joint epoch. Now let the change complete, and keep c from comparing again.
-    deaf.are(&["c"]);
-    waiting.wait_for_config(|membership| membership.epoch() == 3).await;
+    blocker.block_only(&["c"]);
+    new_voter.wait_for_config(|membership| membership.epoch() == 3).await;
     for _ in 0..CHECKS {
-        assert!(waiting.replicator.status().ready().is_err() && !waiting.replicator.holds_every_shard());
+        assert!(new_voter.replicator.status().ready().is_err() && !new_voter.replicator.holds_every_shard());
         tokio::time::sleep(CHECK_EVERY).await;
     }
-    deaf.are(&[]);
-    waiting.wait_ready().await;
-    wait_until("no read waits", async || waiting.replicator.holds_every_shard()).await;
-    assert_eq!(waiting.read_local("k").await.unwrap().value, Value::from("v"));
+    blocker.block_only(&[]);
+    new_voter.wait_ready().await;
+    wait_until("no read waits", async || new_voter.replicator.holds_every_shard()).await;
+    assert_eq!(new_voter.read_local("k").await.unwrap().value, Value::from("v"));
 }
 
 /// Regression: after a node started over with a new disk ID, it read its copy of another node's shard at once, although the old disk had
@@ -188,8 +188,8 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.nodes[replicas[0]].update_ok("k", put("old")).await;
     cluster.nodes[n].wait_for_value("k", "old").await;
     // Snapshot the data directory, in which the copy is marked as complete. Restoring it below simulates a disk that lost writes.
-    let yesterday = tempfile::tempdir().unwrap();
-    super::changes::copy(cluster.dirs[n].path(), yesterday.path());
+    let old_snapshot = tempfile::tempdir().unwrap();
+    super::changes::copy(cluster.dirs[n].path(), old_snapshot.path());
     cluster.nodes[n].update_ok("k", put("new")).await;
     // There is no gossip here, so the others learn its journal position only when it reconnects.
     cluster.isolate(n);
@@ -197,13 +197,13 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.rejoin(n);
     cluster.nodes[n].wait_reachable(5).await;
     // The peers notice that the disk went back, and the node is fenced. At its next start it takes a new disk ID.
-    cluster.restart_on(n, Some(yesterday)).await;
+    cluster.restart_on(n, Some(old_snapshot)).await;
     cluster.nodes[n].wait_fenced().await;
 
     cluster.isolate(n);
     cluster.restart_on(n, None).await;
     assert!(!cluster.nodes[n].replicator.has_copy(&shard()));
     cluster.rejoin(n);
-    wait_until("a copy can be had", async || cluster.nodes[n].replicator.fetch_copy(&shard()).await.is_ok()).await;
+    wait_until("the copy is fetched", async || cluster.nodes[n].replicator.fetch_copy(&shard()).await.is_ok()).await;
     assert_eq!(cluster.nodes[n].read_local("k").await.unwrap().value, Value::from("new"));
 }

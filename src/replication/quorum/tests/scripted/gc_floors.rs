@@ -1,0 +1,123 @@
+//! Tests of when a node may raise a shard's GC floor, and so drop its tombstones (rule 10 of docs/protocol.md).
+//!
+//! One real node, `a`, talks to the scripted peers `b` and `c` (`mod.rs`). `b.call` sends the real node a request, and returns its answers.
+//! `b.obtain_vote` leaves an undecided vote on the real node. `b.behavior` records what the real node has requested of `b`.
+
+use super::*;
+use crate::replication::wire::Collection as GcRound;
+
+/// A GC floor just below this time. It must not be the ballot of any round, and `overwritten` makes such a number.
+fn gc_floor(time: i64) -> Ballot {
+    Ballot(time).overwritten()
+}
+
+/// Step 1 of a garbage collection: refuse all ballots up to `floor`.
+fn refuse_up_to(floor: Ballot, epoch: u64) -> Request {
+    Request::Refuse(GcRound { shard: shard(), floor, epoch })
+}
+
+/// Step 2: report a digest of the rows up to `floor`.
+fn digest_up_to(floor: Ballot, epoch: u64) -> Request {
+    Request::Old(GcRound { shard: shard(), floor, epoch }, Ballot::ZERO)
+}
+
+/// Step 3, in epoch 1: raise the GC floor and drop the tombstones, if the node still has this disk.
+fn raise_floor(floor: Ballot, disk: StorageId) -> Request {
+    Request::Forget(GcRound { shard: shard(), floor, epoch: 1 }, disk)
+}
+
+/// Regression: tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was
+/// taken for older than the floor.
+#[tokio::test(start_paused = true)]
+async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled() {
+    let real = RealNode::start(epoch_one(), vec![Entry::Chosen(address_of("old"), record(old_ballot(1), "v"))]).await;
+    let mut b = ScriptedPeer::join(&real, B).await;
+    let (own_disk, other_disk) = (REAL_NODE_DISK, UNKNOWN_DISK);
+    assert!(b.call(refuse_up_to(gc_floor(9), 2)).await.is_err(), "a request of another epoch must fail");
+    let in_a_minute = gc_floor(now() + 60_000_000_000);
+    assert!(b.call(refuse_up_to(in_a_minute, 1)).await.is_err(), "a floor in the future would block all writes");
+
+    // Put the floor a few microseconds above an undecided vote. Steps 2 and 3 fail as long as step 1 has not succeeded.
+    let undecided = b.obtain_vote("k", "v").await;
+    let floor = gc_floor(undecided.ballot.0 + 4096);
+    wait_until("the floor is in the past", async || now() > floor.nanos()).await;
+    let later_steps_fail =
+        async || b.call(digest_up_to(floor, 1)).await.is_err() && b.call(raise_floor(floor, own_disk)).await.is_err();
+    assert!(later_steps_fail().await, "steps 2 and 3 must fail before step 1");
+
+    // Step 1 is answered only after the undecided vote is committed.
+    let is_chosen = AtomicBool::new(false);
+    let step_one = async {
+        b.call(refuse_up_to(floor, 1)).await.unwrap();
+        assert!(is_chosen.load(Ordering::SeqCst), "step 1 must wait for the commit");
+    };
+    let commit = async {
+        b.let_node_run().await;
+        assert!(later_steps_fail().await, "steps 2 and 3 must fail while the vote is undecided");
+        is_chosen.store(true, Ordering::SeqCst);
+        b.send(address_of("k"), Body::Commit { ballot: undecided.ballot });
+    };
+    tokio::join!(step_one, commit);
+
+    // Steps 2 and 3 must name this node's disk and epoch. Then they raise the floor.
+    assert!(b.call(raise_floor(floor, other_disk)).await.is_err(), "a request for another disk must fail");
+    assert!(b.call(digest_up_to(floor, 2)).await.is_err(), "a request of another epoch must fail");
+    let copy = real.node.open_shard().await;
+    assert_eq!(copy.gc_floor(), Ballot::ZERO);
+    b.call(digest_up_to(floor, 1)).await.unwrap();
+    b.call(raise_floor(floor, own_disk)).await.unwrap();
+    assert_eq!(copy.gc_floor(), floor);
+
+    // A local write that waits in the outbox is unknown to the peers, so no floor may pass it.
+    copy.write_local(&key("own"), put("v"), None).await.unwrap();
+    let above_local_write = gc_floor(now());
+    wait_until("the floor is in the past", async || now() > above_local_write.nanos()).await;
+    assert!(b.call(refuse_up_to(above_local_write, 1)).await.is_err(), "no floor may pass a pending local write");
+}
+
+/// Regression: a node adopted a peer's floor while its own votes below that floor were undecided, so a missing row did not yet mean
+/// "deleted".
+#[tokio::test(start_paused = true)]
+async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
+    let [undecided, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(old_ballot(n), value));
+    let floor = gc_floor(old_ballot(2).0);
+    let real = RealNode::start(epoch_one(), vec![Entry::Accepted(address_of("k"), undecided.clone())]).await;
+    // b's GC floor is above the node's undecided vote. The node fetches b's newer row, but adopts the floor only after that vote is
+    // committed.
+    let script = PeerScript { floor, rows: vec![(key("newer"), newer)], ..PeerScript::default() };
+    let b = ScriptedPeer::join_as(&real, B, script).await;
+    wait_until("the newer row is fetched", async || real.node.stored("newer").await.is_some()).await;
+    for _ in 0..20 {
+        b.let_node_run().await;
+    }
+    let copy = real.node.open_shard().await;
+    assert_eq!(copy.gc_floor(), Ballot::ZERO);
+    b.send(address_of("k"), Body::Commit { ballot: undecided.ballot });
+    wait_until("the floor is adopted", async || copy.gc_floor() == floor).await;
+}
+
+/// Regression: a deletion that one replica had not heard of was garbage-collected by the others, and brought back by that one.
+#[tokio::test(start_paused = true)]
+async fn tombstones_are_not_collected_while_a_replica_differs() {
+    // The home of the key "tombstones" coordinates a shard's garbage collection. Find a shard where that is the real node.
+    // It has a tombstone there that b and c lack.
+    let is_coordinated_here =
+        |candidate: &ShardId| epoch_one().home(candidate, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
+    let coordinated =
+        (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_coordinated_here).unwrap();
+    let deleted = Record { op: Op::Del, ..record(old_ballot(1), "") };
+    let deleted = Entry::Chosen(Address { shard: coordinated, key: key("k") }, deleted);
+    let opts = NodeOptions { grace: Duration::from_millis(200), ..NodeOptions::default() };
+    let real = RealNode::start_as(epoch_one(), vec![deleted], PeerMemory::default(), opts).await;
+    let b = ScriptedPeer::join(&real, B).await;
+    let _c = ScriptedPeer::join(&real, C).await;
+    // The node keeps asking b for its digest, which differs from its own. So it must never tell b to drop tombstones.
+    // On the wire, step 2 of a collection is `Old`, and step 3 is `Forget`.
+    let is_digest_request = |request: &Request| matches!(request, Request::Old(..));
+    let is_raise_request = |request: &Request| matches!(request, Request::Forget(..));
+    wait_until("b is asked for its digest repeatedly", async || {
+        b.behavior.count_requests(is_digest_request) > 3 || b.behavior.count_requests(is_raise_request) > 0
+    })
+    .await;
+    assert_eq!(b.behavior.count_requests(is_raise_request), 0, "tombstones must not be dropped while b lacks one");
+}
