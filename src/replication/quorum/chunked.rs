@@ -1,6 +1,5 @@
 //! Chunked messages. A message that is too large for a peer's normal send queue, or would delay the votes behind it, is sent in
-//! chunks. Each chunk is a *call*: a request of its own, which the peer answers. In the code, a `parcel` is a whole message, or the
-//! checksum that identifies it.
+//! chunks. Each chunk is a *call*: a request of its own, which the peer answers.
 //!
 //! ```text
 //!   Core ─► ChunkSender (one per peer, in order) ─► a call for each chunk ─► Reassembly ─► Input::Chunked ─► the peer's Core
@@ -38,9 +37,11 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MessageChunk {
     /// The checksum of the whole message, which also identifies it.
-    parcel: u32,
+    #[serde(rename = "parcel")]
+    checksum: u32,
     /// The chunk's offset in the message.
-    at: usize,
+    #[serde(rename = "at")]
+    offset: usize,
     is_last: bool,
     bytes: Bytes,
 }
@@ -48,71 +49,71 @@ pub(super) struct MessageChunk {
 /// Sends chunked messages to one peer, until it is dropped.
 #[derive(Debug)]
 pub(super) struct ChunkSender {
-    waiting: Arc<QueuedChunkedMessage>,
+    queue: Arc<ChunkedMessageQueue>,
     _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct QueuedChunkedMessage {
+struct ChunkedMessageQueue {
     messages: Mutex<VecDeque<Batch>>,
-    filled: Notify,
+    not_empty: Notify,
 }
 
 impl ChunkSender {
     pub(super) fn start(to: NodeId, transport: Arc<dyn Transport>) -> Self {
-        let waiting = Arc::<QueuedChunkedMessage>::default();
-        let taken = Arc::clone(&waiting);
+        let queue = Arc::<ChunkedMessageQueue>::default();
+        let task_queue = Arc::clone(&queue);
         let task = tokio::spawn(async move {
             loop {
-                let next = taken.messages.lock().pop_front();
-                let Some(parcel) = next else {
-                    taken.filled.notified().await;
+                let next = task_queue.messages.lock().pop_front();
+                let Some(message) = next else {
+                    task_queue.not_empty.notified().await;
                     continue;
                 };
-                if let Err(why) = deliver(parcel, &to, &*transport).await {
+                if let Err(why) = deliver(message, &to, &*transport).await {
                     tracing::debug!(peer = %to, why, "a large message was dropped");
                 }
             }
         });
-        Self { waiting, _task: AbortOnDropHandle::new(task) }
+        Self { queue, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub(super) fn send(&self, parcel: Batch) {
-        let mut messages = self.waiting.messages.lock();
+    pub(super) fn send(&self, message: Batch) {
+        let mut messages = self.queue.messages.lock();
         if messages.len() == WAITING_MAX {
             messages.pop_front();
         }
-        messages.push_back(parcel);
-        self.waiting.filled.notify_one();
+        messages.push_back(message);
+        self.queue.not_empty.notify_one();
     }
 }
 
-type Undelivered = Box<dyn std::error::Error + Send + Sync>;
+type DeliveryError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result<(), Undelivered> {
-    let encode = move || wire::encode(&batch).map(|whole| (crc32c::crc32c(&whole), whole));
-    let (parcel, whole) = crate::blocking::spawn(encode).await??;
-    for at in (0..whole.len()).step_by(CHUNK_BYTES) {
-        let end = whole.len().min(at + CHUNK_BYTES);
-        let chunk = MessageChunk { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
+async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result<(), DeliveryError> {
+    let encode = move || wire::encode(&batch).map(|encoded| (crc32c::crc32c(&encoded), encoded));
+    let (checksum, encoded) = crate::blocking::spawn(encode).await??;
+    for offset in (0..encoded.len()).step_by(CHUNK_BYTES) {
+        let end = encoded.len().min(offset + CHUNK_BYTES);
+        let chunk = MessageChunk { checksum, offset, is_last: end == encoded.len(), bytes: encoded.slice(offset..end) };
         match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(&chunk, to, transport)).await?? {
             Answer::Done => {}
-            // The peer may be too old to know chunks.
-            _ if at == 0 => return Ok(transport.send(to, whole)?),
+            // The first chunk was refused: the peer may be too old to know chunks. Try the normal send queue.
+            _ if offset == 0 => return Ok(transport.send(to, encoded)?),
             refused => return Err(format!("{refused:?}").into()),
         }
     }
     Ok(())
 }
 
-async fn send_chunk(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
+async fn send_chunk(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, DeliveryError> {
     let mut answers = transport.call(to, wire::encode(chunk)?).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
 
 /// A chunk that does not start where the last one ended, or that makes its message too large.
 #[derive(Debug, thiserror::Error)]
-#[error("a piece of a large message came out of turn, or the message has more than {CHUNKED_BYTES_MAX} bytes")]
+#[error("a chunk of a large message arrived out of order, or the message has more than {CHUNKED_BYTES_MAX} bytes")]
 pub(super) struct StrayChunk;
 
 /// The partly received message of each peer: its checksum, and the bytes so far.
@@ -122,20 +123,21 @@ pub(super) struct Reassembly(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
 impl Reassembly {
     /// Adds a chunk. Returns the whole message after the last one.
     pub(super) fn add(&self, from: &NodeId, chunk: &MessageChunk) -> Result<Option<Vec<u8>>, StrayChunk> {
-        let begun = self.0.lock().remove(from).filter(|_| chunk.at > 0);
-        let (parcel, mut bytes) = begun.unwrap_or((chunk.parcel, Vec::new()));
-        if (parcel, bytes.len()) != (chunk.parcel, chunk.at) || bytes.len() >= CHUNKED_BYTES_MAX {
+        // A chunk at offset 0 begins a new message, and discards any unfinished one.
+        let partial = self.0.lock().remove(from).filter(|_| chunk.offset > 0);
+        let (checksum, mut bytes) = partial.unwrap_or((chunk.checksum, Vec::new()));
+        if (checksum, bytes.len()) != (chunk.checksum, chunk.offset) || bytes.len() >= CHUNKED_BYTES_MAX {
             return Err(StrayChunk);
         }
         bytes.extend_from_slice(&chunk.bytes);
         if chunk.is_last {
             return Ok(Some(bytes));
         }
-        self.0.lock().insert(from.clone(), (parcel, bytes));
+        self.0.lock().insert(from.clone(), (checksum, bytes));
         Ok(None)
     }
 
-    /// The peer is gone, and the rest will not come.
+    /// Discards the unfinished message of a peer that has disconnected.
     pub(super) fn forget(&self, from: &NodeId) {
         self.0.lock().remove(from);
     }
@@ -149,12 +151,12 @@ mod tests {
     fn chunks_of_two_messages_are_never_joined() {
         let (reassembly, from) = (Reassembly::default(), NodeId::parse("b").unwrap());
         let add =
-            |parcel, at, is_last| reassembly.add(&from, &MessageChunk { parcel, at, is_last, bytes: "ab".into() }).ok();
+            |checksum, offset, is_last| reassembly.add(&from, &MessageChunk { checksum, offset, is_last, bytes: "ab".into() }).ok();
         // `add` takes the message's checksum, the offset and whether the chunk is the last. It gives `None` for a refused chunk, and
         // `Some(None)` while the message is incomplete. A chunk of another message or after a gap is refused; offset 0 starts over.
         assert_eq!([add(1, 0, false), add(2, 2, true)], [Some(None), None]);
-        assert_eq!([add(1, 0, false), add(1, 4, true)], [Some(None), None], "one is missing");
-        assert_eq!([add(1, 0, false), add(2, 0, false)], [Some(None), Some(None)], "the first was given up");
+        assert_eq!([add(1, 0, false), add(1, 4, true)], [Some(None), None], "a chunk after a gap must be refused");
+        assert_eq!([add(1, 0, false), add(2, 0, false)], [Some(None), Some(None)], "offset 0 must begin a new message");
         assert_eq!(add(2, 2, true), Some(Some(b"abab".to_vec())));
     }
 }

@@ -1,12 +1,12 @@
 //! Tracks which shards this node and its peers hold.
 //!
-//! A node *holds* the shards that it replicates and those that its application uses, its *copies*. A node that commits a record
-//! announces it to all nodes that hold its shard. Two nodes compare only the shards that both hold. A node *follows* a shard if
-//! it has asked its peers to announce the shard's commits to it.
+//! - A node *uses* a shard if its application has read or written it lately.
+//! - A node *holds* the shards that it replicates, and those that it uses. Two nodes compare only the shards that both hold.
+//! - A node *follows* a shard that it uses but does not replicate: it has asked its peers to send it the shard's commits.
+//! - The copy of a used shard is *complete* once its initial fetch has finished. Only then may local reads use it.
 //!
 //! ```text
-//!   first use ─► Follow to every peer ─► all that a majority of its replicas has ─► local reads
-//!                (peers announce commits from now on)
+//!   first use ─► follow the shard on every peer ─► fetch what a majority of its replicas has ─► complete
 //! ```
 //!
 //! A copy is dropped if it has not been used for a long time. The copy of a shard that this node no longer replicates is
@@ -28,11 +28,17 @@ const FOLLOWED_MAX: usize = 65_536;
 /// One shard that the application uses.
 #[derive(Debug, Default)]
 pub(super) struct UsedCopy {
-    /// The copy is complete: it has every write that was acknowledged before some moment at which the shard was already
-    /// followed.
+    /// The initial fetch has finished. It began after the shard was followed, so no write fell between the two.
     pub(super) is_complete: bool,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
+}
+
+/// What a list of followed shards does to the earlier lists of the same node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FollowMode {
+    Add,
+    Replace,
 }
 
 /// What a peer follows.
@@ -61,7 +67,8 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    /// Whether the copy is complete, so that local reads may use it. Counts as a use of the shard.
+    /// Returns whether the copy is complete, so that local reads may use it. Marks the shard as used, unless it has yet to be fetched for
+    /// the first time.
     pub(super) fn use_and_check_complete(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             // Read first, so that a shard that many threads read is not written each time.
@@ -93,10 +100,8 @@ impl Copies {
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
     /// vote.
     pub(super) fn set_replicates_all(&self, holders: &ShardHolders<'_>) {
-        let membership = &holders.membership;
-        // A node that gets its vote from the change in progress has not compared its rows yet.
-        let is_voter = holders.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
-        self.replicates_all.store(membership.is_everywhere() && is_voter, Ordering::Relaxed);
+        let replicates_all = holders.me.is_some_and(|me| holders.replicates_all(me));
+        self.replicates_all.store(replicates_all, Ordering::Relaxed);
     }
 
     /// Records whether this node has compared all shards that it replicates with enough peers since it became their
@@ -124,8 +129,8 @@ impl Copies {
         drop(self.drop_lock.lock().await);
     }
 
-    /// Counts as a use of the shard. Returns true if a copy has to be fetched, which is at the first use. At the limit on used shards it
-    /// records nothing, and returns false.
+    /// Marks the shard as used. Returns true if this is its first use, and its copy has to be fetched. At the limit on used shards it
+    /// marks nothing, and returns false.
     pub(super) fn use_and_check_first(&self, shard: &ShardId) -> bool {
         if self.use_and_check_complete(shard) || self.is_in_use(shard) {
             return false;
@@ -154,27 +159,28 @@ impl Copies {
         }
     }
 
-    /// Records that a peer follows these shards. With `replace`, they replace the shards that it followed before.
-    pub(super) fn set_followed(&self, node: &NodeId, shards: Vec<ShardId>, replace: bool) {
+    /// Records that a peer follows these shards.
+    pub(super) fn set_followed(&self, node: &NodeId, shards: Vec<ShardId>, mode: FollowMode) {
         let mut followed = self.followed.write();
-        let by_node = followed.entry(node.clone()).or_default();
-        if replace {
-            *by_node = Followed::default();
+        let peer_follows = followed.entry(node.clone()).or_default();
+        if mode == FollowMode::Replace {
+            *peer_follows = Followed::default();
         }
-        by_node.shards.extend(shards);
-        if by_node.shards.len() > FOLLOWED_MAX {
-            *by_node = Followed { shards: HashSet::new(), is_everything: true };
+        peer_follows.shards.extend(shards);
+        if peer_follows.shards.len() > FOLLOWED_MAX {
+            *peer_follows = Followed { shards: HashSet::new(), is_everything: true };
         }
     }
 
+    /// Whether the peer follows at least one shard.
     pub(super) fn follows_any(&self, node: &NodeId) -> bool {
-        self.followed.read().get(node).is_some_and(|by_node| by_node.is_everything || !by_node.shards.is_empty())
+        self.followed.read().get(node).is_some_and(|peer_follows| peer_follows.is_everything || !peer_follows.shards.is_empty())
     }
 
     /// Whether the peer follows the shard.
     pub(super) fn is_followed_by(&self, node: &NodeId, shard: &ShardId) -> bool {
         let followed = self.followed.read();
-        followed.get(node).is_some_and(|by_node| by_node.is_everything || by_node.shards.contains(shard))
+        followed.get(node).is_some_and(|peer_follows| peer_follows.is_everything || peer_follows.shards.contains(shard))
     }
 
     /// Records a configuration that is about to be decided, because the shards that it assigns to this node are being
@@ -226,15 +232,22 @@ impl ShardHolders<'_> {
             || self.copies.is_followed_by(peer, shard)
     }
 
-    /// Whether this node and the peer both hold every shard.
+    /// Whether this node and the peer both replicate every shard.
     pub(super) fn both_hold_all_shards(&self, peer: &NodeId) -> bool {
-        let membership = &self.membership;
-        let votes = |slot: usize| membership.old_voters().contains(&slot) && membership.will_vote(slot);
-        membership.is_everywhere()
-            && self.me.is_some_and(votes)
-            && membership.voters().any(|member| member.node == *peer && votes(member.replica()))
+        self.me.is_some_and(|me| self.replicates_all(me))
+            && self.membership.voters().any(|voter| voter.node == *peer && self.replicates_all(voter.replica()))
     }
 
+    /// Whether the member in `slot` replicates every shard. During a change of voters, that must be true both before and after it: a
+    /// node that is just getting its vote has not compared its rows yet.
+    fn replicates_all(&self, slot: usize) -> bool {
+        let voters_replicate_all = self.membership.is_everywhere();
+        let votes_before_change = self.membership.old_voters().contains(&slot);
+        let votes_after_change = self.membership.will_vote(slot);
+        voters_replicate_all && votes_before_change && votes_after_change
+    }
+
+    /// Whether the member in `slot`, if there is one, is a replica of the shard.
     pub(super) fn replicates(&self, slot: Option<usize>, shard: &ShardId) -> bool {
         slot.is_some_and(|slot| self.membership.is_replica(shard, slot))
     }
@@ -276,11 +289,11 @@ mod tests {
     #[test]
     fn a_peer_that_follows_too_many_shards_gets_all_commits() {
         let (copies, b) = (Copies::default(), NodeId::parse("b").unwrap());
-        copies.set_followed(&b, vec![shard("z")], false);
-        copies.set_followed(&b, vec![shard("a")], true);
+        copies.set_followed(&b, vec![shard("z")], FollowMode::Add);
+        copies.set_followed(&b, vec![shard("a")], FollowMode::Replace);
         assert!(!copies.is_followed_by(&b, &shard("z")));
         assert!(copies.is_followed_by(&b, &shard("a")) && !copies.is_followed_by(&b, &shard("c")));
-        copies.set_followed(&b, (0..FOLLOWED_MAX).map(|n| shard(&format!("n{n}"))).collect(), false);
+        copies.set_followed(&b, (0..FOLLOWED_MAX).map(|n| shard(&format!("n{n}"))).collect(), FollowMode::Add);
         assert!(copies.is_followed_by(&b, &shard("c")));
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct Driver {
     /// Slow ticks since the last request, write to the journal, or change of the status.
     quiet_ticks: usize,
     /// Inputs since the last batches went out.
-    taken: usize,
+    inputs_in_batch: usize,
 }
 
 impl Driver {
@@ -59,7 +59,7 @@ impl Driver {
         lag: Lag,
         idle: IdleTimer,
     ) -> Self {
-        let mut driver = Self { core, inbox, events, journal_events, status_tx, lag, idle, quiet_ticks: 0, taken: 0 };
+        let mut driver = Self { core, inbox, events, journal_events, status_tx, lag, idle, quiet_ticks: 0, inputs_in_batch: 0 };
         driver.publish_status();
         driver
     }
@@ -74,12 +74,12 @@ impl Driver {
         let mut is_idle = false;
         while !self.core.is_finished() {
             tokio::select! {
-                Some(event) = self.journal_events.recv() => self.take_written(event),
+                Some(event) = self.journal_events.recv() => self.handle_journal_event(event),
                 Some(event) = self.events.recv() => {
                     let now = self.core.now();
                     self.core.on_event(now, event);
                 }
-                Some(input) = self.inbox.recv() => self.take(input),
+                Some(input) = self.inbox.recv() => self.handle_input(input),
                 _ = tick.tick(), if self.core.is_busy() => {
                     let now = self.core.now();
                     self.core.on_tick(now);
@@ -111,11 +111,11 @@ impl Driver {
             let now = self.core.now();
             self.core.pump(now);
             // True if the node's readiness may have changed.
-            let has_news = self.core.take_readiness_changed();
-            if has_news {
+            let readiness_changed = self.core.take_readiness_changed();
+            if readiness_changed {
                 self.publish_status();
             }
-            if has_news || self.core.in_flight() > 0 {
+            if readiness_changed || self.core.in_flight() > 0 {
                 self.quiet_ticks = 0;
             }
             // An idle node has got work, so end the long pause of its slow tick.
@@ -126,7 +126,7 @@ impl Driver {
                 // Let the transport send these batches before the waiting inputs are taken (see `batch_is_full_enough`).
                 tokio::task::yield_now().await;
             }
-            self.taken = 0;
+            self.inputs_in_batch = 0;
         }
         self.finish().await;
     }
@@ -136,7 +136,7 @@ impl Driver {
         // Refuse the remaining inputs explicitly. No answer would mean "outcome unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
-            self.take(input);
+            self.handle_input(input);
         }
         // Stopping the journal's thread waits for the disk. With the receiver dropped, it does not wait for free space
         // on a full disk.
@@ -156,7 +156,7 @@ impl Driver {
         idle_tick
     }
 
-    fn take_written(&mut self, event: WriterEvent) {
+    fn handle_journal_event(&mut self, event: WriterEvent) {
         let now = self.core.now();
         self.core.on_journal_event(now, event);
         self.quiet_ticks = 0;
@@ -170,16 +170,16 @@ impl Driver {
         self.status_tx.send_replace(status);
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         let now = self.core.now();
         self.core.on_input(now, input);
-        self.taken += 1;
+        self.inputs_in_batch += 1;
     }
 
     /// Whether the next batches hold half of all pending client updates. If one batch held them all, this node and its peers
     /// would be idle in alternation instead of working in parallel.
     fn batch_is_full_enough(&self) -> bool {
-        self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.in_flight() + self.inbox.len()
+        self.inputs_in_batch >= BATCH_INPUTS_MIN && 2 * self.inputs_in_batch >= self.core.in_flight() + self.inbox.len()
     }
 
     /// Handles what has arrived in the meantime, so that it shares the next batches. Returns false if there was
@@ -188,7 +188,7 @@ impl Driver {
         let mut any = false;
         while let Ok(event) = self.journal_events.try_recv() {
             any = true;
-            self.take_written(event);
+            self.handle_journal_event(event);
         }
         for _ in 0..TAKEN_AT_ONCE {
             // Read the time for each event: the previous one may have corrected the clock.
@@ -197,7 +197,7 @@ impl Driver {
                 self.core.on_event(now, event);
             });
             let input = if self.batch_is_full_enough() { None } else { self.inbox.try_recv().ok() };
-            if input.map(|input| self.take(input)).is_none() && event.is_err() {
+            if input.map(|input| self.handle_input(input)).is_none() && event.is_err() {
                 break;
             }
             any = true;

@@ -14,7 +14,7 @@ const SHRINK_EVERY: Duration = Duration::from_millis(500);
 /// The smallest margin: what a few deletions need in a shard's log. It matters only with the tiny journal segments of a simulation.
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
-/// Reserves a margin of the disk for deletions: a quarter of a journal segment, which is usually 8 MiB.
+/// Reserves a margin of the disk for deletions: a quarter of a journal segment. With the usual segments of 32 MiB, that is 8 MiB.
 pub(super) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
     let _ = blocking::spawn(move || store.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
@@ -33,19 +33,26 @@ pub(super) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
 
 /// Shrinks shard files until the driver ends: all of them once space gets tight, and after that those that are written.
 pub(super) async fn shrink(store: Arc<Store>, idle: IdleTimer) {
-    // Whether all shards have been queued for shrinking since space got tight. It is reset once there is plenty again.
     let mut has_queued_all = false;
     loop {
         let store = Arc::clone(&store);
-        let shrunk = blocking::spawn(move || {
-            let has_queued_all =
-                store.free_space() != FreeSpace::Plenty && (has_queued_all || store.shrink_all_next().is_ok());
-            (has_queued_all, store.shrink())
-        });
-        let Ok((listed, has_more)) = shrunk.await else { return };
-        has_queued_all = listed;
-        if !has_more {
+        let step = blocking::spawn(move || (queue_all_once_space_is_tight(&store, has_queued_all), store.shrink()));
+        let Ok((has_queued_all_now, has_more_to_free)) = step.await else { return };
+        has_queued_all = has_queued_all_now;
+        if !has_more_to_free {
             idle.sleep(SHRINK_EVERY).await;
         }
     }
+}
+
+/// Queues all shards for shrinking if space is tight, unless `has_queued_all` says that this was done since it got tight. Returns the new
+/// value of `has_queued_all`.
+fn queue_all_once_space_is_tight(store: &Store, has_queued_all: bool) -> bool {
+    if store.free_space() == FreeSpace::Plenty {
+        return false;
+    }
+    if has_queued_all {
+        return true;
+    }
+    store.shrink_all_next().is_ok()
 }

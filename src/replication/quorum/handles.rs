@@ -1,4 +1,4 @@
-//! The state and channels that the driver shares with its helper tasks, and the helpers' error type.
+//! The state and channels that the driver shares with its *helpers*, the background tasks that run beside it, and the helpers' error type.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) struct Handles {
     pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
-    /// The shards whose digests may be wrong.
+    /// The shards whose digests may be wrong, because comparisons keep finding them different.
     pub(super) suspects: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
     pub(super) reassembly: Arc<Reassembly>,
@@ -63,7 +63,7 @@ impl Handles {
     pub(super) fn new(
         clock: Arc<SteadyClock>,
         handshake: Arc<NodeHandshake>,
-        manager: Arc<Store>,
+        store: Arc<Store>,
         transport: Arc<dyn Transport>,
         inputs: mpsc::Sender<Input>,
         membership: Membership,
@@ -71,7 +71,7 @@ impl Handles {
         Self {
             clock,
             handshake,
-            store: manager,
+            store,
             transport,
             inputs,
             subscribers: Arc::default(),
@@ -89,7 +89,7 @@ impl Handles {
         }
     }
 
-    /// Sends a request to the driver. Returns `None` if the driver drops it because it cannot do that, or not now.
+    /// Sends a request to the driver. Returns `None` if the driver drops it unanswered, as when it is busy or stopping.
     pub(super) async fn ask<T>(
         &self,
         input: impl FnOnce(oneshot::Sender<T>) -> Input,
@@ -106,7 +106,7 @@ impl Handles {
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
         if_dropped: HelperError,
     ) -> Result<(), HelperError> {
-        match tokio::time::timeout(SETTLE_WITHIN, self.ask(input)).await {
+        match tokio::time::timeout(SETTLE_TIMEOUT, self.ask(input)).await {
             Ok(asked) => asked?.ok_or(if_dropped),
             Err(_) => Err(HelperError::Unsettled),
         }
@@ -130,9 +130,9 @@ impl Handles {
     /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce
     /// their commits.
     pub(super) fn followed_shards(&self) -> Vec<ShardId> {
-        let holding = self.holders();
+        let holders = self.holders();
         let used = self.copies.used.read();
-        used.keys().filter(|shard| !holding.replicates(holding.me, shard)).cloned().collect()
+        used.keys().filter(|shard| !holders.replicates(holders.me, shard)).cloned().collect()
     }
 }
 
@@ -145,12 +145,13 @@ pub(super) struct CaughtUpWith {
     pub(super) old_voters: BTreeSet<usize>,
 }
 
-/// Maximum number of rows that a replica reports for a chunk that differs in a *scrub*, a background check of the replicas' rows.
+/// Maximum number of fingerprints, one for each row, that a replica reports for one key range. They are compared in a *scrub*, a background
+/// check of the replicas' rows.
 pub(super) const FINGERPRINTS_MAX: usize = 65_536;
 
 /// Timeout for accepted records to be committed. If their proposer is gone, another node completes the round after a
 /// second.
-const SETTLE_WITHIN: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of shards that a peer may name.
 pub(super) const SHARDS_MAX: usize = 1 << 20;
@@ -166,39 +167,51 @@ pub(super) enum HelperError {
     Store(#[from] store::Error),
     #[error(transparent)]
     Chunked(#[from] StrayChunk),
+    /// The peer has answered a call with this error.
     #[error("the peer says: {0}")]
     Peer(String),
+    /// The peer's answer ended early, or was not of the kind that the request calls for.
     #[error("the answer broke off or was of another kind")]
     Incomplete,
+    /// During a change of voters, this node was asked about an epoch that it is not in, or a slot that is not its own.
     #[error("the node asked has not installed joint epoch {epoch}, or does not vote as slot {slot}")]
     OtherEpoch { epoch: u64, slot: usize },
+    /// A change of the membership has failed, or is in the way.
     #[error("{0}")]
     Change(String),
     #[error("the peer names more than {SHARDS_MAX} shards")]
     TooManyShards,
+    /// The driver could not store rows that were fetched from a peer.
     #[error("what was fetched could not be taken in just now")]
     NotInstalled,
+    /// An old voter's ceiling is too far in the future for this node to raise its promise floor to it.
     #[error("it may have promised ballots as far ahead as {0}: is one of the two clocks wrong?")]
     Ahead(Ballot),
     #[error("this node is stopping")]
     Stopping,
+    /// A request got no answer: the driver is stopping or has too many waiters, or the caller has hung up.
     #[error("this node is stopping, or too many wait already for what it has accepted; try again soon")]
     RequestDropped,
-    /// The driver has not refused a shard's ballots up to a given one, as it was asked to (rules 10 and 13 of docs/protocol.md).
-    #[error("this node does not refuse what is asked of it: another epoch, another disk, or too much at once")]
+    /// The driver was asked to promise never to vote on a shard's old ballots, and could not (rules 10 and 13 of docs/protocol.md).
+    #[error("this node cannot promise to refuse the shard's old ballots: its epoch or disk has changed, or it is busy")]
     FloorNotPromised,
+    /// Catching up would have to remove more rows than it can keep track of.
     #[error("too many rows were deleted while this node was behind; start it with an empty data directory")]
     TooFarBehind,
+    /// In a scrub, the peer has far more rows in a key range than this node.
     #[error(
-        "the peer has more than {} rows where few are here: start this node with an empty data directory",
+        "the peer has more than {} rows in a key range in which this node has few: start this node with an empty data directory",
         FINGERPRINTS_MAX
     )]
     TooManyRows,
+    /// Too few replicas have answered to make a majority.
     #[error("too few of the shard's replicas could be asked")]
     TooFewAsked,
+    /// A lost file cannot be restored, because its shard has no other replica.
     #[error("no other node replicates the shard; `outrigger cluster recover` has this one go on with what it has")]
     NoOtherReplica,
-    #[error("records accepted before are still not settled after {SETTLE_WITHIN:?}: is there a quorum?")]
+    /// The wait for undecided votes to be settled has timed out.
+    #[error("records accepted before are still not settled after {SETTLE_TIMEOUT:?}: is there a quorum?")]
     Unsettled,
 }
 

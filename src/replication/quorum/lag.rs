@@ -54,7 +54,7 @@ pub(super) struct Lag {
     /// Until then a node that starts expects its majority. None once it has met one.
     connecting_until: Option<Duration>,
     /// Until then a node that was paused does not trust its connections.
-    suspects_until: Duration,
+    distrust_connections_until: Duration,
     /// Whether the node was a member of the cluster at the last update.
     was_joined: bool,
     is_behind: watch::Sender<bool>,
@@ -70,12 +70,12 @@ pub(super) struct LagWatch {
 impl Lag {
     /// For a node that starts.
     pub(super) fn new(clock: Arc<dyn Clock>) -> (Self, LagWatch) {
-        let (is_behind, shown) = watch::channel(true);
+        let (is_behind, published) = watch::channel(true);
         let connecting_until = Some(clock.monotonic() + CONNECT_WITHIN);
         // The node is behind anyway until its driver runs, however long it replays its journal.
         let heartbeat = Arc::new(Heartbeat { clock, deadline: AtomicI64::new(i64::MAX) });
-        let watch = LagWatch { heartbeat: heartbeat.clone(), is_behind: shown };
-        (Self { heartbeat, connecting_until, suspects_until: Duration::ZERO, was_joined: false, is_behind }, watch)
+        let watch = LagWatch { heartbeat: heartbeat.clone(), is_behind: published };
+        (Self { heartbeat, connecting_until, distrust_connections_until: Duration::ZERO, was_joined: false, is_behind }, watch)
     }
 
     /// Decides whether the node is behind, and publishes that. `has_to_compare` says that a reachable voter may have rows that this node
@@ -84,25 +84,25 @@ impl Lag {
         let was_paused = self.heartbeat.is_overdue();
         let now = self.heartbeat.clock.monotonic();
         if was_paused {
-            self.suspects_until = now + SUSPECT_AFTER_PAUSE;
+            self.distrust_connections_until = now + SUSPECT_AFTER_PAUSE;
         }
         // Each of the status fields below is the reason for a problem, or `None`. A node that is fenced (`barred`) never counts as behind.
         // Nor does one with a full disk, which can neither catch up nor store what a quorum reports.
-        let is_fit = status.barred.is_none() && status.full.is_none();
+        let can_catch_up = status.barred.is_none() && status.full.is_none();
         let has_majority = status.not_joined.is_none() && status.no_quorum.is_none();
         // An observer that was removed while it was away learns so from its majority, and has to join again.
         if std::mem::replace(&mut self.was_joined, status.not_joined.is_none()) && status.not_joined.is_some() {
             self.connecting_until = Some(now + CONNECT_WITHIN);
         }
         self.connecting_until.take_if(|until| has_majority || now >= *until);
-        let is_unsure = self.connecting_until.is_some() || now < self.suspects_until;
-        let is_behind = is_fit && (is_unsure || (has_majority && has_to_compare));
-        self.is_behind.send_if_modified(|shown| {
+        let is_unsure = self.connecting_until.is_some() || now < self.distrust_connections_until;
+        let is_behind = can_catch_up && (is_unsure || (has_majority && has_to_compare));
+        self.is_behind.send_if_modified(|published| {
             // Under the channel's lock, so that no reader sees the new deadline with the old verdict.
             if was_paused {
                 self.heartbeat.reset();
             }
-            std::mem::replace(shown, is_behind) != is_behind || was_paused
+            std::mem::replace(published, is_behind) != is_behind || was_paused
         });
     }
 }

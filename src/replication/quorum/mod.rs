@@ -68,7 +68,7 @@ pub use self::handshake::NodeHandshake;
 pub(crate) use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::LagWatch;
-pub use self::startup::Foundations;
+pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
 pub(crate) use self::voters::reconcile::Reconciler;
@@ -84,9 +84,9 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::store::{Rejection, Subscriber};
 use crate::types::{NodeId, ShardId, Slot};
 
-// The former name of `NodeHandshake`, kept because it was released.
+// Former names, kept because they were released.
 #[doc(hidden)]
-pub use self::handshake::NodeHandshake as Greeter;
+pub use self::{handshake::NodeHandshake as Greeter, startup::DriverParts as Foundations};
 
 /// Capacity of the driver's inbox: proposals and other inputs.
 const INPUTS_MAX: usize = 16_384;
@@ -234,12 +234,6 @@ impl QuorumReplicator {
     pub(crate) fn compare_root_digests(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
         // If the inbox is full, the next call will do.
         let _ = self.inputs.try_send(Input::GossipedRoots { mine, theirs });
-    }
-
-    /// The released name of `compare_root_digests`.
-    #[doc(hidden)]
-    pub fn look(&self, mine: Option<Root>, theirs: Vec<(NodeId, Option<Root>)>) {
-        self.compare_root_digests(mine, theirs);
     }
 
     /// Subscribes to the installed configuration.

@@ -1,6 +1,9 @@
-//! The client side of *calls*: the requests that this node's background tasks make of one peer. `serve.rs` answers them.
+//! The client side of *calls*: the requests that this node's *helpers*, its background tasks, make of one peer. `serve.rs` answers them.
 //!
-//! Each method sends one `wire::Request` and checks the kind of its answer. An answer comes in parts, and ends with an end marker.
+//! Each method sends one kind of request, and checks the kind of its answer. An answer comes in parts, and ends with an end marker.
+//!
+//! The variants of `wire::Request` have terse names that are fixed by the wire format. Each method here is named after what its request
+//! does, so that other files need not know those names.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +12,13 @@ use metrics::Counter;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
+use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
 use crate::cluster::membership::Membership;
 use crate::replication::register::Record;
 use crate::replication::wire::{self, Answer, Collection as GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
 use crate::store::Seen;
-use crate::store::digest::{Digest, Fingerprint, Root, Summary};
+use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
 use crate::telemetry;
 use crate::transport::CallError;
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
@@ -32,7 +36,8 @@ impl<'a> PeerClient<'a> {
         Self { node, handles, bytes: metrics::counter!(telemetry::COMPARED_BYTES) }
     }
 
-    /// For the scrub: the peer's row fingerprints in a key range (start exclusive, end inclusive), unless its live rows add up to `sum`.
+    /// For a scrub: the *fingerprints*, or hashes, of the peer's rows in a key range (start exclusive, end inclusive). If those of its live
+    /// rows add up to `sum`, the peer has the same rows as this node, and lists none.
     pub(super) async fn fingerprints(
         &self,
         shard: &ShardId,
@@ -47,7 +52,7 @@ impl<'a> PeerClient<'a> {
                 Answer::SamePrints(floor) => reported = ReplicaAnswer { floor, rows: None },
                 Answer::Prints(floor, listed_rows) => {
                     let rows = reported.rows.get_or_insert_default();
-                    rows.extend(listed_rows.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
+                    rows.extend(listed_rows.into_iter().map(|(key, upd, fingerprint)| (key, Seen { upd, print: fingerprint })));
                     // The bound allows as many tombstones as live rows.
                     if rows.len() > 2 * FINGERPRINTS_MAX {
                         return Err(HelperError::TooManyRows);
@@ -60,7 +65,7 @@ impl<'a> PeerClient<'a> {
         Ok(reported)
     }
 
-    /// The peer's rows of these keys, as far as it has them.
+    /// The peer's rows of these keys. Keys that it lacks are left out.
     pub(super) async fn rows_of(&self, shard: &ShardId, keys: Vec<Key>) -> Result<Vec<(Key, Record)>, HelperError> {
         let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
         while let Some(answer) = answers.next().await? {
@@ -70,7 +75,19 @@ impl<'a> PeerClient<'a> {
         Ok(rows)
     }
 
-    /// Waits until the peer's votes from before the joint epoch are decided. Returns the highest ballot that it may have promised.
+    /// Starts a listing of the peer's keys and versions in these buckets of the shard's digest.
+    pub(super) async fn list_versions(&self, shard: &ShardId, buckets: &Buckets) -> Result<PeerAnswers, HelperError> {
+        self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await
+    }
+
+    /// Starts a listing of the peer's keys whose ballot is higher than their version, each with that ballot.
+    pub(super) async fn list_higher_ballots(&self, shard: &ShardId) -> Result<PeerAnswers, HelperError> {
+        self.ask(&Request::Raised(shard.clone())).await
+    }
+
+    /// Waits until the peer's votes from before the joint `epoch` are decided. Returns the highest ballot that it may have promised.
+    ///
+    /// `slot` is the peer's own slot among the old voters. The request fails if the peer has another, as after it has lost its disk.
     pub(super) async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
         match self.ask_once(&Request::Inherited { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
@@ -81,15 +98,16 @@ impl<'a> PeerClient<'a> {
     /// The voters with which the peer has compared its rows in a joint epoch.
     pub(super) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
-            Answer::Scanned(epoch, with) => Ok(CaughtUpWith { epoch, old_voters: with }),
+            Answer::Scanned(epoch, old_voters) => Ok(CaughtUpWith { epoch, old_voters }),
             _ => Err(HelperError::Incomplete),
         }
     }
 
-    /// Asks the peer to announce commits in these shards from now on. With `replace`, they replace the shards followed before.
-    pub(super) async fn follow(&self, shards: &[ShardId], replace: bool) -> Result<(), HelperError> {
+    /// Asks the peer to send the commits of these shards from now on. A long list takes several requests, of which the later ones add to
+    /// it.
+    pub(super) async fn follow(&self, shards: &[ShardId], mode: FollowMode) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
-        self.send_acked(&Request::Follow { shards: first.to_vec(), anew: replace }).await?;
+        self.send_acked(&Request::Follow { shards: first.to_vec(), anew: mode == FollowMode::Replace }).await?;
         for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
             self.send_acked(&Request::Follow { shards, anew: false }).await?;
         }
@@ -114,7 +132,7 @@ impl<'a> PeerClient<'a> {
         self.send_acked(&Request::Register(disk)).await
     }
 
-    /// The id of the disk that `node` has in its connection to the peer. `None` if the two are not connected.
+    /// The disk id that `node` presented when it connected to the peer. `None` if the two are not connected.
     pub(super) async fn disk_of(&self, node: &NodeId) -> Result<Option<StorageId>, HelperError> {
         match self.ask_once(&Request::DiskOf(node.clone())).await? {
             Answer::Disk(disk) => Ok(disk),
@@ -144,14 +162,14 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    /// Step 2: the digest of the peer's rows up to the new GC floor. It leaves out the tombstones up to `highest_floor`, the highest GC
-    /// floor that any replica has already.
+    /// Step 2: the digest of the peer's rows up to the new GC floor. It leaves out the tombstones up to `highest_current_floor`, the
+    /// highest GC floor that any replica has already.
     pub(super) async fn old_rows_digest(
         &self,
         gc_round: &GcRound,
-        highest_floor: Ballot,
+        highest_current_floor: Ballot,
     ) -> Result<Digest, HelperError> {
-        self.ask_digest(&Request::Old(gc_round.clone(), highest_floor)).await
+        self.ask_digest(&Request::Old(gc_round.clone(), highest_current_floor)).await
     }
 
     /// Step 3: asks the peer to raise its GC floor and drop the tombstones, provided that it still has the disk that refused in step 1.
@@ -159,6 +177,7 @@ impl<'a> PeerClient<'a> {
         self.send_acked(&Request::Forget(gc_round.clone(), storage_id)).await
     }
 
+    /// Sends a request whose answer is one digest.
     pub(super) async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
         match self.ask_once(request).await? {
             Answer::Digest(digest) => Ok(digest),
@@ -166,7 +185,7 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    /// Sends a request whose only answer is an acknowledgement.
+    /// Sends a request whose only answer is an acknowledgement. See `ask` for its type.
     pub(super) async fn send_acked(&self, request: &impl Serialize) -> Result<(), HelperError> {
         self.ask(request).await?.end().await
     }
@@ -179,6 +198,7 @@ impl<'a> PeerClient<'a> {
         Ok(answer)
     }
 
+    /// Sends a request: a `wire::Request`, or one of those that were added after protocol version 1, which have types of their own.
     pub(super) async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
         let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
         Ok(PeerAnswers { parts, bytes: self.bytes.clone() })

@@ -1,8 +1,13 @@
 //! Serves peers' *calls*: requests that run beside the Paxos messages, each in its own task. A call is answered by a stream of parts
 //! that ends with `Done` or `Failed`. `peer_client.rs` is the client side.
 //!
-//! `answer` dispatches each `wire::Request` to a function that is named after what it does. The requests fall into four groups: comparing
-//! and fetching rows, changing the membership, garbage-collecting tombstones, and scrubbing.
+//! The variants of `wire::Request` have terse names that are fixed by the wire format. `answer` passes each to a function that is named
+//! after what it does. The requests fall into four groups:
+//!
+//! - comparing and fetching rows;
+//! - changing the membership;
+//! - garbage-collecting tombstones;
+//! - *scrubbing*, a background check that the replicas' rows have the same values.
 
 use std::sync::Arc;
 
@@ -13,6 +18,7 @@ use super::catch_up::on_demand::settle;
 use super::catch_up::rows::{own_digest, wait_for_fetches};
 use super::catch_up::{on_demand, roots};
 use super::chunked::MessageChunk;
+use super::copies::FollowMode;
 use super::garbage::floors;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, blocking, connected};
 use super::scrub::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX};
@@ -27,9 +33,9 @@ use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
-use crate::store::Store;
+use crate::store::{self, Shard, Store};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
-use crate::store::digest::{Buckets, Fingerprint};
+use crate::store::digest::{Buckets, Fingerprint, Root};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, NodeId, ShardId, Value};
 
@@ -104,10 +110,10 @@ async fn answer(
         Request::Raised(shard) => send_raised_ballots(call, store, &shard).await,
         Request::Rows(shard, keys) => send_rows(call, handles, &shard, keys).await,
         Request::Settle(shard) => settle(handles, shard).await,
-        Request::Root => send_part(call, &Answer::Root(roots::common_root(handles, &call.node).await?.0)).await,
-        Request::Follow { shards, anew: replace } => {
-            handles.copies.set_followed(&call.node, shards, replace);
-            wait_until_peer_known(call, handles).await
+        Request::Root => send_common_root(call, handles).await,
+        Request::Follow { shards, anew: replaces_earlier } => {
+            let mode = if replaces_earlier { FollowMode::Replace } else { FollowMode::Add };
+            start_sending_commits(call, handles, shards, mode).await
         }
 
         // Changing the membership (`voters/`).
@@ -124,8 +130,8 @@ async fn answer(
             let refused = floors::refuse_old_ballots(handles, &gc_round).await?;
             send_part(call, &Answer::Refused(refused)).await
         }
-        Request::Old(gc_round, highest_floor) => {
-            let digest = floors::old_rows_digest(handles, &gc_round, highest_floor).await?;
+        Request::Old(gc_round, highest_current_floor) => {
+            let digest = floors::old_rows_digest(handles, &gc_round, highest_current_floor).await?;
             send_part(call, &Answer::Digest(digest)).await
         }
         Request::Forget(gc_round, disk) => floors::raise_gc_floor(handles, &gc_round, disk).await,
@@ -148,6 +154,23 @@ async fn send_shard_summaries(call: &Call, handles: &Handles) -> Result<(), Help
         send_part(call, &Answer::Shards(part.to_vec())).await?;
     }
     Ok(())
+}
+
+/// Sends the *root*, one hash, of all shards that both this node and the caller hold.
+async fn send_common_root(call: &Call, handles: &Handles) -> Result<(), HelperError> {
+    let Root(hash) = roots::common_root(handles, &call.node).await?;
+    send_part(call, &Answer::Root(hash)).await
+}
+
+/// Records that the caller follows these shards: it gets their commits from now on, although it does not replicate them.
+async fn start_sending_commits(
+    call: &Call,
+    handles: &Handles,
+    shards: Vec<ShardId>,
+    mode: FollowMode,
+) -> Result<(), HelperError> {
+    handles.copies.set_followed(&call.node, shards, mode);
+    wait_until_peer_known(call, handles).await
 }
 
 /// Sends the id of the disk with which `node` is connected to this node, if it is connected.
@@ -221,7 +244,7 @@ async fn receive_chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> R
 /// to the peer, so none is missed by both the comparison and the announcements.
 async fn wait_until_peer_known(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     tokio::select! {
-        known = handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), done: done }) => known?.ok_or(HelperError::Stopping),
+        known = handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), done }) => known?.ok_or(HelperError::Stopping),
         // The peer may never come back, and a waiting call holds a permit.
         () = call.answers.closed() => Err(HelperError::RequestDropped),
     }
@@ -305,39 +328,57 @@ async fn send_fingerprints(
         return send_part(call, &Answer::Prints(Ballot::ZERO, Vec::new())).await;
     };
     let floor = copy.gc_floor();
-    // Read the range's committed live rows, one chunk at a time.
-    let (mut chunks, mut rows, mut from) = (Vec::new(), 0, after.clone());
-    loop {
-        let (shard, after, upto) = (copy.clone(), from.clone(), upto.clone());
-        let chunk =
-            blocking(move || shard.agreed(after.as_ref(), upto.as_ref(), CHUNK_ROWS_MAX, CHUNK_BYTES_MAX)).await?;
-        rows += chunk.rows.len();
-        if rows > FINGERPRINTS_MAX {
-            return Err(HelperError::TooManyRows);
-        }
-        from = chunk.next.clone();
-        chunks.push(chunk);
-        if from.is_none() {
-            break;
-        }
-    }
-    if chunks.iter().fold(Fingerprint::default(), |all, chunk| all.plus(chunk.sum())) == sum {
+    let chunks = read_live_rows(&copy, after.clone(), upto.clone()).await?;
+    let own_sum = chunks.iter().fold(Fingerprint::default(), |total, chunk| total.plus(chunk.sum()));
+    if own_sum == sum {
         return send_part(call, &Answer::SamePrints(floor)).await;
     }
     // The sums differ. Send each chunk's rows, with the tombstones of the same key range, which have no fingerprint.
-    from = after;
+    let mut chunk_start = after;
     for chunk in chunks {
-        let (shard, after, last) = (copy.clone(), from, chunk.next.clone().or_else(|| upto.clone()));
-        let deleted = blocking(move || shard.deleted(after.as_ref(), last.as_ref(), PAIRS_PER_ANSWER_MAX)).await?;
+        let chunk_end = chunk.next.clone().or_else(|| upto.clone());
+        let tombstones = read_tombstones(Arc::clone(&copy), chunk_start, chunk_end).await?;
         let live = chunk.rows.into_iter().map(|row| (row.key, row.upd, Some(row.print)));
-        let entries: Vec<_> = live.chain(deleted.into_iter().map(|(key, upd)| (key, upd, None))).collect();
+        let entries: Vec<_> = live.chain(tombstones.into_iter().map(|(key, upd)| (key, upd, None))).collect();
         // These entries are larger than pairs, so only half as many go into a message.
         for part in entries.chunks(PAIRS_PER_ANSWER_MAX / 2) {
             send_part(call, &Answer::Prints(floor, part.to_vec())).await?;
         }
-        from = chunk.next;
+        chunk_start = chunk.next;
     }
     Ok(())
+}
+
+/// Reads the fingerprints of the committed live rows in a key range, in chunks. The `next` of each chunk but the last is its last key.
+async fn read_live_rows(
+    copy: &Arc<Shard>,
+    mut after: Option<Key>,
+    upto: Option<Key>,
+) -> Result<Vec<store::Agreed>, HelperError> {
+    let (mut chunks, mut row_count) = (Vec::new(), 0);
+    loop {
+        let (copy, upto) = (Arc::clone(copy), upto.clone());
+        let read_chunk = move || copy.agreed(after.as_ref(), upto.as_ref(), CHUNK_ROWS_MAX, CHUNK_BYTES_MAX);
+        let chunk = blocking(read_chunk).await?;
+        row_count += chunk.rows.len();
+        if row_count > FINGERPRINTS_MAX {
+            return Err(HelperError::TooManyRows);
+        }
+        after = chunk.next.clone();
+        chunks.push(chunk);
+        if after.is_none() {
+            return Ok(chunks);
+        }
+    }
+}
+
+/// Reads the keys and versions of the tombstones in a key range, up to `PAIRS_PER_ANSWER_MAX` of them.
+async fn read_tombstones(
+    copy: Arc<Shard>,
+    after: Option<Key>,
+    upto: Option<Key>,
+) -> Result<Vec<(Key, Ballot)>, HelperError> {
+    blocking(move || copy.deleted(after.as_ref(), upto.as_ref(), PAIRS_PER_ANSWER_MAX)).await
 }
 
 /// Sends the caller one part of the answer.

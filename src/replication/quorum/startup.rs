@@ -27,7 +27,7 @@ use crate::transport::{Call, Event, Transport};
 use crate::types::Ballot;
 
 /// The components that the driver is started with.
-pub struct Foundations {
+pub struct DriverParts {
     pub clock: Arc<dyn Clock>,
     /// The handshake handler, shared with the transport.
     pub greeter: Arc<NodeHandshake>,
@@ -64,8 +64,8 @@ impl QuorumReplicator {
     ///
     /// A running node keeps its ceiling ahead of its clock, by `config.ceiling_lead`. So the start first waits, at most that long, for
     /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md).
-    pub async fn start(config: QuorumConfig, parts: Foundations) -> Result<Arc<Self>, StartError> {
-        let Foundations {
+    pub async fn start(config: QuorumConfig, parts: DriverParts) -> Result<Arc<Self>, StartError> {
+        let DriverParts {
             clock,
             greeter: handshake,
             manager: store,
@@ -86,7 +86,7 @@ impl QuorumReplicator {
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
-        // 2. The files. The roster lists the shard files that should exist, so that a lost one is detected before the first vote.
+        // 2. The files. The store tracks which shard files should exist, so that a lost one is detected before the first vote.
         store.track_expected_files().await?;
         free_space::reserve_margin(store.clone(), journal.segment_bytes()).await;
         let (writer_events, journal_events) = mpsc::unbounded_channel();

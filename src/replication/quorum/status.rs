@@ -101,18 +101,18 @@ impl QuorumStatus {
     /// Warnings that do not keep this node from serving.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let whole = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
+        let in_whole_seconds = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
         let ahead = self.ahead_of_time.map(|ahead| {
             format!(
                 "versions are {} ahead of time, as the clocks of a majority once were; they are not to be read as dates",
-                whole(ahead)
+                in_whole_seconds(ahead)
             )
         });
         let overshoot = self.overshoot.map(|ahead| {
             format!(
                 "this node's disk is {} ahead of the others', as its clock once was: until time has caught up its vote is of \
                  little use, and others propose its clients' writes",
-                whole(ahead)
+                in_whole_seconds(ahead)
             )
         });
         let corrected = Duration::from_micros(self.clock_correction_us.unsigned_abs());
@@ -120,7 +120,7 @@ impl QuorumStatus {
         let corrected = (!corrected.is_zero()).then(|| {
             format!(
                 "a majority contradicts this machine's clock: it is {} {direction}, and corrected here",
-                whole(corrected)
+                in_whole_seconds(corrected)
             )
         });
         ahead.into_iter().chain(overshoot).chain(corrected).collect()

@@ -3,13 +3,14 @@
 //! This module only observes the proposer's requests and the answers to them. Neither the register nor the peers know of it. While
 //! nothing is traced, each hook costs one test for an empty list.
 //!
-//! A *question* is a proposer's request to the replicas. An update's *steps* are consecutive child spans: the waits before its round, the
-//! phases of the round, and the commit. A span ends when it is dropped, so it starts with the outcome that holds if no answer comes.
+//! An update's *steps* are consecutive child spans: the waits before its round, the phases of the round, and the commit. A span ends when
+//! it is dropped, so it starts with the outcome that holds if no answer comes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::RoundMessageKind::{Phase, Refused};
 use crate::cluster::placement::Electors;
 use crate::replication::Decision;
 use crate::replication::register::{Address, Body, BundleBody, BundleMessage, Message, OpId, Refusal};
@@ -17,12 +18,12 @@ use crate::store::Rejection;
 use crate::traces::{SpanParent, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// Updates that are traced at once. Every question and answer is compared with each.
+/// Updates that are traced at once. Every request and answer is compared with each.
 const UPDATES_MAX: usize = 256;
 /// Maximum number of rounds with awaited votes.
 const ROUNDS_MAX: usize = 4_096;
-/// How long a vote is waited for, also after its round has done without it.
-const VOTE_WITHIN: Duration = Duration::from_secs(10);
+/// How long a vote is waited for, even if its round has reached a quorum without it.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTCOME: &str = "outrigger.outcome";
 const REPLICA: &str = "outrigger.replica";
 
@@ -68,45 +69,54 @@ impl RoundPhase {
     }
 }
 
-/// A question or an answer, as far as a trace cares.
+/// A request or an answer, as far as a trace cares.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RoundMessage<'a> {
     shard: &'a ShardId,
     /// None in an answer about several keys.
     key: Option<&'a Key>,
     ballot: Ballot,
-    /// `Err` for a refusal, which does not say which phase it refuses.
-    phase: Result<RoundPhase, Refusal>,
+    kind: RoundMessageKind,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum RoundMessageKind {
+    /// A request of this phase, or a replica's yes to it.
+    Phase(RoundPhase),
+    /// A replica's no. It does not say which phase it refuses.
+    Refused(Refusal),
 }
 
 impl<'a> RoundMessage<'a> {
     pub(super) fn of_key(message: &'a Message) -> Option<Self> {
-        let (ballot, phase) = match &message.body {
-            Body::Read { round, .. } | Body::Held { round, .. } => (*round, Ok(RoundPhase::Read)),
-            Body::Prepare { ballot, .. } | Body::Promised { ballot, .. } => (*ballot, Ok(RoundPhase::Prepare)),
-            Body::Accept { record, .. } => (record.ballot, Ok(RoundPhase::Accept)),
-            Body::Accepted { ballot, .. } => (*ballot, Ok(RoundPhase::Accept)),
-            Body::Refused { ballot, why, .. } => (*ballot, Err(*why)),
+        // The answer to a `Read` is `Held`, to a `Prepare` `Promised`, and to an `Accept` `Accepted`.
+        let (ballot, kind) = match &message.body {
+            Body::Read { round, .. } | Body::Held { round, .. } => (*round, Phase(RoundPhase::Read)),
+            Body::Prepare { ballot, .. } | Body::Promised { ballot, .. } => (*ballot, Phase(RoundPhase::Prepare)),
+            Body::Accept { record, .. } => (record.ballot, Phase(RoundPhase::Accept)),
+            Body::Accepted { ballot, .. } => (*ballot, Phase(RoundPhase::Accept)),
+            Body::Refused { ballot, why, .. } => (*ballot, Refused(*why)),
             _ => return None,
         };
         let Address { shard, key } = &message.address;
-        Some(Self { shard, key: Some(key), ballot, phase })
+        Some(Self { shard, key: Some(key), ballot, kind })
     }
 
     pub(super) fn of_bundle(message: &'a BundleMessage) -> Option<Self> {
-        let (key, phase) = match &message.body {
-            BundleBody::Read { keys, .. } => (keys.first(), Ok(RoundPhase::Read)),
-            BundleBody::Prepare { keys, .. } => (keys.first(), Ok(RoundPhase::Prepare)),
-            BundleBody::Accept(bundle) => (bundle.keys().next(), Ok(RoundPhase::Accept)),
-            BundleBody::Learn(bundle) => (bundle.keys().next(), Ok(RoundPhase::Learn)),
-            BundleBody::Held { .. } => (None, Ok(RoundPhase::Read)),
-            BundleBody::Promised { .. } => (None, Ok(RoundPhase::Prepare)),
-            BundleBody::Accepted(_) => (None, Ok(RoundPhase::Accept)),
-            BundleBody::Noted(_) => (None, Ok(RoundPhase::Learn)),
-            BundleBody::Refused { why, .. } => (None, Err(*why)),
+        // The answers are named as for one key. That to a `Learn` is `Noted`.
+        let (key, kind) = match &message.body {
+            BundleBody::Read { keys, .. } => (keys.first(), Phase(RoundPhase::Read)),
+            BundleBody::Prepare { keys, .. } => (keys.first(), Phase(RoundPhase::Prepare)),
+            BundleBody::Accept(bundle) => (bundle.keys().next(), Phase(RoundPhase::Accept)),
+            BundleBody::Learn(bundle) => (bundle.keys().next(), Phase(RoundPhase::Learn)),
+            BundleBody::Held { .. } => (None, Phase(RoundPhase::Read)),
+            BundleBody::Promised { .. } => (None, Phase(RoundPhase::Prepare)),
+            BundleBody::Accepted(_) => (None, Phase(RoundPhase::Accept)),
+            BundleBody::Noted(_) => (None, Phase(RoundPhase::Learn)),
+            BundleBody::Refused { why, .. } => (None, Refused(*why)),
             BundleBody::Settled(_) | BundleBody::Chosen(_) => return None,
         };
-        Some(Self { shard: &message.shard, key, ballot: message.ballot(), phase })
+        Some(Self { shard: &message.shard, key, ballot: message.ballot(), kind })
     }
 }
 
@@ -188,7 +198,7 @@ impl TracedRounds {
         self.updates.push((id, update));
     }
 
-    /// A question is being sent. Each traced update on its key goes on to that phase, and gets a span for each replica's vote.
+    /// A request is being sent. Each traced update on its key goes on to that phase, and gets a span for each replica's vote.
     pub(super) fn on_request(
         &mut self,
         now: Duration,
@@ -196,9 +206,9 @@ impl TracedRounds {
         electors: &Arc<Electors>,
         replicas: impl Fn() -> Vec<AskedReplica>,
     ) {
-        let RoundMessage { shard, key: Some(key), ballot, phase: Ok(phase) } = request else { return };
-        for (_, update) in self.updates.iter_mut().filter(|(_, one)| one.keys.contains(key) && one.shard == *shard) {
-            // A question is repeated while its answers are missing.
+        let RoundMessage { shard, key: Some(key), ballot, kind: Phase(phase) } = request else { return };
+        for (_, update) in self.updates.iter_mut().filter(|(_, update)| update.keys.contains(key) && update.shard == *shard) {
+            // A request is repeated while its answers are missing.
             if update.tally.as_ref().is_some_and(|tally| (tally.ballot, tally.phase) == (ballot, phase)) {
                 continue;
             }
@@ -215,7 +225,7 @@ impl TracedRounds {
                 span.set_text(OUTCOME, if is_reachable { "no answer" } else { "unreachable" });
                 if is_reachable {
                     let address = Address { shard: shard.clone(), key: key.clone() };
-                    let vote = AwaitedVote { address, phase, slot, until: now + VOTE_WITHIN, span };
+                    let vote = AwaitedVote { address, phase, slot, until: now + VOTE_TIMEOUT, span };
                     self.votes.entry(ballot).or_default().push(vote);
                 }
             }
@@ -224,28 +234,43 @@ impl TracedRounds {
 
     /// The replica in slot `from` has answered. Ends the span of its vote, and marks the phase once a quorum has agreed.
     pub(super) fn on_answer(&mut self, from: usize, answer: RoundMessage<'_>) {
-        let RoundMessage { shard, key, ballot, phase } = answer;
+        if !self.votes.contains_key(&answer.ballot) {
+            return;
+        }
+        self.end_vote_spans(from, answer);
+        if let Phase(phase) = answer.kind {
+            self.count_yes(from, phase, answer);
+        }
+    }
+
+    /// Ends the spans of the votes that this answer settles.
+    fn end_vote_spans(&mut self, from: usize, RoundMessage { shard, key, ballot, kind }: RoundMessage<'_>) {
         let Some(votes) = self.votes.get_mut(&ballot) else { return };
-        let is_theirs = |vote: &AwaitedVote| {
+        let is_from_replica = |vote: &AwaitedVote| {
             vote.slot == from && vote.address.shard == *shard && key.is_none_or(|key| vote.address.key == *key)
         };
-        // A replica answers in order, so it refuses the first question that is open.
-        let Some(answered) = phase.ok().or_else(|| votes.iter().find(|vote| is_theirs(vote)).map(|vote| vote.phase))
-        else {
-            return;
+        let (phase, outcome) = match kind {
+            Phase(phase) => (phase, "yes"),
+            Refused(why) => {
+                // A refusal names no phase. A replica answers in order, so it belongs to the oldest unanswered request.
+                let Some(oldest) = votes.iter().find(|vote| is_from_replica(vote)) else { return };
+                (oldest.phase, refusal_label(why))
+            }
         };
-        for mut vote in votes.extract_if(.., |vote| is_theirs(vote) && vote.phase == answered) {
-            vote.span.set_text(OUTCOME, phase.map_or_else(refused, |_| "yes"));
+        for mut vote in votes.extract_if(.., |vote| is_from_replica(vote) && vote.phase == phase) {
+            vote.span.set_text(OUTCOME, outcome);
         }
         if votes.is_empty() {
             self.votes.remove(&ballot);
         }
+    }
+
+    /// Counts a replica's yes for each update that is in this phase of this round.
+    fn count_yes(&mut self, from: usize, phase: RoundPhase, RoundMessage { shard, key, ballot, .. }: RoundMessage<'_>) {
         for (_, update) in &mut self.updates {
-            let Some(tally) = update.tally.as_mut().filter(|tally| (tally.ballot, Ok(tally.phase)) == (ballot, phase))
-            else {
-                continue;
-            };
-            if update.shard == *shard && key.is_none_or(|key| update.keys.contains(key)) {
+            let Some(tally) = &mut update.tally else { continue };
+            let is_same_phase = tally.ballot == ballot && tally.phase == phase;
+            if is_same_phase && update.shard == *shard && key.is_none_or(|key| update.keys.contains(key)) {
                 tally.agreed.insert(from);
                 if tally.electors.quorums.is_met(|slot| tally.agreed.contains(&slot)) {
                     update.step.set_text(OUTCOME, "majority");
@@ -276,7 +301,8 @@ impl TracedRounds {
     }
 }
 
-fn refused(why: Refusal) -> &'static str {
+/// The outcome that a vote's span shows for a refusal.
+fn refusal_label(why: Refusal) -> &'static str {
     match why {
         Refusal::Outbid => "refused: outbid",
         Refusal::ClockAhead => "refused: clock ahead",

@@ -29,10 +29,10 @@ pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles
         warned.retain(|shard| shards.contains(shard));
         for shard in &shards {
             match restore(shard, &handles).await {
-                Ok(()) => tracing::info!(%shard, "what the lost file of this shard held is here again"),
+                Ok(()) => tracing::info!(%shard, "the lost file of this shard is restored"),
                 Err(HelperError::Stopping) => return,
                 Err(error) if warned.insert(shard.clone()) => {
-                    tracing::warn!(%shard, %error, "what the lost file of this shard held cannot be had now; it is asked for again");
+                    tracing::warn!(%shard, %error, "cannot restore the lost file of this shard yet; retrying");
                 }
                 Err(error) => tracing::debug!(%shard, %error, "restoring the lost shard failed again"),
             }
@@ -77,9 +77,9 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
     if !quorums.is_met(|slot| sources.contains(&slot)) {
         return Err(last_error.unwrap_or(HelperError::TooFewAsked));
     }
-    let regained =
+    let report_restored =
         |done| Input::Recovery(RecoveryRequest::ShardRestored { shard: shard.clone(), epoch, sources, done });
-    handles.ask(regained).await?.ok_or(HelperError::TooFewAsked)
+    handles.ask(report_restored).await?.ok_or(HelperError::TooFewAsked)
 }
 
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.

@@ -79,7 +79,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<C
             let org = request.org();
             let other_replies = take_requests_for_same_shard(&request, &mut waiting);
             busy_orgs.insert(org.clone());
-            running.push(carry_out(request, other_replies, &handles).map(|()| org));
+            running.push(execute(request, other_replies, &handles).map(|()| org));
         }
         tokio::select! {
             biased;
@@ -110,7 +110,7 @@ fn take_requests_for_same_shard(
 }
 
 /// Carries out one request and answers it. `replies` belong to other callers that want the same shard.
-async fn carry_out(request: CatchUpRequest, mut replies: Vec<CatchUpReply<()>>, handles: &Handles) {
+async fn execute(request: CatchUpRequest, mut replies: Vec<CatchUpReply<()>>, handles: &Handles) {
     match request {
         CatchUpRequest::Rows(shard, reply) => {
             replies.push(reply);

@@ -13,12 +13,12 @@ use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::digest::{Root, Summary};
 use crate::types::{NodeId, ShardId};
 
-/// The interval between rounds of asking. A voter asks the other voters in every round.
-const ASK_EVERY: Duration = Duration::from_secs(2);
-/// In each of those rounds a voter asks this many observers, and is asked by about as many.
-const OBSERVERS_PER_ROUND: usize = 4;
-/// An observer still asks some voter at least once in this many rounds.
-const ROUNDS_APART_MAX: usize = 5;
+/// At each tick of this interval, a node asks some of its peers. A voter asks all other voters.
+const TICK_INTERVAL: Duration = Duration::from_secs(2);
+/// At each tick a voter asks this many observers, and is asked by about as many.
+const OBSERVERS_PER_TICK: usize = 4;
+/// However many observers there are, each asks one of the voters at least once in this many ticks.
+const TICKS_BETWEEN_VOTER_POLLS_MAX: usize = 5;
 /// Timeout for a peer's answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,6 +27,7 @@ pub(in crate::replication::quorum) async fn common_root(handles: &Handles, peer:
     Ok(common_root_of(&summaries(handles).await?, handles, peer))
 }
 
+/// One checksum for each shard of this node.
 async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
     let store = handles.store.clone();
     blocking(move || store.summaries()).await
@@ -40,41 +41,48 @@ fn common_root_of(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: 
 
 /// Periodically asks the peers whose gossiped root cannot be compared with this node's. Ends with the driver.
 pub(in crate::replication::quorum) async fn compare_periodically(handles: Handles) {
-    // From a random round on, so that observers which have started together do not ask together.
-    for round in usize::from(rand::random::<u8>()).. {
-        handles.idle.sleep(ASK_EVERY).await;
-        let peers = peers_due(&handles, round);
+    // From a random tick on, so that observers which have started together do not ask together.
+    for tick in usize::from(rand::random::<u8>()).. {
+        // While the node is idle, this sleep may last longer, so that the node wakes less often.
+        handles.idle.sleep(TICK_INTERVAL).await;
+        let peers = peers_due(&handles, tick);
         if peers.is_empty() {
             continue;
         }
         match summaries(&handles).await {
             Ok(shards) => drop(join_all(peers.iter().map(|peer| compare_with(&handles, &shards, peer))).await),
-            Err(error) => tracing::debug!(%error, "what is held here could not be summed up"),
+            Err(error) => tracing::debug!(%error, "cannot compute the shard summaries"),
         }
     }
 }
 
-/// The peers to ask in this round. The cost of a round hardly grows with the fleet.
-fn peers_due(handles: &Handles, round: usize) -> Vec<NodeId> {
+/// The peers to ask in this tick. The cost of a tick hardly grows with the fleet.
+fn peers_due(handles: &Handles, tick: usize) -> Vec<NodeId> {
     let holders = handles.holders();
     let connected = handles.transport.links().into_iter().map(|link| link.node);
     // If both nodes hold all shards, their gossiped roots can be compared, so there is no need to ask.
     let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.both_hold_all_shards(peer)).collect();
     let (voters, observers): (Vec<_>, Vec<_>) = to_ask.into_iter().partition(|peer| holders.membership.has_vote(peer));
-    // A period is the number of rounds between two requests to the same peer.
-    let observer_period = holders.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
-    // A voter asks the other voters in every round. An observer asks them less often, the more observers there are.
+    // A period is the number of ticks between two requests to the same peer.
+    let observer_period = holders.membership.observer_count().div_ceil(OBSERVERS_PER_TICK).max(1);
     let is_voter = holders.me.is_some_and(|me| holders.membership.is_voter(me));
-    let voter_period = if is_voter { 1 } else { observer_period.min(ROUNDS_APART_MAX * voters.len()) };
-    share_of_round(voters, voter_period, round).chain(share_of_round(observers, observer_period, round)).collect()
+    let voter_period = if is_voter {
+        1
+    } else {
+        // An observer asks each voter less often, the more observers there are. Its requests to the voters are spread over the period,
+        // so with the longest period it asks the next voter every `TICKS_BETWEEN_VOTER_POLLS_MAX` ticks.
+        let longest_period = TICKS_BETWEEN_VOTER_POLLS_MAX * voters.len();
+        observer_period.min(longest_period)
+    };
+    peers_for_tick(voters, voter_period, tick).chain(peers_for_tick(observers, observer_period, tick)).collect()
 }
 
-/// Spreads the peers evenly over `period` rounds, and returns those of this round. For example, four peers with a period of two: the
-/// first two are asked in rounds 0, 2, 4, and the other two in rounds 1, 3, 5.
-fn share_of_round(peers: Vec<NodeId>, period: usize, round: usize) -> impl Iterator<Item = NodeId> {
+/// Spreads the peers evenly over `period` ticks, and returns those of this tick. For example, four peers with a period of two: the
+/// first two are asked in ticks 0, 2, 4, and the other two in ticks 1, 3, 5.
+fn peers_for_tick(peers: Vec<NodeId>, period: usize, tick: usize) -> impl Iterator<Item = NodeId> {
     let count = peers.len();
-    let round_of = move |index: usize| index * period / count;
-    peers.into_iter().enumerate().filter(move |(index, _)| round_of(*index) == round % period).map(|(_, peer)| peer)
+    let tick_of = move |index: usize| index * period / count;
+    peers.into_iter().enumerate().filter(move |(index, _)| tick_of(*index) == tick % period).map(|(_, peer)| peer)
 }
 
 /// Asks the peer for its root of the shards that both hold, and passes both roots to the driver, which decides whether to compare rows.
@@ -85,7 +93,7 @@ async fn compare_with(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, pe
             // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::CommonRoots { peer: peer.clone(), mine, theirs }).await;
         }
-        Ok(Err(error)) => tracing::debug!(%peer, %error, "asking for the root of what both hold"),
-        Err(_) => tracing::debug!(%peer, "asking for the root of what both hold took too long"),
+        Ok(Err(error)) => tracing::debug!(%peer, %error, "cannot get the root of the common shards"),
+        Err(_) => tracing::debug!(%peer, "timed out asking for the root of the common shards"),
     }
 }

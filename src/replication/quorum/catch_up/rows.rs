@@ -19,6 +19,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 use super::digest_check::check_suspect_digests;
 use crate::clock::Clock as _;
 use crate::replication::quorum::Input;
+use crate::replication::quorum::copies::FollowMode;
 use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -113,7 +114,7 @@ impl<'a> RowFetcher<'a> {
     /// this node has everything that the peer had at the start.
     async fn compare(&mut self, on_caught_up: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         // Subscribe first to the shards that this node uses but does not replicate, so that no commit after the comparison is missed.
-        self.peer.follow(&self.handles.followed_shards(), true).await?;
+        self.peer.follow(&self.handles.followed_shards(), FollowMode::Replace).await?;
         let mut comparison = Comparison::default();
         // Only shards that both nodes hold are compared.
         let differing = {
@@ -142,8 +143,10 @@ impl<'a> RowFetcher<'a> {
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
 
-    /// For a change of voters. The peer is the old voter in `slot`, and `epoch` is the joint epoch. Fetches all rows of the selected shards
-    /// that the peer had stored or voted for when it installed that epoch. Returns the highest ballot that it may have promised.
+    /// During a change of voters, fetches from a peer that was a voter before the change. `slot` is the peer's slot, and `epoch` the joint
+    /// epoch. Gets all rows of the selected shards that the peer had stored, or voted for, when it entered that epoch.
+    ///
+    /// Returns the peer's ceiling: the highest ballot that it may have promised.
     pub(in crate::replication::quorum) async fn fetch_from_old_voter(
         &mut self,
         epoch: u64,
@@ -157,13 +160,13 @@ impl<'a> RowFetcher<'a> {
         for shard in self.peer.shards().await?.into_keys().filter(is_selected) {
             self.fetch_higher_ballots(&shard).await?;
         }
-        // Check that the peer still has the same disk: a replacement would have had nothing to send.
+        // Ask again, for the ceiling. This fails if the peer has lost its slot meanwhile: a new disk would have had nothing to send.
         self.peer.await_old_votes(epoch, slot).await
     }
 
     /// Fetches the rows that were chosen again at a higher ballot but kept their version. Digests do not show that difference.
     pub(super) async fn fetch_higher_ballots(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        let mut answers = self.peer.ask(&Request::Raised(shard.clone())).await?;
+        let mut answers = self.peer.list_higher_ballots(shard).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
             let copy = self.handles.store.get(shard).await?;
@@ -207,37 +210,44 @@ impl<'a> RowFetcher<'a> {
         let mut first_error = Ok(());
         for shard in shards {
             let _lock = self.lock_fetches().await;
-            match self.fetch_newer(comparison, &shard).await {
+            let compared = if comparison.is_first_look() {
+                self.fetch_newer(comparison, &shard).await
+            } else {
+                self.recheck(comparison, &shard).await
+            };
+            match compared {
                 // A problem with one file, on either node, must not keep other shards from catching up.
                 Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotInstalled)) => {
                     self.installing.clear();
                     first_error = first_error.and(Err(error));
                 }
-                fetched => fetched?,
+                compared => compared?,
             }
         }
         first_error?;
-        // `Comparison` calls a pass a look.
         Ok(comparison.end_look())
     }
 
-    /// Compares one shard's digests. The first pass fetches the peer's newer rows; later ones only check what still differs.
+    /// A later pass over one shard: records in `comparison` which buckets still differ, and fetches nothing.
+    async fn recheck(&self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
+        let mine_before = own_digest(self.handles, shard).await?;
+        let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
+        let mine = own_digest(self.handles, shard).await?;
+        comparison.buckets(shard, &mine, &theirs);
+        // Ignore the buckets that changed here while the peer was asked: they are being written, so their difference proves nothing.
+        let changed_meanwhile = mine_before.differing(&mine);
+        comparison.pass_over(shard, &changed_meanwhile);
+        Ok(())
+    }
+
+    /// The first pass over one shard: records in `comparison` which buckets differ, and fetches the peer's newer rows in them.
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
-        // A later pass reads the local digest both before and after it asks for the peer's, to see which buckets change meanwhile.
-        let is_first_pass = comparison.is_first_look();
-        let before = if is_first_pass { None } else { Some(own_digest(self.handles, shard).await?) };
         let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
         let buckets = comparison.buckets(shard, &mine, &theirs);
-        if let Some(before) = before {
-            // Skip the buckets that changed here meanwhile: they are being written, so their difference proves nothing.
-            let changed_meanwhile = before.differing(&mine);
-            comparison.pass_over(shard, &changed_meanwhile);
-            return Ok(());
-        }
-        // The peer has a higher GC floor: it has dropped tombstones, so some deletions cannot be fetched as rows.
-        let has_lower_floor = theirs.floor() > mine.floor();
-        if buckets.is_empty() && !has_lower_floor {
+        // A peer with a higher GC floor has dropped tombstones, so some deletions cannot be fetched as rows.
+        let peer_floor_is_higher = theirs.floor() > mine.floor();
+        if buckets.is_empty() && !peer_floor_is_higher {
             return Ok(());
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
@@ -250,7 +260,7 @@ impl<'a> RowFetcher<'a> {
         }
         // Wait until every fetched chunk is durable. Only then may the floor be adopted.
         self.wait_installed(0).await?;
-        if has_lower_floor {
+        if peer_floor_is_higher {
             self.adopt_floor(copy, theirs.floor(), buckets).await?;
         }
         Ok(())
@@ -280,7 +290,7 @@ impl<'a> RowFetcher<'a> {
     /// The peer's keys and versions in as many of these buckets as fit into memory.
     async fn peer_versions(&self, shard: &ShardId, buckets: &Buckets) -> Result<Versions, HelperError> {
         let mut versions = Versions::out_of(buckets.clone());
-        let mut answers = self.peer.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
+        let mut answers = self.peer.list_versions(shard, buckets).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
             versions.add(&pairs, self.versions_max());
@@ -296,7 +306,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
     async fn fetch_missed(&mut self, copy: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
-        let mut answers = self.peer.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
+        let mut answers = self.peer.list_versions(shard, &buckets).await?;
         let (shared_copy, versions_max) = (copy.clone(), self.versions_max());
         let versions = Arc::new(blocking(move || shared_copy.versions(&buckets, versions_max)).await?);
         let mut wanted = Vec::new();
@@ -338,6 +348,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
+        // Pause while more rows wait to be applied than the store gathers for one write.
         while self.handles.store.apply_backlog() > store::GATHERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
@@ -395,7 +406,8 @@ fn deleted_since(copy: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
             // The outer `None` means that the key's bucket is not covered. An inner `None` means that the peer has no row of the key.
             let Some(theirs) = theirs.of(&key) else { continue };
             let live = copy.stored(&key)?.filter(|row| row.op != Op::Del);
-            if live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor)) {
+            let was_deleted_and_collected = live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor));
+            if was_deleted_and_collected {
                 deleted.push(key);
             }
         }

@@ -1,8 +1,9 @@
 //! Fetches a copy of each shard that this node's application uses, and keeps it complete.
 //!
 //! - A shard's *first copy* is the initial fetch of its rows. Readers request it with `fetch` or `prefetch`, and `serve` carries it out.
-//! - A node *follows* a shard that it uses but does not replicate: it asks its peers to announce that shard's commits. The task
-//!   `maintain_copies` renews those subscriptions when the epoch changes, and has unneeded copies dropped.
+//! - A copy is *complete* once that fetch has finished. The shard's file records this, so that it is known after a restart.
+//! - A node *follows* a shard that it uses but does not replicate: it asks its peers to send it that shard's commits. The task
+//!   `maintain_copies` asks again when the epoch changes, and drops the copies that are no longer needed.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::on_demand;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
-use crate::replication::quorum::copies::{USED_MAX, UsedCopy};
+use crate::replication::quorum::copies::{FollowMode, USED_MAX, UsedCopy};
 use crate::replication::quorum::handles::{Handles, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
@@ -24,14 +25,15 @@ pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4096;
 /// First copies fetched at once.
 const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
-const FETCH_WITHIN: Duration = Duration::from_secs(30);
-/// How long one fetch may keep others waiting. A retry keeps the rows fetched so far, but compares all of them again.
-const TIME_SLICE_MAX: Duration = Duration::from_secs(600);
+const READER_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Timeout for one fetch, so that it cannot keep others waiting for ever. A retry keeps the rows fetched so far, but compares them all
+/// again.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
-/// Timeout for sending a peer the list of shards that are used here.
-const ANNOUNCE_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for telling a peer which shards this node follows.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 type CopyReply = oneshot::Sender<Result<(), Rejection>>;
 
@@ -57,19 +59,19 @@ pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
 /// (`cluster recover`) that left this node out, they may hold records that no other node has.
 async fn mark_stored_as_used(handles: &Handles) {
     let store = handles.store.clone();
-    let listed = match blocking(move || stored_shards(&store)).await {
-        Ok(listed) => listed,
+    let stored = match blocking(move || stored_shards(&store)).await {
+        Ok(stored) => stored,
         Err(error) => {
             return tracing::warn!(%error, "could not list the shards on this disk; they are fetched anew");
         }
     };
-    let kept: Vec<ShardId> = {
+    let not_replicated: Vec<ShardId> = {
         let holders = handles.holders();
-        listed.into_iter().filter(|shard| !holders.replicates(holders.me, shard)).collect()
+        stored.into_iter().filter(|shard| !holders.replicates(holders.me, shard)).collect()
     };
-    for shard in kept {
+    for shard in not_replicated {
         let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
-        // Read whether the copy was marked as complete ("whole"). If that fails, it is fetched again when it is used.
+        // If the mark cannot be read, the copy is fetched again when it is used.
         let is_complete = blocking(move || store.is_whole(&id, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
             false
@@ -90,7 +92,7 @@ pub(in crate::replication::quorum) async fn fetch(
         .try_send(CopyRequest { shard: shard.clone(), reply: Some(reply) })
         .map_err(|_| busy("too many shards are waited for that this node has no copy of yet; try again"))?;
     let answer =
-        tokio::time::timeout(FETCH_WITHIN, answer).await.map_err(|_| Rejection::no_copy_within(shard, FETCH_WITHIN))?;
+        tokio::time::timeout(READER_WAIT_MAX, answer).await.map_err(|_| Rejection::no_copy_within(shard, READER_WAIT_MAX))?;
     answer.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
@@ -157,21 +159,26 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected_disk(node).is_some());
                 handles.copies.set_replicates_all(&handles.holders());
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
-                let has_missed_a_step = !membership.follows_on(&before);
-                if has_missed_a_step {
+                let has_missed_a_configuration = !membership.follows_on(&before);
+                if has_missed_a_configuration {
                     mark_stored_as_used(&handles).await;
                 }
-                // This node may replicate other shards than before, so send every peer the full list of followed
-                // shards.
+                // This node may have stopped replicating shards that it uses, and must follow them now. Following a shard twice, or one
+                // that it replicates, does no harm, so the whole list is simply added.
                 if membership.epoch() != before.epoch() && !handles.copies.holds_every_shard() {
-                    subscribe_on_peers(&handles, &handles.followed_shards()).await;
+                    follow_on_all_peers(&handles, &handles.followed_shards()).await;
                 }
             }
+            // A shard that was not used between two of these ticks no longer counts as used.
             _ = unused_timer.tick() => handles.copies.release_unused(|shard| handles.store.feed().is_watched(shard)),
             _ = recheck_timer.tick() => {
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
-                watched.filter(|shard| !handles.copies.use_and_check_complete(shard)).for_each(|shard| prefetch(&requests, &shard));
+                for shard in watched {
+                    if !handles.copies.use_and_check_complete(&shard) {
+                        prefetch(&requests, &shard);
+                    }
+                }
                 // Use the configuration that was handled above: a newer one may leave shards here that have to be kept.
                 drop_unneeded_copies(&handles, &membership).await;
             }
@@ -179,14 +186,14 @@ pub(in crate::replication::quorum) async fn maintain_copies(
     }
 }
 
-/// Marks the shard as used, and makes its copy complete within `TIME_SLICE_MAX`.
+/// Marks the shard as used, and makes its copy complete within `FETCH_TIMEOUT`.
 async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    let fetched = tokio::time::timeout(TIME_SLICE_MAX, make_complete(shard, handles)).await;
-    fetched.map_err(|_| Rejection::no_copy_within(shard, TIME_SLICE_MAX))??;
+    let fetched = tokio::time::timeout(FETCH_TIMEOUT, make_complete(shard, handles)).await;
+    fetched.map_err(|_| Rejection::no_copy_within(shard, FETCH_TIMEOUT))??;
     handles.copies.set_complete(shard);
     Ok(())
 }
@@ -195,7 +202,7 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
 /// copy is complete.
 async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
-    let (replicates, is_alone) = {
+    let (replicates, is_only_replica) = {
         let holders = handles.holders();
         if shard.is_system() || handles.copies.holds_every_shard() {
             return Ok(());
@@ -204,12 +211,12 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
         (replicates, replicates && holders.membership.quorums_on(shard).replicas().len() == 1)
     };
     if !replicates {
-        subscribe_on_peers(handles, std::slice::from_ref(shard)).await;
+        follow_on_all_peers(handles, std::slice::from_ref(shard)).await;
     }
-    // Hold the shard from before the comparison, so that its file cannot be replaced. A complete copy that went unused is compared
-    // too, because peers did not have to announce its commits since then.
+    // Keep a handle to the shard during the comparison, so that its file cannot be replaced. A complete copy that went unused is
+    // compared too, because peers did not have to send its commits since then.
     let _held = handles.store.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
-    let is_caught_up = is_alone || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
+    let is_caught_up = is_only_replica || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
         // A reader waits for this fetch, so it must not queue behind comparisons of all shards.
         on_demand::fetch_shard(shard, &handles.with_own_fetch_lock()).await.map_err(|why| match why {
@@ -217,19 +224,17 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
             other => other,
         })?;
     }
-    // The store calls a complete copy "whole".
     let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
     blocking(move || store.mark_whole(&id, disk)).await.map_err(|error| no_copy(error.to_string()))
 }
 
-/// Asks all connected members to announce commits in these shards. An unreachable peer is asked at the next comparison.
-async fn subscribe_on_peers(handles: &Handles, shards: &[ShardId]) {
+/// Asks all connected members to send the commits of these shards too. An unreachable peer is asked at the next comparison of rows.
+async fn follow_on_all_peers(handles: &Handles, shards: &[ShardId]) {
     let members: BTreeSet<NodeId> = handles.membership.borrow().members().iter().map(|m| m.node.clone()).collect();
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
-    let subscriptions = peers.iter().map(async |peer| {
-        // `false` adds these shards to those that are already followed, instead of replacing them.
-        match tokio::time::timeout(ANNOUNCE_WITHIN, PeerClient::new(peer, handles).follow(shards, false)).await {
+    let calls = peers.iter().map(async |peer| {
+        match tokio::time::timeout(FOLLOW_TIMEOUT, PeerClient::new(peer, handles).follow(shards, FollowMode::Add)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here");
@@ -237,5 +242,5 @@ async fn subscribe_on_peers(handles: &Handles, shards: &[ShardId]) {
             Err(_) => tracing::debug!(%peer, "telling a peer which shards are used here took too long"),
         }
     });
-    futures_util::future::join_all(subscriptions).await;
+    futures_util::future::join_all(calls).await;
 }

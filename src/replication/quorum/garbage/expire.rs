@@ -2,7 +2,7 @@
 //!
 //! Each key is deleted by its home. Safety does not depend on that: if two nodes delete a key at once, the second finds nothing.
 //!
-//! Every round deletes those of its keys that have expired. So a no-op transaction on a *group* of keys does the work, at half the cost
+//! Every Paxos round deletes its keys if they have expired. So a no-op transaction on a *group* of keys does the work, at half the cost
 //! of one round per key. A *turn* is one time slice of this work on one shard.
 //!
 //! ```text

@@ -21,8 +21,8 @@ use crate::store::digest::Digest;
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, StorageId};
 
-/// Step 1: permanently refuses all ballots up to the new floor, and settles the open votes among them. Returns the shard's current floor
-/// and this disk's id.
+/// Step 1: permanently refuses all ballots up to the new floor, and settles the open votes among them. On success, returns the
+/// acknowledgement for the coordinator, `Refused`: the shard's current floor and this disk's id.
 pub(in crate::replication::quorum) async fn refuse_old_ballots(
     handles: &Handles,
     GcRound { shard, floor, epoch }: &GcRound,
@@ -38,22 +38,25 @@ async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: O
     handles.wait_settled(request, HelperError::FloorNotPromised).await
 }
 
-/// Step 2: the digest of the local rows with versions up to the new floor. Tombstones with versions up to `highest_floor` are left out.
+/// Step 2: the digest of the local rows with versions up to the new floor.
+///
+/// `highest_current_floor` is the highest floor that any replica reported in step 1. That replica has dropped the tombstones up to it, so
+/// every replica leaves them out of its digest.
 pub(in crate::replication::quorum) async fn old_rows_digest(
     handles: &Handles,
     gc_round: &GcRound,
-    highest_floor: Ballot,
+    highest_current_floor: Ballot,
 ) -> Result<Digest, HelperError> {
-    confirm(handles, gc_round).await?;
+    check_refused_and_settled(handles, gc_round).await?;
     let upto = gc_round.floor;
     match handles.store.find(&gc_round.shard).await? {
-        Some(copy) => blocking(move || copy.digest_of_old(highest_floor, upto)).await,
-        None => Ok(Digest::new(highest_floor)),
+        Some(copy) => blocking(move || copy.digest_of_old(highest_current_floor, upto)).await,
+        None => Ok(Digest::new(highest_current_floor)),
     }
 }
 
-/// Step 3: raises the floor. After the disk `storage_id` began to refuse older ballots, the coordinator has verified that it holds
-/// everything chosen up to the new floor. So this fails if the node now runs on another disk.
+/// Step 3: raises the floor. `storage_id` is the disk whose rows the coordinator checked in steps 1 and 2, so this fails if the node now
+/// runs on another disk.
 pub(in crate::replication::quorum) async fn raise_gc_floor(
     handles: &Handles,
     gc_round: &GcRound,
@@ -64,7 +67,7 @@ pub(in crate::replication::quorum) async fn raise_gc_floor(
     }
     let copy = handles.store.get(&gc_round.shard).await?;
     if copy.gc_floor() < gc_round.floor {
-        confirm(handles, gc_round).await?;
+        check_refused_and_settled(handles, gc_round).await?;
         write_floor(handles, copy, gc_round.floor, Vec::new()).await?;
     }
     Ok(())
@@ -87,7 +90,7 @@ pub(in crate::replication::quorum) async fn adopt(
 }
 
 /// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
-async fn confirm(handles: &Handles, GcRound { shard, floor, epoch }: &GcRound) -> Result<(), HelperError> {
+async fn check_refused_and_settled(handles: &Handles, GcRound { shard, floor, epoch }: &GcRound) -> Result<(), HelperError> {
     let request = |done| Input::Gc(GcRequest::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
 }
@@ -121,7 +124,7 @@ async fn report_floor(handles: &Handles, shard: ShardId, floor: Ballot) -> Resul
     handles.inputs.send(Input::Gc(GcRequest::FloorRaised { shard, floor })).await.map_err(|_| HelperError::Stopping)
 }
 
-/// All other replicas, if this node is to collect the shard and all of them are reachable.
+/// The shard's other replicas, if this node is the coordinator of its garbage collection and all of them are reachable.
 pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
     let request = |reply| Input::Gc(GcRequest::GetReplicas { shard: shard.clone(), reply });
     handles.ask(request).await?.ok_or(HelperError::Stopping)

@@ -3,8 +3,10 @@
 //!
 //! - A *generation* is one paged collection from its creation to its end.
 //! - Its *anchor* is a row that names the key that owns it. The anchor is an *orphan* once that key no longer holds the generation.
-//! - A *note* is a similar row, which trimming leaves for each subtree of pages that it cuts off.
-//! - A *sweep* deletes one anchor or note and its pages. It runs on that row's home.
+//! - A *trim marker* is a similar row, which trimming leaves for each subtree of pages that it cuts off. It is stored among the anchors,
+//!   and the code treats it as an anchor that is always an orphan.
+//! - A *sweep* deletes one orphan and its pages. It runs on the *home* of the orphan's key: the one connected replica that the
+//!   configuration picks for that key. So the replicas share the work.
 //!
 //! A generation that has left its key never comes back, so a sweep may stop anywhere and be repeated by any node. Pages are deleted from
 //! the leaves up and the anchor last, so the rest can always be found. A sweep only deletes, which works on a full disk too.
@@ -51,7 +53,7 @@ const GROUP_BYTES: u64 = 256 * 1024;
 /// The assumed size of a deleted page, on a node that is no replica and only sees the deletions arrive.
 const PAGE_BYTES_USUAL: u64 = 4 * 1024;
 /// The timeout of each quorum read and each deletion.
-const STEP_WITHIN: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a deletion the task sleeps this many times as long as it took, unless there are many anchors or little disk
 /// space.
 const DELETION_PAUSE_FACTOR: u32 = 2;
@@ -118,28 +120,37 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
     let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.orphans(ANCHORS_MAX, is_home)).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.store.throttles().begin(shard));
-    let (throttle, copy) = (throttle.as_ref(), &copy);
+    let has_backlog = throttle.is_some();
+    let sweeps = run_sweeps(handles, &copy, throttle.as_ref(), orphans);
+    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, sweeps).await {
+        // The time slice is over, and work is left.
+        Err(_) => Some(Duration::ZERO),
+        Ok(Err(error)) => {
+            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+            Some(RECHECK_AFTER)
+        }
+        Ok(Ok(())) if has_backlog => Some(Duration::ZERO),
+        Ok(Ok(())) => other_homes_have_orphans.then_some(RECHECK_AFTER),
+    };
+    Ok(SweepOutcome { scan_took, again_after })
+}
+
+/// Sweeps these orphans, several at once, and returns the first failure. One failure does not stop the other sweeps. `AT_ONCE_MAX`
+/// failures do, since they mean that there is no quorum.
+async fn run_sweeps(
+    handles: &Handles,
+    copy: &Arc<Shard>,
+    throttle: Option<&Throttle>,
+    orphans: Vec<Item>,
+) -> Result<(), SweepError> {
     let sweep = |Item { key, value, upd }| {
         let sweep = Sweep { handles, copy, throttle, anchor: (key, upd), owner: None };
         sweep.run(value.unwrap_or_default())
     };
-    // One failed sweep does not stop the others. Many failures mean that there is no quorum.
-    let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
-    let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
-    let has_backlog = throttle.is_some();
-    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, failures.collect::<Vec<_>>()).await {
-        // The time slice is over, and work is left.
-        Err(_) => Some(Duration::ZERO),
-        Ok(failures) => match failures.first() {
-            Some(error) => {
-                tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-                Some(RECHECK_AFTER)
-            }
-            None if has_backlog => Some(Duration::ZERO),
-            None => other_homes_have_orphans.then_some(RECHECK_AFTER),
-        },
-    };
-    Ok(SweepOutcome { scan_took, again_after })
+    let results = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
+    let failures = results.filter_map(|result| std::future::ready(result.err()));
+    let failures: Vec<SweepError> = failures.take(AT_ONCE_MAX).collect().await;
+    failures.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Throttles writers on a node that is not a replica. Its copy shows the backlog of all homes.
@@ -157,15 +168,17 @@ async fn throttle_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOut
             return Ok(SweepOutcome { again_after: Some(Duration::ZERO), ..outcome });
         }
         let throttle = throttle.get_or_insert_with(|| handles.store.throttles().begin(shard));
+        // For a moment, watch the homes' deletions arrive, and let the writers write in proportion to them.
         credit_remote_deletions(&copy, throttle, DeletedRows::Pages, PAGE_BYTES_USUAL).await;
     }
     Ok(outcome)
 }
 
-/// The sweep of one anchor, or of one note about pages that were trimmed off.
+/// The sweep of one anchor or trim marker.
 ///
-/// Each deletion is a transaction that includes the anchor, and the first one also includes the owner's key. So a copy that has a
-/// deletion but still shows the collection counts as inconsistent (rule 17 of docs/protocol.md), and is not backed up.
+/// A backup must never hold a collection whose pages are gone. That could happen on a copy that has seen a sweep's deletions, but missed
+/// the write that ended the collection. So every deletion is a transaction with the anchor, and the first also with the owner's key. Such a
+/// copy then holds part of a transaction, and is not backed up until it is repaired (rule 17 of docs/protocol.md).
 struct Sweep<'a> {
     handles: &'a Handles,
     copy: &'a Arc<Shard>,
@@ -178,32 +191,32 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    /// Deletes the pages and then the anchor or note, whose value is given. Does nothing if a quorum read shows that the pages are in use.
+    /// Deletes the pages and then the anchor or trim marker, whose value is given. Does nothing if a quorum read shows that the pages are
+    /// in use.
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
-        match Generation::of_anchor(&anchor) {
-            // A note about a trimmed subtree. Its value is the stamp of the subtree's top page (see `delete_subtree`).
-            Some((generation, Some(page))) => {
-                self.delete_subtree(generation, page, ANY_HEIGHT, Some(value.as_bytes().to_vec())).await?;
-            }
-            // The anchor of a whole generation.
-            Some((generation, None)) => {
-                let Some(owner) = owner_in(&value) else { return Ok(()) };
-                // The order matters: the anchor must name this owner both before and after the owner is read. A
-                // `RENAME` rewrites the anchor.
-                let is_owned =
-                    self.read(owner.clone()).await?.is_some_and(|row| generation_of(&row.value) == Some(generation));
-                if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
-                    return Ok(());
-                }
-                self.owner = Some(owner);
-                for root in ROOT_PAGES {
-                    self.delete_subtree(generation, root, ANY_HEIGHT, None).await?;
-                }
-                self.delete_remaining(generation).await?;
-            }
-            None => return Ok(()),
+        let Some((generation, trimmed_page)) = Generation::of_anchor(&anchor) else { return Ok(()) };
+        if let Some(top_page) = trimmed_page {
+            // A trim marker. Its value is the stamp of the subtree's top page (see `delete_subtree`).
+            self.delete_subtree(generation, top_page, ANY_HEIGHT, Some(value.as_bytes().to_vec())).await?;
+            return self.delete(vec![anchor]).await;
         }
+        // The anchor of a whole generation. Its value names the owner's key.
+        let Some(owner) = owner_in(&value) else { return Ok(()) };
+        let owner_row = self.read(owner.clone()).await?;
+        if owner_row.is_some_and(|row| generation_of(&row.value) == Some(generation)) {
+            return Ok(());
+        }
+        // A `RENAME` may have moved the collection to another key. That rewrites the anchor, so check the anchor after the owner.
+        let anchor_has_changed = self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version);
+        if anchor_has_changed {
+            return Ok(());
+        }
+        self.owner = Some(owner);
+        for root in ROOT_PAGES {
+            self.delete_subtree(generation, root, ANY_HEIGHT, None).await?;
+        }
+        self.delete_remaining(generation).await?;
         self.delete(vec![anchor]).await
     }
 
@@ -268,7 +281,7 @@ impl Sweep<'_> {
         let then = keys.into_iter().map(|key| (key, Change::Del)).chain(owner).collect();
         let transaction =
             Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
-        let (shard, timeout) = (self.copy.id().clone(), Some(STEP_WITHIN));
+        let (shard, timeout) = (self.copy.id().clone(), Some(STEP_TIMEOUT));
         let request = |reply| Input::Transact { shard, transaction, timeout, on_loss: OnLoss::Retry, reply };
         let outcomes = match self.handles.ask(request).await? {
             Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
@@ -298,7 +311,7 @@ impl Sweep<'_> {
     /// A quorum read of one key.
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
-            Proposal { shard: self.copy.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };
+            Proposal { shard: self.copy.id().clone(), key, update: Update::read(), timeout: Some(STEP_TIMEOUT) };
         match self.handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),

@@ -1,10 +1,11 @@
 //! What this node knows of itself and of its peers for the handshake (rule 12 of docs/protocol.md).
 //!
-//! Each side of a new connection sends a *hello* (`hello_exchange.rs`). It reports the `Figures` of its disk: the disk's id, its journal
-//! position and its ceiling. Both numbers only ever rise. Each node keeps the last figures of its peers in its `PeerMemory`, so it notices
-//! a disk that comes back with lower ones: that disk has lost data, and its votes must not count.
-//!
-//! A configuration is *written* once the cluster has stored it with its members' disks. Until then it comes from the configuration file.
+//! - A *hello* is the first message that each side of a connection sends (`hello_exchange.rs`). It reports the state of the sender's disk:
+//!   the disk's id, its journal position and its ceiling. Both numbers only ever rise.
+//! - The *peer memory* is this node's durable record of the last state of each peer's disk, and of the protocol level that it requires. A
+//!   disk that comes back with lower numbers has lost data, and its votes must not count.
+//! - The *membership*, or configuration, names the cluster's members. It is *written* once the cluster has stored it, with the members'
+//!   disk ids. Until then it is made from the settings, and knows the voters only by name.
 //!
 //! This state is separate from the driver's `Core` because connections are made on other tasks, and a hello must report what is durable
 //! at that moment. `versions.rs` has the part about protocol versions, and `observers.rs` the limits on observers.
@@ -36,7 +37,7 @@ use crate::types::{Ballot, NodeId, Slot, StorageId};
 /// Builds this node's hellos and validates those of its peers.
 #[derive(Debug)]
 pub struct NodeHandshake {
-    /// This and the next two fields are as the node header had them at the start.
+    /// This and the next two fields are as the node header had them at the start. See their getters.
     boot: u64,
     was_caught_up: bool,
     caught_up_epoch: Option<u64>,
@@ -52,7 +53,7 @@ pub struct NodeHandshake {
 struct HandshakeState {
     /// This node's name, cluster, protocol versions and configuration.
     local: Local,
-    /// The figures of this node's own disk.
+    /// The state of this node's own disk, as its hellos report it.
     own_disk: Figures,
     memory: PeerMemory,
     /// The peer memory has a change that must reach the disk before that peer's votes count.
@@ -62,8 +63,8 @@ struct HandshakeState {
     peers_on_new_disks: BTreeSet<NodeId>,
     /// See [`NodeHandshake::metric_label`].
     labelled_observers: BTreeSet<NodeId>,
-    /// This disk may vote only under a written configuration, not under one from the configuration file.
-    needs_configuration: bool,
+    /// This disk may vote only under a written membership. It is false only for disks that were set up by early builds.
+    needs_written_membership: bool,
     /// A peer's report that this disk has lost state.
     reported_data_loss: Option<String>,
     /// Set, with the evidence, if this node is known to have had another disk before.
@@ -86,29 +87,39 @@ struct ConnectedPeer {
 }
 
 impl HandshakeState {
-    /// Switches to this configuration, and makes the peer memory expect the disks that it names.
+    /// Switches to this membership, and brings the peer memory in line with it.
+    ///
+    /// Only the voters' part of the peer memory is saved. So here and below, only a change that concerns a voter calls for a save.
     fn install_membership(&mut self, membership: Membership) {
-        let is_connected = |node: &NodeId| self.connected.contains_key(node);
         let is_member = |node: &NodeId| !membership.members_named(node).is_empty();
-        self.memory = self.memory.only(|node| is_connected(node) || is_member(node));
-        // Only what is known of voters is saved, so only changes that concern them count.
+        self.memory = self.memory.only(|node| self.connected.contains_key(node) || is_member(node));
         let voters_have_changed = !membership.voters().eq(self.local.membership.voters());
         self.must_save_memory |= voters_have_changed;
+        self.expect_member_disks(&membership);
+        self.record_connected_versions(&membership);
+        self.require_protocol_level(membership.protocol_level());
+        self.local.membership = membership;
+    }
+
+    /// Makes the peer memory expect each member on the disk that `membership` names for it. Skips observers that this node has not met.
+    fn expect_member_disks(&mut self, membership: &Membership) {
         for Member { node, .. } in membership.members().iter().filter(|member| member.node != self.local.node) {
             let has_vote = membership.has_vote(node);
-            let is_tracked = has_vote || is_connected(node) || self.memory.remembered(node).is_some();
+            let is_tracked = has_vote || self.connected.contains_key(node) || self.memory.remembered(node).is_some();
             if is_tracked && let Some(disk) = membership.newest_disk(node) {
                 let is_new_disk = self.memory.expect(node, disk);
                 self.must_save_memory |= is_new_disk && has_vote;
             }
         }
-        // The first voters, and nodes that are joining, connect before the peer memory has their disks. So record their versions now.
+    }
+
+    /// Records the protocol versions of the connected peers. The initial voters, and nodes that are joining, connect before the peer
+    /// memory has their disks, so their versions could not be recorded then.
+    fn record_connected_versions(&mut self, membership: &Membership) {
         for (peer, ConnectedPeer { disk, version }) in &self.connected {
             let is_new_version = self.memory.record_version(peer, *disk, *version);
             self.must_save_memory |= is_new_version && membership.has_vote(peer);
         }
-        self.require_protocol_level(membership.protocol_level());
-        self.local.membership = membership;
     }
 
     /// The part of the peer memory that must survive a restart: the voters. Observers promise nothing, and are too many
@@ -135,20 +146,27 @@ impl HandshakeState {
         if self.is_single_node() { self.memory.required } else { self.local.membership.protocol_level() }
     }
 
+    /// The slot that the membership gives to this node on this disk, if it may use that slot.
     fn slot(&self) -> Option<Slot> {
         let Local { node, membership, .. } = &self.local;
         let slot = membership.slot_of(node, self.own_disk.storage_id);
-        // A slot that is not bound to a disk comes from the configuration file. A new disk, or a replacement, may not use such a slot.
         let is_bound_to_disk = membership.newest_disk(node).is_some();
-        let may_use_file_slot = self.replaces_earlier_disk.is_none() && !self.is_new_founder();
-        slot.filter(|_| is_bound_to_disk || may_use_file_slot)
+        slot.filter(|_| is_bound_to_disk || self.may_use_unbound_slot())
     }
 
-    /// Whether this is an initial voter that knows of neither an existing cluster nor an earlier disk of its own.
+    /// Whether this node may use a slot that the membership gives to its name, without naming a disk.
+    ///
+    /// That is unsafe if an earlier disk may have made promises in that slot: if this disk is known to be a replacement, or is the new disk
+    /// of one of several initial voters, which cannot tell. The only voter of a cluster has promised nothing to any other node.
+    fn may_use_unbound_slot(&self) -> bool {
+        self.replaces_earlier_disk.is_none() && !self.is_new_founder()
+    }
+
+    /// Whether this is one of several initial voters, and knows of neither an existing cluster nor an earlier disk of its own.
     fn is_new_founder(&self) -> bool {
         let Local { node, membership, .. } = &self.local;
         let is_one_of_several = membership.voters().count() > 1 && membership.voters().any(|voter| voter.node == *node);
-        self.needs_configuration
+        self.needs_written_membership
             && self.replaces_earlier_disk.is_none()
             && is_one_of_several
             && !membership.is_written()
@@ -156,11 +174,11 @@ impl HandshakeState {
 }
 
 impl NodeHandshake {
-    /// Creates the handshake state for the node `local` on the disk that `header` describes. `run` is a random ID of
-    /// this process.
+    /// Creates the handshake state for the node `local` on the disk that `header` describes. `process_id` is random, and new at
+    /// each start.
     #[must_use]
-    pub fn new(local: Local, header: &Header, ceiling: Ballot, run: u64, clock: Arc<dyn Clock>) -> Self {
-        let own_disk = Figures { storage_id: header.storage_id(), run, ceiling, position: header.position() };
+    pub fn new(local: Local, header: &Header, ceiling: Ballot, process_id: u64, clock: Arc<dyn Clock>) -> Self {
+        let own_disk = Figures { storage_id: header.storage_id(), run: process_id, ceiling, position: header.position() };
         let replaces_earlier_disk = header.replaces_earlier_disk().map(str::to_owned);
         let membership = local.membership.clone();
         let (memory, connected) = (header.peers().clone(), BTreeMap::new());
@@ -172,7 +190,7 @@ impl NodeHandshake {
             connected,
             peers_on_new_disks: BTreeSet::new(),
             labelled_observers: BTreeSet::new(),
-            needs_configuration: header.needs_configuration(),
+            needs_written_membership: header.needs_configuration(),
             reported_data_loss: None,
             replaces_earlier_disk,
             why_no_slot: None,
@@ -370,14 +388,8 @@ impl NodeHandshake {
         self.state.lock().connected.remove(peer);
     }
 
-    /// Raises what is remembered of `peer` to the figures that it has spread by gossip.
-    pub(crate) fn on_gossip(&self, peer: &NodeId, figures: &Figures) {
-        self.state.lock().memory.raise(peer, figures);
-    }
-
-    /// The released name of `on_gossip`.
-    #[doc(hidden)]
-    pub fn heard(&self, peer: &NodeId, figures: &Figures) {
-        self.on_gossip(peer, figures);
+    /// Raises what is remembered of `peer` to the state of its disk that it has spread by gossip.
+    pub(crate) fn on_gossip(&self, peer: &NodeId, disk_state: &Figures) {
+        self.state.lock().memory.raise(peer, disk_state);
     }
 }

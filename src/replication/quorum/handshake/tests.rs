@@ -1,4 +1,9 @@
 //! Tests of the handshake: which peers are refused, and whose votes count.
+//!
+//! - A *hello* is the first message of a connection. It reports the sender's disk: its id, ceiling and journal position. Its `run` is a
+//!   random id of the process, and `boot` counts the starts on that disk.
+//! - The *peer memory* is a node's record of its peers' disks, kept in the node header.
+//! - A peer's *standing* says whether its votes count: `Good` if they do, `Forgot` if its disk has lost promises.
 
 use super::observers::LABELLED_OBSERVERS_MAX;
 use super::*;
@@ -10,14 +15,23 @@ use crate::transport::Handshake as _;
 
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// The standing that `a` gives `b` under this configuration, if it remembers `b` with disk 8 and `b` connects with disk 9.
-fn standing(membership: impl FnOnce(Membership) -> Membership, is_new: bool) -> Standing {
+/// What the hello of `b` says of its disk.
+#[derive(Clone, Copy, PartialEq)]
+enum DiskClaim {
+    /// The disk is new, and knows of no cluster.
+    New,
+    Established,
+}
+
+/// The standing that `a` gives `b`, if it remembers `b` with disk 8 and `b` connects with disk 9. `membership` makes their configuration
+/// from that of epoch 1, which names no disks.
+fn standing_after_disk_change(membership: impl FnOnce(Membership) -> Membership, claim: DiskClaim) -> Standing {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
     let [a, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
-    let figures = |disk| Figures { storage_id: StorageId(disk), run: disk, ceiling: Ballot(10), position: 10 };
+    let disk_state = |disk| Figures { storage_id: StorageId(disk), run: disk, ceiling: Ballot(10), position: 10 };
     let mut memory = PeerMemory::default();
-    let _ = memory.observe(&b, &figures(8));
+    let _ = memory.observe(&b, &disk_state(8));
     journal.header_mut().set_peers(memory).unwrap();
     let membership = membership(Membership::epoch_one(vec![a.clone(), b.clone()]).unwrap());
     let hello = Hello {
@@ -34,7 +48,7 @@ fn standing(membership: impl FnOnce(Membership) -> Membership, is_new: bool) -> 
         run: 9,
         ceiling: Ballot(5),
         position: 5,
-        is_new,
+        is_new: claim == DiskClaim::New,
         remembered: None,
     };
     let local = Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a, membership };
@@ -56,6 +70,7 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
     };
     let a = handshake(0, 3);
     // Versions before 3 know no clock offset. Such a peer is refused if a's offset is agreed and exceeds the tolerated skew of 1 s.
+    // Each case has the peer's version, a's offset in seconds, whether the voters agree on it, and whether the peer is admitted.
     for (version, clock_offset, is_agreed, is_admitted) in
         [(2, -3600, true, false), (1, 60, true, false), (3, 60, true, true), (2, 1, true, true), (2, 60, false, true)]
     {
@@ -67,46 +82,50 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
     }
 }
 
-/// A crash after a configuration named a peer's new disk, but before the peer memory was saved, made the node treat that
+/// Regression: a crash after a configuration named a peer's new disk, but before the peer memory was saved, made the node treat that
 /// disk permanently as one that had lost state.
 #[test]
 fn the_disk_that_the_configuration_names_is_the_one_that_is_expected_from_the_start() {
     let [_, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
     let with_new_disk_of_b =
-        |first: Membership| first.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap();
-    assert_eq!(standing(with_new_disk_of_b, false), Standing::Good);
+        |epoch_one: Membership| epoch_one.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap();
+    assert_eq!(standing_after_disk_change(with_new_disk_of_b, DiskClaim::Established), Standing::Good);
 }
 
-/// Every pod that a Deployment ever had stayed in the node header. After some hundreds it was full, and the voters stopped voting.
+/// Regression: every pod that a Deployment ever had stayed in the node header. After some hundreds it was full, and the voters stopped
+/// voting.
 #[test]
 fn observers_do_not_fill_the_node_header_or_the_metrics() {
     let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
     let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
-    let first = crate::cluster::membership::fixtures::cluster(3, None);
-    let local = |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: first.clone() };
+    let membership = crate::cluster::membership::fixtures::cluster(3, None);
+    let local = |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: membership.clone() };
     let handshake_of = |node| NodeHandshake::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
     let (handshake, pod) = (handshake_of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
+    // Connect as many observers as are allowed.
     for pod in (0..OBSERVERS_MAX).map(pod) {
         let hello = handshake_of(pod.clone()).hello(&a);
         handshake.check(&pod, &hello).unwrap();
         handshake.on_connected(&pod, &Hello::decode(&hello).unwrap());
     }
     let check = |node: NodeId| handshake.check(&node, &handshake_of(node.clone()).hello(&a));
-    assert!(check(pod(OBSERVERS_MAX)).is_err() && check(NodeId::parse("b").unwrap()).is_ok());
+    assert!(check(pod(OBSERVERS_MAX)).is_err(), "one more observer must be refused");
+    assert!(check(NodeId::parse("b").unwrap()).is_ok(), "a voter must still be accepted");
     assert_eq!((0..OBSERVERS_MAX).filter_map(|n| handshake.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
-    journal.header_mut().set_peers(handshake.memory_if_changed(None).unwrap()).unwrap();
+    let memory_to_save = handshake.memory_if_changed(None).unwrap();
+    journal.header_mut().set_peers(memory_to_save).expect("the peer memory must fit into the node header");
+    // Installing a membership removes the nodes that are neither members nor connected from the peer memory.
     handshake.on_disconnected(&pod(0));
-    handshake.set_membership(first);
+    handshake.set_membership(membership);
     assert_eq!(handshake.disk_of(&pod(0)), None);
 }
 
-/// An empty disk that reports itself as new has promised nothing to other new nodes. For a node that knew its predecessor, it
-/// has lost promises.
+/// Before the cluster is founded, a peer's new disk is accepted. After that, it counts as having lost the old disk's promises.
 #[test]
 fn a_new_disk_counts_as_having_lost_promises_only_in_a_founded_cluster() {
-    // A configuration that names any disk counts as written, so the cluster is founded. The plain `first` is not.
+    // A configuration that names any disk counts as written, so the cluster is founded.
     let with_disk_of_a_only =
-        |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
-    assert!(matches!(standing(with_disk_of_a_only, true), Standing::Forgot { .. }));
-    assert_eq!(standing(|first| first, true), Standing::Good);
+        |epoch_one: Membership| epoch_one.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
+    assert!(matches!(standing_after_disk_change(with_disk_of_a_only, DiskClaim::New), Standing::Forgot { .. }));
+    assert_eq!(standing_after_disk_change(|unfounded| unfounded, DiskClaim::New), Standing::Good);
 }

@@ -1,4 +1,7 @@
 //! The protocol level that this node requires, and the protocol versions that its peers speak.
+//!
+//! A node reports the newest version that it speaks in its *hello*, the first message of a connection. A peer *supports* a protocol level
+//! if that version is at least the level. `state.memory` is the node's durable record of its peers, which also holds the required level.
 
 use std::sync::atomic::Ordering;
 
@@ -22,14 +25,14 @@ impl NodeHandshake {
         state.is_single_node()
     }
 
-    /// The connected nodes that do not know the protocol level that is now required.
+    /// The connected nodes that do not support the protocol level that is now required, and so may not stay connected.
     pub(in crate::replication::quorum) fn outdated_peers(&self) -> Vec<NodeId> {
         let state = self.state.lock();
         let outdated = state.connected.iter().filter(|(_, peer)| !peer.version.knows(state.memory.required));
         outdated.map(|(peer, _)| peer.clone()).collect()
     }
 
-    /// The connected nodes that do not speak this version.
+    /// The connected nodes whose newest version is below `version`, whatever level is required.
     pub(crate) fn older_than(&self, version: u16) -> Vec<NodeId> {
         let state = self.state.lock();
         let older = state.connected.iter().filter(|(_, peer)| peer.version.version() < version);
@@ -41,7 +44,9 @@ impl NodeHandshake {
         let state = self.state.lock();
         let last_hello = |node: &NodeId| {
             if *node == state.local.node {
-                Some((state.own_disk.storage_id, SeenVersion(self.boot, state.local.versions.max)))
+                // A version is paired with the disk's boot count, which tells the later of two reports about a node that has restarted.
+                let (boot_count, newest_version) = (self.boot, state.local.versions.max);
+                Some((state.own_disk.storage_id, SeenVersion(boot_count, newest_version)))
             } else if let Some(peer) = state.connected.get(node) {
                 Some((peer.disk, peer.version))
             } else if state.local.membership.has_vote(node) {

@@ -1,19 +1,19 @@
-//! Step 3 of a scrub: compares a shard's rows, values included, with the other replicas, and repairs those that a majority contradicts.
+//! Compares a shard's rows, values included, with the other replicas, and repairs those that a majority contradicts. It is the last part of
+//! a *scrub* (`mod.rs`), which has checked the shard's file and its digest before.
 //!
 //! The rows are read in *chunks*. A row's *fingerprint* is a hash that covers its value. For each chunk:
 //!
 //! 1. The other replicas get its key range and the sum of its fingerprints. A replica whose sum differs lists its own rows.
-//! 2. Each row gets a verdict: it stays, it is repaired, or it is unclear.
+//! 2. Each row gets a verdict: it is correct (`Stays`), it must be repaired (`Mend`), or no value has a majority (`Unclear`).
 //! 3. The rows to repair are fetched from a replica that has the majority's value, and written to the file.
 //!
-//! **Why a repair breaks no promise.**
+//! **Why a repair is safe.** It only undoes damage to this node's file:
 //!
-//! - Only committed, and therefore chosen, rows are compared.
-//! - A version stands for one value for ever. So if a majority has one value of a version, a replica with a different value once stored
-//!   the majority's value, and its file was changed afterwards.
-//! - The same holds for whether a row exists at all, up to the GC floor: each replica was complete when it adopted that floor (rule 10
-//!   of docs/protocol.md).
-//! - So a repair restores what this replica had accepted. No ballot, version or floor decreases, and no vote is withdrawn.
+//! - Only chosen rows are compared, and Paxos chooses one value for each version. So if this node has the majority's version with another
+//!   value, its file has been altered.
+//! - A replica raises its GC floor only when it has all rows up to that floor (rule 10 of docs/protocol.md). So if this node lacks such an
+//!   old row that a majority has, or has one that a majority lacks, its file has been altered too.
+//! - No ballot, version or floor decreases, and no vote is withdrawn.
 //!
 //! **What it cannot detect.** The same change to a majority of the files goes unnoticed. A row that was added with a version above the
 //! floor, or whose version was raised, looks like a write that others missed, and spreads as one.
@@ -35,7 +35,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 /// The other replicas' answers about one chunk.
 type ChunkAnswers = Vec<(NodeId, ReplicaAnswer)>;
 
-/// A row that is not as it should be.
+/// A row that must be repaired, or on which the replicas disagree.
 struct JudgedRow {
     key: Key,
     /// `None` if this node has no row of the key.
@@ -140,7 +140,7 @@ impl Scrubber {
                     }
                 }
                 // The majority has no such row.
-                Verdict::Mend(None) => removals.push(RowRepair { key, floor, seen: local, to: None }),
+                Verdict::Mend(None) => removals.push(row_repair(key, floor, local, None)),
                 Verdict::Mend(Some(correct)) => {
                     let Some(source) = replica_with_row(&answers, &key, &correct) else { continue };
                     repairs_by_source.entry(source.clone()).or_default().push(PlannedRepair { key, local, correct });
@@ -175,12 +175,17 @@ impl Scrubber {
                 let row = StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
                 // Use the row only if it is still the one that the majority reported. The key may have been written since.
                 if RowFingerprint::of(&key, Some(&row), floor) == Some(correct) {
-                    repairs.push(RowRepair { key, floor, seen: local, to: Some(row) });
+                    repairs.push(row_repair(key, floor, local, Some(row)));
                 }
             }
         }
         Ok(repairs)
     }
+}
+
+/// A repair that replaces the row of `key`, provided that it is still as `expected`. Without a `replacement`, it removes the row.
+fn row_repair(key: Key, floor: Ballot, expected: Option<RowFingerprint>, replacement: Option<StoredRow>) -> RowRepair {
+    RowRepair { key, floor, seen: expected, to: replacement }
 }
 
 /// The first replica that has listed exactly this row.

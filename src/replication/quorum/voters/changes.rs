@@ -3,7 +3,7 @@
 //! Adding, removing or replacing a voter takes four steps. Any node can take the first two, and any voter can finish the change.
 //!
 //! 1. `prepare`: the voters that gain shards copy them first. This only keeps the next steps short.
-//! 2. `begin` writes a *joint epoch*, in which every decision needs a majority of the old voters and one of the new voters.
+//! 2. `prepare_and_begin` then writes a *joint epoch*, in which every decision needs a majority of the old voters and of the new.
 //! 3. Each new voter fetches what a majority of the old voters has (`scan.rs`), which includes all that was chosen before.
 //! 4. A voter sees that enough of them have done so, and writes the next epoch, with the new voters alone (`maintenance.rs`).
 //!
@@ -14,9 +14,9 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::Interval;
 
 use super::maintenance::Maintenance;
 use super::progress::{report_failure, report_step};
@@ -34,7 +34,7 @@ pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4;
 /// How often a node checks whether there is something to do.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time for which the status shows what a recovery has lost, so that its caller can read that. It is also logged.
-const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
+const RECOVERY_STATUS_KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// What a node is asked for.
 #[derive(Debug)]
@@ -53,18 +53,19 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<V
     // The task that runs steps 1 and 2 of a requested change. At most one runs, and at most one recovery.
     let mut preparing: Option<JoinHandle<()>> = None;
     let mut recovering = JoinSet::<(oneshot::Sender<_>, _)>::new();
-    let mut installed = handles.membership.subscribe();
+    let mut membership_changes = handles.membership.subscribe();
     loop {
         // Nothing is due on an observer until the configuration changes.
-        let membership = installed.borrow_and_update().clone();
+        let membership = membership_changes.borrow_and_update().clone();
         let is_observer = handles.own_slot().is_some_and(|me| !membership.is_voter(me));
         let should_poll = recovering.is_empty() && !is_observer;
         // A reply fails only if its caller has gone, so those errors are ignored.
         tokio::select! {
-            _ = installed.changed(), if is_observer => {}
+            _ = membership_changes.changed(), if is_observer => {}
             Some(ended) = recovering.join_next() => if let Ok((reply, recovered)) = ended {
                 if Result::is_ok(&recovered) {
-                    poll.reset_after(RECOVERY_SHOWN);
+                    // The next poll may report another change, and so overwrite the recovery's status. Put it off.
+                    poll.reset_after(RECOVERY_STATUS_KEPT_FOR);
                 }
                 let _ = reply.send(recovered);
             },
@@ -81,12 +82,17 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<V
                     let _ = reply.send(start_change(&handles, change, &mut preparing).await);
                 }
             },
-            // An idle node polls less often.
-            _ = handles.idle.next_tick_if_idle().then(|()| poll.tick()), if should_poll => {
+            () = next_poll(&handles, &mut poll), if should_poll => {
                 maintenance.poll(&handles).await;
             }
         }
     }
+}
+
+/// Waits until the next poll is due. An idle node polls only at its slow ticks, which are rarer.
+async fn next_poll(handles: &Handles, poll: &mut Interval) {
+    handles.idle.next_tick_if_idle().await;
+    poll.tick().await;
 }
 
 /// Validates a requested change and, if there is something to do, spawns its first two steps as the task `preparing`.
@@ -100,7 +106,7 @@ async fn start_change(
     }
     if is_needed(handles, &change).await? {
         report_step(handles, &change.to_string(), "begun".to_owned());
-        *preparing = Some(tokio::spawn(begin(handles.clone(), change)));
+        *preparing = Some(tokio::spawn(prepare_and_begin(handles.clone(), change)));
     } else {
         handles.progress.send_replace(None);
     }
@@ -110,20 +116,22 @@ async fn start_change(
 /// Validates a change. Returns true if it has to be made, and false if there is nothing to do.
 async fn is_needed(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeError> {
     let membership = read_membership(handles).await?.membership;
+    // The configuration that would begin the change, or `None` if the membership is as requested already.
     if let Some(next) = membership.begin(change).map_err(refused(change))? {
-        return check_can_decide(handles, &next).await.map(|()| true);
+        return check_quorum_is_connected(handles, &next).await.map(|()| true);
     }
-    // A voter that came back with another disk gets its vote automatically, if that is possible.
+    // Adding a voter that came back with a new disk needs no change here, because `maintenance.rs` replaces its old disk. But report an
+    // error if that replacement could not reach a quorum.
     if let VoterChange::Add(node) = change
         && let Ok(Some(next)) = membership.begin(&VoterChange::Replace { node: node.clone(), with: None })
     {
-        check_can_decide(handles, &next).await?;
+        check_quorum_is_connected(handles, &next).await?;
     }
     Ok(false)
 }
 
 /// Checks that the voters needed to decide under the next configuration are connected. A joint epoch cannot be undone.
-async fn check_can_decide(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
+async fn check_quorum_is_connected(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
     let connected = connected(handles).await;
     let Some(shortfall) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
     Err(unavailable(format!(
@@ -134,8 +142,9 @@ async fn check_can_decide(handles: &Handles, next: &Membership) -> Result<(), Ch
 }
 
 /// Steps 1 and 2 of a change: lets the voters that gain shards catch up, then starts the joint epoch.
-async fn begin(handles: Handles, change: VoterChange) {
+async fn prepare_and_begin(handles: Handles, change: VoterChange) {
     let name = change.to_string();
+    // If the change is invalid or needless by now, there is nothing to prepare, and the write below reports that.
     let next = handles.membership.borrow().begin(&change);
     if let Ok(Some(next)) = next
         && let Err(why) = prepare(&handles, &change, &next).await
@@ -163,15 +172,16 @@ async fn prepare(handles: &Handles, change: &VoterChange, next: &Membership) -> 
     let fetches = gaining.iter().map(async |node| (*node, catch_up_node(handles, next, node).await));
     for (node, fetched) in futures_util::future::join_all(fetches).await {
         match fetched {
+            // The change is about this very node, so it must not go ahead without it.
             Err(error) if change.needs(node) => {
                 return Err(format!("{node} could not copy what a majority has: {error}; nothing was changed"));
             }
-            // The node will have more to copy when it compares rows.
+            // Any other node can copy the rest in step 3.
             Err(error) => tracing::info!(%node, error, "copying what it is to replicate"),
             Ok(()) => {}
         }
     }
-    check_can_decide(handles, next).await.map_err(|why| why.to_string())
+    check_quorum_is_connected(handles, next).await.map_err(|why| why.to_string())
 }
 
 /// Waits until a node has caught up with a majority on the shards that it gains.

@@ -2,6 +2,8 @@
 //!
 //! - In a new cluster, one of the initial voters writes the first configuration (`found_cluster`).
 //! - Otherwise the node asks a voter for a slot (`request_slot`), and that voter grants it (`grant_slot`).
+//!
+//! The configuration is the value of a Paxos register, which `register.rs` reads and writes. A disk that it lists is *registered*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +19,7 @@ use crate::cluster::hello::Refusal;
 use crate::cluster::membership::Membership;
 use crate::cluster::observers::MemberChange;
 use crate::replication::quorum::catch_up::rows::RowFetcher;
-use crate::replication::quorum::handles::{Handles, HelperError};
+use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::types::{NodeId, ShardId, StorageId};
 
@@ -26,10 +28,11 @@ const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in the ballot of the first configuration. Every later write is above it.
 const FOUNDING_TIME: i64 = 0;
 
-/// Writes the first configuration, if that is this node's job (`Founding::Found`). No node votes without a configuration, so the first
-/// one is installed without a vote.
+/// Tries to found the cluster, that is, to write its first configuration. Every initial voter on a new disk calls this.
 ///
-/// It first fetches the system shards from the other voters, in case one of them has learnt of a configuration since it connected.
+/// Each of them first fetches the system shards from its peers, because a peer may have a configuration already: then the cluster exists.
+/// Only the voter whose state is `Founding::Found`, which means "found it now", goes on to write one. No node votes without a
+/// configuration, so the first one is installed without a vote.
 pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
     let (state_before, me) = (handles.handshake.founding(), handles.handshake.node());
     let voters = match &state_before {
@@ -39,12 +42,15 @@ pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
     };
     let fetches = voters.into_iter().map(async |peer| {
         let mut fetcher = RowFetcher::new(&peer, handles);
-        let fetched = tokio::time::timeout(ASK_TIMEOUT, fetcher.fetch_all(ShardId::is_system)).await;
-        fetched
-            .unwrap_or(Err(HelperError::Unsettled))
-            .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
+        let error = match tokio::time::timeout(ASK_TIMEOUT, fetcher.fetch_all(ShardId::is_system)).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => error.to_string(),
+            Err(timed_out) => timed_out.to_string(),
+        };
+        tracing::debug!(%peer, error, "asking for the configuration");
+        false
     });
-    let all_have_answered = join_all(fetches).await.iter().all(Result::is_ok);
+    let all_have_answered = join_all(fetches).await.into_iter().all(|has_answered| has_answered);
     // The state changes if a node has connected meanwhile, and that node has not been asked.
     let state = handles.handshake.founding();
     if !all_have_answered || state != state_before {
@@ -96,10 +102,11 @@ pub(in crate::replication::quorum) async fn grant_slot(
 /// processes would keep replacing each other. A voter that does not answer counts as knowing no such process.
 async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> Result<(), ChangeError> {
     let membership = handles.membership.borrow().clone();
-    // The other disk has precedence if its id is lower, or unless the configuration names a different disk for the node.
+    // The other disk has precedence if it is the registered one, if none is registered, or if its id is lower. The ids break the tie
+    // between two unregistered disks in the same way on every voter.
     let has_precedence = |other_disk: StorageId| {
-        let fits_configuration = membership.newest_disk(node).is_none_or(|registered| registered == other_disk);
-        other_disk != disk && (other_disk < disk || fits_configuration)
+        let is_registered_or_none_is = membership.newest_disk(node).is_none_or(|registered| registered == other_disk);
+        other_disk != disk && (is_registered_or_none_is || other_disk < disk)
     };
     let voters = connected_voters(handles, &membership).into_iter().filter(|voter| voter != node);
     let requests = voters.map(async |voter| {
@@ -109,8 +116,9 @@ async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> 
     });
     for (voter, connected_disk) in join_all(requests).await {
         if connected_disk.is_some_and(has_precedence) {
-            // The message says that a node of this name is connected to that voter already.
-            return Err(unavailable(Refusal::Twin { node: node.clone(), us: voter }));
+            // Reuse the text with which that voter's handshake would refuse a second node of this name.
+            let duplicate_name = Refusal::Twin { node: node.clone(), us: voter };
+            return Err(unavailable(duplicate_name));
         }
     }
     Ok(())

@@ -141,14 +141,17 @@ fn could_not_finish(membership: &Membership, change: &VoterChange, connected: &B
 async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(), ChangeError> {
     let epoch = joint.epoch();
     let progress = scan::ask_progress(handles, joint).await;
+    // Whether a new voter has compared its rows with an old one, both given by their slots.
     let has_compared = |new, old| scan::has_compared(&progress, epoch, new, old);
     let new_voters = joint.new_voters();
-    let caught_up_count = new_voters.iter().filter(|new| joint.is_level(**new, has_compared)).count();
+    let has_caught_up = |new: usize| joint.is_level(new, has_compared);
+    let caught_up_count = new_voters.iter().filter(|new| has_caught_up(**new)).count();
     let step = format!(
         "epoch {epoch}: {caught_up_count} of {} new voters have compared their rows with a majority of the old ones",
         new_voters.len()
     );
-    // Keep the name under which this node has reported the change so far, if any.
+    // Keep the name under which this node has reported the change so far, if any. But not that of a recovery: these steps are those
+    // of an ordinary change, and must not pass for the recovery's own.
     let reported_name = handles.progress.borrow().as_ref().map(|status| status.change.clone());
     let name = reported_name.filter(|name| name != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
     report_step(handles, &name, step);

@@ -4,7 +4,7 @@
 //! The level may rise only if every member's build supports it. A node announces its versions in its *hello*, the first message on a
 //! connection. So a raise takes three steps:
 //!
-//! 1. This node collects the last hello that it has seen of each member. That collection is the *survey*.
+//! 1. This node collects the last hello of each voter, and of each observer that is connected to it. That collection is the *survey*.
 //! 2. If some member is not connected to this node, it adds the hellos that the connected voters have seen.
 //! 3. If the survey shows that all members support the level, it writes the level into the configuration.
 //!

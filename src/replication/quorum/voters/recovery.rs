@@ -9,8 +9,8 @@
 //!
 //! - A voter is *away*, or unavailable, if it cannot vote now.
 //! - A *survivor* is a connected node with a voter's name.
-//! - `handles.lost` has the shards whose file has failed on this node.
-//! - Every refusal to recover is a `ChangeError::NotLost`, with its reason.
+//! - A *lost shard* is one whose file has failed on this node. A *lost voter* is one whose disk the operator gives up.
+//! - A node is *fenced* if its disk has failed or lost data, so that it must not vote.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking, connec
 use crate::replication::quorum::input::{RecoveryRequest, Voters};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::{self, Rejection};
-use crate::types::{NodeId, ShardId};
+use crate::types::{NodeId, ShardId, StorageId};
 
 /// Poll interval while a step is waited for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,6 +65,16 @@ impl LostVoters {
         let input = Input::Recovery(RecoveryRequest::VotersLost { epoch: self.epoch, slots: self.slots });
         handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
     }
+}
+
+/// Whether the configuration gives the voter's slot to this disk.
+fn is_disk_of(voter: &Member, disk: StorageId) -> bool {
+    voter.is(&voter.node, disk)
+}
+
+/// The error with which a recovery is refused, for whatever reason.
+fn refusal(why: &'static str) -> ChangeError {
+    ChangeError::NotLost(why)
 }
 
 /// Runs the kind of recovery that loses least, and reports what may be lost.
@@ -107,7 +117,7 @@ impl Recovery<'_> {
             RecoveryPlan::DecideAlone => self.decide_alone(&voters).await,
             RecoveryPlan::RemoveLostVoters => self.remove_lost_voters(&voters).await,
             RecoveryPlan::ResumeLostShards if self.handles.lost.borrow().is_empty() => {
-                Err(ChangeError::NotLost(MAJORITY_IN_REACH))
+                Err(refusal(MAJORITY_IN_REACH))
             }
             RecoveryPlan::ResumeLostShards => self.resume_lost_shards(&voters).await,
         }
@@ -118,12 +128,13 @@ impl Recovery<'_> {
         let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.unavailable());
         // This node has a slot but may not vote: it is fenced.
         if voters.me.is_none() && handshake.slot().is_some() {
-            return Err(ChangeError::NotLost(FENCED));
+            return Err(refusal(FENCED));
         }
         let can_vote = |slot| !away.contains(&slot);
-        // The voters have no majority. That includes this node being a first voter on a new disk (`founding`), since such disks are
-        // connected but do not vote.
-        if handshake.founding().is_some() || !membership.quorums().is_met(can_vote) {
+        // An initial voter on a new disk that is waiting to found the cluster sees no majority either: such disks do not vote.
+        let is_waiting_to_found = handshake.founding().is_some();
+        let voters_have_majority = !is_waiting_to_found && membership.quorums().is_met(can_vote);
+        if !voters_have_majority {
             return self.refuse_if_others_reach_lost_disk(voters).await.map(|()| RecoveryPlan::DecideAlone);
         }
         // The voters have a majority, but some shard may have lost the majority of its replicas.
@@ -133,7 +144,7 @@ impl Recovery<'_> {
         }
         // Every shard has a majority, so only files can be lost. A voter that is away may return, unless it is here with a new disk.
         let has_other_disk =
-            |voter: &Member| handshake.connected_disk(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
+            |voter: &Member| handshake.connected_disk(&voter.node).is_some_and(|disk| !is_disk_of(voter, disk));
         let voter_may_return = membership.voters().any(|voter| !can_vote(voter.replica()) && !has_other_disk(voter));
         let has_failed_files = !self.handles.lost.borrow().is_empty();
         // If the shards tolerate one more failure, damage that is not yet detected would be repaired without loss (rule 13 of
@@ -141,8 +152,8 @@ impl Recovery<'_> {
         let tolerated_failures = membership.placement().spare();
         let would_heal = away.len() < tolerated_failures;
         match (has_failed_files, voter_may_return) {
-            (true, true) => Err(ChangeError::NotLost(ABSENT_VOTER_MAY_HAVE_ROWS)),
-            (false, _) if voter_may_return || would_heal => Err(ChangeError::NotLost(MAJORITY_IN_REACH)),
+            (true, true) => Err(refusal(ABSENT_VOTER_MAY_HAVE_ROWS)),
+            (false, _) if voter_may_return || would_heal => Err(refusal(MAJORITY_IN_REACH)),
             _ => Ok(RecoveryPlan::ResumeLostShards),
         }
     }
@@ -169,7 +180,7 @@ impl Recovery<'_> {
         self.losses.push(loss);
     }
 
-    /// Marks damaged files as lost, because no new voter could copy them. Then waits until the driver lists them all in `handles.lost`.
+    /// Marks damaged files as lost, because no new voter could copy them. Then waits until the driver lists all their shards as lost.
     async fn find_damage(&self) -> Result<(), ChangeError> {
         self.report("checking this node's files".to_owned());
         let store = self.handles.store.clone();
@@ -181,17 +192,17 @@ impl Recovery<'_> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         // The driver lists each failed file at its next slow tick, unless this node is fenced or that failure fences it.
-        Err(ChangeError::NotLost(FENCED))
+        Err(refusal(FENCED))
     }
 
     /// Makes this node the only voter.
     async fn decide_alone(&mut self, voters: &Voters) -> Result<(), ChangeError> {
         let handles = self.handles;
-        let alone = voters.membership.forced(&handles.handshake.node(), handles.handshake.disk_id());
-        let alone = alone.ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
+        let sole_voter_membership = voters.membership.forced(&handles.handshake.node(), handles.handshake.disk_id());
+        let sole_voter_membership = sole_voter_membership.ok_or(refusal("this node has not heard of any configuration"))?;
         self.set_aside_failed_files().await?;
         // Keep the shards that are about to be fetched from being dropped as unneeded copies, and wait for a drop that is under way.
-        handles.copies.expect_membership(alone.clone());
+        handles.copies.expect_membership(sole_voter_membership.clone());
         handles.copies.wait_for_drops().await;
         for peer in &self.survivors(voters) {
             self.report(format!("fetching what {peer} has"));
@@ -200,7 +211,7 @@ impl Recovery<'_> {
             }
         }
         // Install the configuration without a vote: the operator's decision takes its place.
-        install_without_vote(handles, &alone, handles.clock.now().wall).await?;
+        install_without_vote(handles, &sole_voter_membership, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.unavailable());
         away.retain(|node| *node != handles.handshake.node());
         let away = listed(away);
@@ -212,22 +223,22 @@ impl Recovery<'_> {
 
     /// Removes the unreachable voters, even though some shards have no majority without them.
     async fn remove_lost_voters(&mut self, voters: &Voters) -> Result<(), ChangeError> {
-        let (handles, lost) = (self.handles, voters.unavailable());
+        let (handles, lost_slots) = (self.handles, voters.unavailable());
         let connected = connected(handles).await;
         let joint =
-            update_membership(handles, |current| Ok(current.begin_recovery(&lost, |slot| connected.contains(&slot))))
+            update_membership(handles, |current| Ok(current.begin_recovery(&lost_slots, |slot| connected.contains(&slot))))
                 .await?;
         let shards = self.shards_without_majority(voters).await;
         self.record_loss(format!(
             "The disks of {} are given up. Shards that had no majority without them may lack writes, or parts of transactions: \
              {}. A shard that was on no other disk is gone",
-            listed(voters.membership.names_of(&lost)),
+            listed(voters.membership.names_of(&lost_slots)),
             listed(shards),
         ));
         if joint.is_joint() {
-            self.wait_compared(&joint, &lost).await?;
+            self.wait_until_rows_compared(&joint, &lost_slots).await?;
             update_membership(handles, |current| {
-                Ok(current.finish_without(&lost).filter(|_| current.epoch() == joint.epoch()))
+                Ok(current.finish_without(&lost_slots).filter(|_| current.epoch() == joint.epoch()))
             })
             .await?;
         }
@@ -237,20 +248,20 @@ impl Recovery<'_> {
     /// Refuses if another voter can reach a missing disk. A node that has just started, or is partly cut off, must not
     /// give up live disks.
     async fn refuse_if_others_reach_lost_disk(&self, voters: &Voters) -> Result<(), ChangeError> {
-        for lost in voters.unavailable().iter().filter_map(|slot| voters.membership.member(*slot)) {
+        for absent in voters.unavailable().iter().filter_map(|slot| voters.membership.member(*slot)) {
             let handshake = &self.handles.handshake;
-            if lost.node == handshake.node() || handshake.connected_disk(&lost.node).is_some() {
+            if absent.node == handshake.node() || handshake.connected_disk(&absent.node).is_some() {
                 // This node knows for itself that the disk has no vote.
                 continue;
             }
             for (_, peer) in &voters.peers {
                 let asked =
-                    tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, self.handles).disk_of(&lost.node)).await;
+                    tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, self.handles).disk_of(&absent.node)).await;
                 let Ok(Ok(disk)) = asked else {
                     return Err(unavailable(format!("{peer} does not answer; no vote was taken away, try again")));
                 };
-                if disk.is_some_and(|disk| lost.is(&lost.node, disk)) {
-                    return Err(ChangeError::NotLost(SEEN_BY_OTHERS));
+                if disk.is_some_and(|disk| is_disk_of(absent, disk)) {
+                    return Err(refusal(SEEN_BY_OTHERS));
                 }
             }
         }
@@ -259,12 +270,12 @@ impl Recovery<'_> {
 
     /// The shards that have lost a majority of their replicas, as far as the survivors know of them. The log names each.
     async fn shards_without_majority(&self, voters: &Voters) -> BTreeSet<ShardId> {
-        let (store, lost) = (self.handles.store.clone(), voters.unavailable());
+        let (store, lost_slots) = (self.handles.store.clone(), voters.unavailable());
         let mut shards = BTreeSet::from_iter(blocking(move || store.all_shards()).await.unwrap_or_default());
         for (_, peer) in &voters.peers {
             shards.extend(PeerClient::new(peer, self.handles).shards().await.unwrap_or_default().into_keys());
         }
-        shards.retain(|shard| voters.membership.has_lost_majority(shard, &lost));
+        shards.retain(|shard| voters.membership.has_lost_majority(shard, &lost_slots));
         for shard in &shards {
             tracing::warn!(%shard, "a majority of this shard's replicas is given up: it may lack acknowledged writes");
         }
@@ -272,16 +283,16 @@ impl Recovery<'_> {
     }
 
     /// Waits, while all survivors stay in reach, until every new voter has compared its rows with each of them.
-    async fn wait_compared(&mut self, joint: &Membership, lost: &BTreeSet<usize>) -> Result<(), ChangeError> {
+    async fn wait_until_rows_compared(&mut self, joint: &Membership, lost_slots: &BTreeSet<usize>) -> Result<(), ChangeError> {
         let (handles, epoch) = (self.handles, joint.epoch());
-        let lost_voters = LostVoters { epoch, slots: lost.clone() };
+        let lost_voters = LostVoters { epoch, slots: lost_slots.clone() };
         loop {
             let current = self.voters().await?;
             if current.membership.epoch() > epoch && !current.membership.is_joint() {
                 // Another node has ended it.
                 return Ok(());
             }
-            if current.membership.epoch() > epoch || !current.unavailable().is_subset(lost) {
+            if current.membership.epoch() > epoch || !current.unavailable().is_subset(lost_slots) {
                 return Err(unavailable("another voter went away meanwhile; start it, and recover again"));
             }
             self.resume_lost_shards(&current).await?;
@@ -293,7 +304,7 @@ impl Recovery<'_> {
             join_all(current.peers.iter().map(|(_, peer)| send_acked(peer))).await;
             let caught_up_with = scan::ask_progress(handles, joint).await;
             let not_compared =
-                joint.not_compared(lost, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
+                joint.not_compared(lost_slots, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
             if not_compared.is_empty() {
                 return Ok(());
             }
@@ -307,36 +318,36 @@ impl Recovery<'_> {
 
     /// Resumes voting on the shards whose files failed here, with whatever rows the new files and the peers have.
     async fn resume_lost_shards(&mut self, voters: &Voters) -> Result<(), ChangeError> {
-        let lost = self.set_aside_failed_files().await?;
-        if lost.is_empty() {
+        let lost_shards = self.set_aside_failed_files().await?;
+        if lost_shards.is_empty() {
             return Ok(());
         }
         for peer in &self.survivors(voters) {
-            RowFetcher::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
+            RowFetcher::new(peer, self.handles).fetch_all(|shard| lost_shards.contains(shard)).await.map_err(unavailable)?;
         }
-        let taken = self
+        let accepted = self
             .handles
             .ask(|done| Input::Recovery(RecoveryRequest::AcceptLosses { done }))
             .await
             .map_err(unavailable)?;
-        taken.ok_or_else(|| unavailable(HelperError::Stopping))?;
+        accepted.ok_or_else(|| unavailable(HelperError::Stopping))?;
         self.record_loss(format!(
             "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
              <namespace>.db.lost",
-            listed(lost)
+            listed(lost_shards)
         ));
         Ok(())
     }
 
     /// Sets the files aside that have failed, and returns their shards.
     async fn set_aside_failed_files(&self) -> Result<BTreeSet<ShardId>, ChangeError> {
-        let lost = self.handles.lost.borrow().clone();
+        let lost_shards = self.handles.lost.borrow().clone();
         // The loss must be durable before the journal may drop what was in the files.
         self.handles
             .ask(|done| Input::Recovery(RecoveryRequest::AwaitLossesDurable { done }))
             .await
             .map_err(unavailable)?;
-        for shard in &lost {
+        for shard in &lost_shards {
             for polls_left in (0..POLLS_MAX).rev() {
                 let (store, shard) = (self.handles.store.clone(), shard.clone());
                 match blocking(move || store.replace_file_if_damaged(&shard)).await {
@@ -348,6 +359,6 @@ impl Recovery<'_> {
                 }
             }
         }
-        Ok(lost)
+        Ok(lost_shards)
     }
 }

@@ -2,9 +2,8 @@
 //!
 //! All queued requests go into one write, so a fleet that starts or stops at once does not contend for the register.
 //!
-//! The *register* is the key that holds the cluster's configuration. There are three tasks: `serve` writes the requests (*orders*),
+//! The *register* is the key that holds the cluster's configuration. There are three tasks: `serve` writes the requested changes,
 //! `deregister_vanished` looks for absent observers, and `leave` deregisters this node when it stops.
-//! `member.replica()` is a member's slot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -106,7 +105,7 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
             .await
         {
             Ok(_) => tracing::info!(observers = gone.len(), "observers that have vanished are deregistered"),
-            Err(error) => tracing::warn!(%error, "striking observers off the list; it is tried again"),
+            Err(error) => tracing::warn!(%error, "deregistering observers failed; it is tried again"),
         }
     }
 }

@@ -107,7 +107,7 @@ async fn compare_with_peer(
     };
     let ceiling =
         RowFetcher::new(&old.node, handles).fetch_from_old_voter(membership.epoch(), old_slot, moves_here).await?;
-    promise_above(handles, ceiling).await
+    raise_promise_floor(handles, ceiling).await
 }
 
 /// Waits until all votes that this node, as the voter in that slot, cast before the joint epoch are decided.
@@ -122,7 +122,7 @@ pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
 }
 
 /// Promises nothing up to this ballot from now on, also after a restart.
-async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), HelperError> {
+async fn raise_promise_floor(handles: &Handles, ballot: Ballot) -> Result<(), HelperError> {
     handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(HelperError::Ahead(ballot))
 }
 
