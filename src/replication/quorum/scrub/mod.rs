@@ -350,6 +350,7 @@ impl Scrubber {
         let shared_copy = copy.clone();
         // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
         if let Some(damage) = blocking(move || shared_copy.damage()).await? {
+            counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
                 self.handles.store.give_up(shard, damage);
@@ -357,7 +358,6 @@ impl Scrubber {
                 return Ok(None);
             }
             findings.problems.is_damaged = true;
-            counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/alerts.md on OutriggerShardDamaged");
         }
         // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing

@@ -210,3 +210,24 @@ async fn the_system_shard_is_scrubbed_too() {
     let open = victim.store.get(&ShardId::system()).await.unwrap();
     assert_eq!(open.read(&key("x")).unwrap().unwrap().value, Value::from("v"));
 }
+
+/// Regression: a damaged file was counted only if it had to be kept, and not if it was discarded and fetched anew.
+#[tokio::test(start_paused = true)]
+async fn a_damaged_file_that_is_discarded_is_counted() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let cluster = Cluster::start().await;
+    cluster.put_everywhere("k", "v").await;
+    let node = &cluster.nodes[0];
+    node.wait_reachable(NAMES.len()).await;
+    node.store.sync_all().unwrap();
+    // Leave a page that belongs to no table, which SQLite's integrity check reports as damage.
+    let leak_a_page = "PRAGMA writable_schema = ON; BEGIN; CREATE TABLE junk(x); \
+        DELETE FROM sqlite_schema WHERE name = 'junk'; COMMIT";
+    rusqlite::Connection::open(node.store.shard_path(&shard())).unwrap().execute_batch(leak_a_page).unwrap();
+
+    node.replicator.scrub(Some(shard())).unwrap();
+    let is_counted = || recorder.handle().render().contains("outrigger_scrub_found_total{kind=\"damage\"} 1\n");
+    wait_until("the damage is counted", async || is_counted()).await;
+    assert_eq!(node.scrubbed().damaged, 0, "the file must be discarded, not kept");
+}
