@@ -7,7 +7,7 @@
 use super::faults::Fault;
 use super::node::{Effect, address, chosen_message};
 use super::world::{SETTLING_OP, World};
-use super::{change, tampering};
+use super::{tampering, voter_change};
 use crate::replication::Decision;
 use crate::replication::register::tests::row_of;
 use crate::replication::register::{
@@ -69,7 +69,7 @@ impl World {
     /// Sends a request to every node, once its ballot is under the sender's durable ceiling.
     fn send_to_all(&mut self, n: usize, ballot: Ballot, message: &Message) {
         if let Body::Accept { record, .. } = &message.body {
-            let quorums = change::quorums(&self.scenario, self.nodes[n].installed.epoch);
+            let quorums = voter_change::quorums(&self.scenario, self.nodes[n].installed.epoch);
             self.oracle().on_proposed(record, quorums);
         }
         for to in 0..self.nodes.len() {

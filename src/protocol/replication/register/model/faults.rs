@@ -1,6 +1,6 @@
 //! The *faults*: deliberate bugs, one for each way to break a rule of docs/protocol.md. A model check that cannot catch them proves
-//! nothing. The register's own code stays unchanged. The model injects the faults of epochs in `change.rs`, those of rule 10 in `gc.rs`,
-//! of rule 13 in `lost.rs`, of rule 9 in `local.rs`, and most others in `tampering.rs`.
+//! nothing. The register's own code stays unchanged. The model injects the faults of epochs in `voter_change.rs`, those of rule 10 in
+//! `gc.rs`, of rule 13 in `lost_file.rs`, of rule 9 in `local.rs`, and most others in `tampering.rs`.
 //!
 //! - A *try* is one evaluation of a client's update that was sent out for votes, under one ballot or several.
 //! - The *base* is the highest record that a majority reported. Its *lineage* lists the ballots that it was built on.
@@ -23,7 +23,7 @@ pub(super) enum Fault {
     /// Rule 4: a retry looks for its ballot only in the base itself, not in the base's lineage.
     LineageIgnored,
     /// Rule 4: a retry looks only for the last ballot that it sent out.
-    OnlyLastBallotSought,
+    OnlyLastBallotChecked,
     /// Rule 4: a retry forgets all tries but its last, although another proposer may still find an earlier one on a minority.
     EarlierTriesForgotten,
     /// Rule 4: an answer is given on a base that may not be chosen.
@@ -93,8 +93,8 @@ impl Fault {
         (Self::PromisesEvictedWithoutFloor, "2", "forgetting old promises silently"),
         (Self::RetryAlwaysReapplies, "4", "always applying again"),
         (Self::LineageIgnored, "4", "looking at the base alone"),
-        (Self::OnlyLastBallotSought, "4", "looking for the latest attempt alone"),
-        (Self::EarlierTriesForgotten, "4", "a bypassed try forgotten"),
+        (Self::OnlyLastBallotChecked, "4", "looking for the last ballot alone"),
+        (Self::EarlierTriesForgotten, "4", "earlier tries forgotten"),
         (Self::AnswerFromUnchosenBase, "4", "answering on an unproven base"),
         (Self::DirectBallotReused, "5", "a direct round's ballot used twice"),
         (Self::DirectAfterOtherNode, "5", "a direct round after another node's record"),
@@ -103,12 +103,12 @@ impl Fault {
         (Self::ReadFromUnchosenVote, "6", "answering the highest vote without completing it"),
         (Self::UnchosenRecordCopiedAsVote, "8", "copying an unchosen record as a vote"),
         (Self::LocalWriteStoredAsVote, "9", "merging local writes past promises"),
-        (Self::LocalWriteWithoutCondition, "9", "draining local writes without their condition"),
+        (Self::LocalWriteWithoutCondition, "9", "proposing local writes without their condition"),
         (Self::DirectBelowLocalWrite, "9", "a direct round numbered below a local write"),
         (Self::NoJointEpoch, "epochs", "voters swapped without a joint epoch"),
-        (Self::NoComparison, "epochs", "a joint epoch without a scan"),
-        (Self::CompareBeforeInstalling, "epochs", "a scan answered before the joint epoch is installed"),
-        (Self::CompareBeforeSettling, "epochs", "a scan answered while old votes are open"),
+        (Self::NoComparison, "epochs", "a joint epoch without a comparison of rows"),
+        (Self::CompareBeforeInstalling, "epochs", "rows compared before the joint epoch is installed"),
+        (Self::CompareBeforeSettling, "epochs", "rows compared while old votes are open"),
         (Self::ReadsOnTheOldMajority, "epochs", "reads on the old majority alone"),
         (Self::TombstoneDroppedOnceChosen, "10", "dropping a tombstone once chosen"),
         (Self::GcWithoutFloor, "10", "dropping tombstones without a floor"),
@@ -118,15 +118,15 @@ impl Fault {
         (Self::GcCompareBeforeSettling, "10", "comparing while old votes are open"),
         (Self::GcByVersion, "10", "dropping a tombstone that was chosen again above the floor"),
         (Self::VotesWithoutFile, "13", "voting without the shard's file"),
-        (Self::RestoredWithoutQuorum, "13", "getting back what one other replica has"),
-        (Self::RestoredWithOpenVotes, "13", "getting back rows while old votes are open"),
-        (Self::VotesBeforeRestoreIsSynced, "13", "voting again before what was got back is on the disk"),
+        (Self::RestoredWithoutQuorum, "13", "restoring from one other replica"),
+        (Self::RestoredWithOpenVotes, "13", "restoring rows while old votes are open"),
+        (Self::VotesBeforeRestoreIsSynced, "13", "voting again before the restored rows are on the disk"),
         (Self::ExpiryNotWritten, "15", "answering that a value has expired without writing its deletion"),
         (Self::UnconditionalExpiryDelete, "15", "deleting an expired value whatever is there by now"),
     ];
 
-    /// Whether, with this fault, an acceptor may later accept what it refuses now. If so, `dead.rs`, which drops messages that can no
-    /// longer have an effect, must keep refused requests in the network.
+    /// Whether, with this fault, an acceptor may later accept what it refuses now. If so, `dead_messages.rs`, which drops messages that
+    /// can no longer have an effect, must keep refused requests in the network.
     pub(super) fn may_accept_later(self) -> bool {
         matches!(
             self,

@@ -1,9 +1,12 @@
-//! Fingerprints, by which the model checker's search recognises states that behave the same in every future. A fingerprint is a
-//! 128-bit hash of everything that decides behaviour. It leaves out deadlines, counters and back-off, and takes journal
-//! positions relative to what is on disk.
+//! Fingerprints, by which the model checker's search recognizes states that behave the same in every future. A fingerprint is a 128-bit
+//! hash of everything that decides behaviour. There is one function for each part of a node's state.
 //!
-//! There is one function for each part of the state. Small constants such as `0_u8` tag enum variants or end a list, so that different
-//! states do not hash the same bytes.
+//! - Fields that are not hashed are left out on purpose, so that more states count as the same. Among them are deadlines, counters,
+//!   back-off and configuration.
+//! - A journal position (`Lsn`) is hashed as its distance from the last synced position, for the same reason.
+//! - Small constants such as `0_u8` tag enum variants, so that different states do not hash the same bytes.
+//!
+//! A *pending* update is a client's update that waits for a round. A *try* is one evaluation of such updates that was sent out for votes.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -19,7 +22,10 @@ use crate::store::StoredRow;
 use crate::store::update::{Outcome, Row};
 use crate::types::{Ballot, ShardId};
 
-/// A fast hasher of 128 bits; the keys are the search's own, so nobody attacks it.
+/// Marks the end of a list whose length is not hashed.
+const END_OF_LIST: u8 = 0xff;
+
+/// A fast hasher of 128 bits. It need not resist crafted collisions, because it hashes only the search's own states.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::replication::register) struct Fingerprint(u128);
 
@@ -33,10 +39,10 @@ impl Fingerprint {
     pub(in crate::replication::register) fn of(value: &impl Hash) -> u128 {
         let mut hasher = Self::default();
         value.hash(&mut hasher);
-        hasher.done()
+        hasher.finish_u128()
     }
 
-    pub(in crate::replication::register) fn done(self) -> u128 {
+    pub(in crate::replication::register) fn finish_u128(self) -> u128 {
         let mixed = (self.0 ^ (self.0 >> 59)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
         mixed ^ (mixed >> 67)
     }
@@ -44,7 +50,7 @@ impl Fingerprint {
 
 impl Hasher for Fingerprint {
     fn finish(&self) -> u64 {
-        self.done() as u64
+        self.finish_u128() as u64
     }
 
     fn write(&mut self, bytes: &[u8]) {
@@ -77,34 +83,34 @@ impl Hasher for Fingerprint {
     }
 }
 
-/// Hashes a map in the order of its keys, with `each` for the values.
-fn by_key<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut each: impl FnMut(&V, &mut Fingerprint)) {
+/// Hashes a map in the order of its keys, with `hash_value` for the values.
+fn hash_map_sorted<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut hash_value: impl FnMut(&V, &mut Fingerprint)) {
     into.write_usize(map.len());
     if map.len() > 1 {
         let mut sorted: Vec<_> = map.iter().collect();
         sorted.sort_unstable_by_key(|(address, _)| (&address.shard, &address.key));
         for (address, value) in sorted {
             address.hash(into);
-            each(value, into);
+            hash_value(value, into);
         }
     } else {
-        map.values().for_each(|value| each(value, into));
+        map.values().for_each(|value| hash_value(value, into));
     }
 }
 
 /// Hashes an acceptor and a proposer with their bundles, for a node whose disk syncs instantly: every journal position counts as durable.
-pub(in crate::replication::register) fn cores(acceptor: &Acceptor, proposer: &Proposer, into: &mut Fingerprint) {
-    self::acceptor(acceptor, Lsn(u64::MAX), into);
+pub(in crate::replication::register) fn hash_acceptor_and_proposer(acceptor: &Acceptor, proposer: &Proposer, into: &mut Fingerprint) {
+    hash_acceptor(acceptor, Lsn(u64::MAX), into);
     acceptor.bundles.hash(into);
-    self::proposer(proposer, into);
+    hash_proposer(proposer, into);
     proposer.transactions.hash(into);
 }
 
 /// Hashes what a restart would find in the journal.
 pub(in crate::replication::register) fn replay(disk: &Replay, into: &mut Fingerprint) {
     disk.ceiling.hash(into);
-    by_key(&disk.pending, into, |record, into| record.hash(into));
-    by_key(&disk.chosen, into, |record, into| record.hash(into));
+    hash_map_sorted(&disk.pending, into, |record, into| record.hash(into));
+    hash_map_sorted(&disk.chosen, into, |record, into| record.hash(into));
     let mut bundles: Vec<_> = disk.bundles.iter().collect();
     bundles.sort_unstable_by_key(|(id, _)| *id);
     bundles.hash(into);
@@ -114,11 +120,12 @@ pub(in crate::replication::register) fn replay(disk: &Replay, into: &mut Fingerp
 pub(super) fn of_node(node: &Node) -> u128 {
     let mut into = Fingerprint::default();
     let durable = node.sealed.durable.lsn();
-    acceptor(&node.acceptor, durable, &mut into);
-    proposer(&node.proposer, &mut into);
-    by_key(&node.stored, &mut into, stored);
+    hash_acceptor(&node.acceptor, durable, &mut into);
+    hash_proposer(&node.proposer, &mut into);
+    hash_map_sorted(&node.stored, &mut into, hash_stored_row);
+    // The effects that wait for a sync.
     for (lsn, effects) in &node.sealed.waiting {
-        relative(*lsn, durable).hash(&mut into);
+        entries_until_durable(*lsn, durable).hash(&mut into);
         for effect in effects {
             match effect {
                 Effect::Send(to, message) => (0_u8, to, &message.body).hash(&mut into),
@@ -127,14 +134,16 @@ pub(super) fn of_node(node: &Node) -> u128 {
             }
         }
     }
+    // What a restart would find in the journal. The outbox holds local writes that are not yet chosen.
     node.disk.ceiling.hash(&mut into);
-    by_key(&node.disk.pending, &mut into, |record, into| record.hash(into));
-    by_key(&node.disk.chosen, &mut into, |record, into| record.hash(into));
-    by_key(&node.disk.outbox, &mut into, |write, into| write.hash(into));
+    hash_map_sorted(&node.disk.pending, &mut into, |record, into| record.hash(into));
+    hash_map_sorted(&node.disk.chosen, &mut into, |record, into| record.hash(into));
+    hash_map_sorted(&node.disk.outbox, &mut into, |write, into| write.hash(into));
     node.outbox.hash_state(&mut into);
     for entry in &node.unsynced {
         hash_entry(entry, &mut into);
     }
+    // The clients that are answered once the record with this ballot is visible.
     for (ballot, decisions) in &node.waiting {
         ballot.hash(&mut into);
         for (id, decision) in decisions {
@@ -143,12 +152,12 @@ pub(super) fn of_node(node: &Node) -> u128 {
         }
     }
     (&node.row_requests, node.wall, node.installed, node.gc_floor).hash(&mut into);
-    refused(&node.disk.refused, &mut into);
-    into.done()
+    hash_refused_ballot(&node.disk.refused, &mut into);
+    into.finish_u128()
 }
 
 /// How many journal entries are yet to be synced before `lsn` is durable.
-fn relative(lsn: Lsn, durable: Lsn) -> u64 {
+fn entries_until_durable(lsn: Lsn, durable: Lsn) -> u64 {
     lsn.0.saturating_sub(durable.0)
 }
 
@@ -161,41 +170,44 @@ fn hash_entry(entry: &Entry, into: &mut Fingerprint) {
         Entry::Local(_, write) => (4_u8, write).hash(into),
         Entry::Refused(_, upto) => (5_u8, upto).hash(into),
         Entry::Dropped(_, ballot) => (6_u8, ballot).hash(into),
-        Entry::Bundled(_) | Entry::Noted(..) | Entry::Settled(..) => unreachable!("there is one key"),
+        Entry::Bundled(_) | Entry::Noted(..) | Entry::Settled(..) => unreachable!("these are entries of bundles, which need several keys"),
     }
 }
 
-fn stored(row: &StoredRow, into: &mut Fingerprint) {
+fn hash_stored_row(row: &StoredRow, into: &mut Fingerprint) {
     (row.ballot, row.upd, &row.op).hash(into);
 }
 
-fn acceptor(acceptor: &Acceptor, durable: Lsn, into: &mut Fingerprint) {
+fn hash_acceptor(acceptor: &Acceptor, durable: Lsn, into: &mut Fingerprint) {
     (acceptor.floor, acceptor.ceiling).hash(into);
-    acceptor.ceilings_appended.iter().for_each(|(ceiling, lsn)| (ceiling, relative(*lsn, durable)).hash(into));
-    by_key(&acceptor.keys, into, |KeyState { promised, pending }, into| {
+    acceptor.ceilings_appended.iter().for_each(|(ceiling, lsn)| (ceiling, entries_until_durable(*lsn, durable)).hash(into));
+    hash_map_sorted(&acceptor.keys, into, |KeyState { promised, pending }, into| {
         promised.hash(into);
         if let Some(pending) = pending {
-            (&pending.record, relative(pending.lsn, durable), pending.chosen).hash(into);
+            (&pending.record, entries_until_durable(pending.lsn, durable), pending.chosen).hash(into);
         }
     });
-    by_key(&acceptor.lineages.young, into, |lineage, into| lineage.hash(into));
-    refused(&acceptor.refused, into);
+    // The cache of lineages has two generations, and only the newer one is hashed.
+    hash_map_sorted(&acceptor.lineages.young, into, |lineage, into| lineage.hash(into));
+    hash_refused_ballot(&acceptor.refused, into);
 }
 
-fn refused(refused: &HashMap<ShardId, Ballot>, into: &mut Fingerprint) {
-    assert!(refused.len() <= 1, "these worlds have one shard");
+/// Hashes the ballot up to which the acceptor refuses all rounds on the shard, if there is one.
+fn hash_refused_ballot(refused: &HashMap<ShardId, Ballot>, into: &mut Fingerprint) {
+    assert!(refused.len() <= 1, "the model has one shard");
     refused.values().next().hash(into);
 }
 
-fn proposer(proposer: &Proposer, into: &mut Fingerprint) {
+fn hash_proposer(proposer: &Proposer, into: &mut Fingerprint) {
     // The next ballot that the clock would issue stands for the clock's whole state.
     proposer.clock.clone().issue(0).hash(into);
+    // The ballot after which a record lets the next round skip its Prepare.
     proposer.direct_after.hash(into);
-    by_key(&proposer.keys, into, |KeyQueue { round, waiting }, into| {
+    hash_map_sorted(&proposer.keys, into, |KeyQueue { round, waiting }, into| {
         for pending in waiting {
             hash_pending(pending, into);
         }
-        0xff_u8.hash(into);
+        END_OF_LIST.hash(into);
         if let Some(round) = round {
             hash_round(round, into);
         }
@@ -211,19 +223,19 @@ fn hash_round(round: &Round, into: &mut Fingerprint) {
     for pending in &round.updates {
         hash_pending(pending, into);
     }
-    if let Some(attempt) = &round.earlier_tries {
-        hash_attempt(attempt, into);
+    if let Some(history) = &round.earlier_tries {
+        hash_try_history(history, into);
     }
     match &round.phase {
         Phase::BackingOff => 0_u8.hash(into),
         Phase::Reading(tally) => hash_tally(1, tally, into),
         Phase::Preparing(tally) => hash_tally(2, tally, into),
-        Phase::Accepting(in_vote) => {
-            (3_u8, &in_vote.record, &in_vote.votes, &in_vote.refused).hash(into);
-            match &in_vote.waiters {
-                WaitingClients::Write(attempt, index) => {
+        Phase::Accepting(accept_phase) => {
+            (3_u8, &accept_phase.record, &accept_phase.votes, &accept_phase.refused).hash(into);
+            match &accept_phase.waiters {
+                WaitingClients::Write(history, index) => {
                     index.hash(into);
-                    hash_attempt(attempt, into);
+                    hash_try_history(history, into);
                 }
                 WaitingClients::Answers(outcomes) => hash_outcomes(outcomes, into),
             }
@@ -231,16 +243,16 @@ fn hash_round(round: &Round, into: &mut Fingerprint) {
     }
 }
 
-fn hash_tally(phase: u8, tally: &VoteTally, into: &mut Fingerprint) {
-    (phase, &tally.votes, &tally.refused).hash(into);
+fn hash_tally(phase_tag: u8, tally: &VoteTally, into: &mut Fingerprint) {
+    (phase_tag, &tally.votes, &tally.refused).hash(into);
 }
 
-fn hash_attempt(attempt: &TryHistory, into: &mut Fingerprint) {
-    attempt.took_effect.hash(into);
-    attempt.tries.len().hash(into);
-    for one in &attempt.tries {
-        (one.upd, &one.ballots).hash(into);
-        hash_outcomes(&one.outcomes, into);
+fn hash_try_history(history: &TryHistory, into: &mut Fingerprint) {
+    history.took_effect.hash(into);
+    history.tries.len().hash(into);
+    for earlier_try in &history.tries {
+        (earlier_try.upd, &earlier_try.ballots).hash(into);
+        hash_outcomes(&earlier_try.outcomes, into);
     }
 }
 
@@ -253,13 +265,13 @@ fn hash_outcomes(outcomes: &[(Pending, Outcome)], into: &mut Fingerprint) {
 }
 
 pub(in crate::replication::register) fn hash_outcome(outcome: &Outcome, into: &mut Fingerprint) {
-    let row = |row: &Option<Row>, into: &mut Fingerprint| match row {
+    let hash_row = |row: &Option<Row>, into: &mut Fingerprint| match row {
         None => 0_u8.hash(into),
         Some(row) => (1_u8, row.value.as_bytes(), row.upd).hash(into),
     };
     std::mem::discriminant(&outcome.verdict).hash(into);
-    row(&outcome.before, into);
-    row(&outcome.after, into);
+    hash_row(&outcome.before, into);
+    hash_row(&outcome.after, into);
 }
 
 fn hash_decision(decision: &Decision, into: &mut Fingerprint) {

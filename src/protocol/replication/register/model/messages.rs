@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use super::change::{self, JOINT, OLD};
+use super::voter_change::{self, JOINT_EPOCH, OLD_EPOCH};
 use super::faults::Fault;
 use super::fingerprint::Fingerprint;
 use super::node::{Effect, address, chosen_message};
@@ -119,9 +119,9 @@ impl World {
         let node = self.node(to);
         let now = node.now();
         let answers_read = matches!(message.body, Body::Held { .. });
-        if answers_read && node.installed.epoch == JOINT && scenario.fault == Some(Fault::ReadsOnTheOldMajority) {
-            let old_quorums = change::quorums(&scenario, OLD);
-            change::with_quorums(&mut node.proposer, old_quorums, |proposer| proposer.on_message(now, from, message));
+        if answers_read && node.installed.epoch == JOINT_EPOCH && scenario.fault == Some(Fault::ReadsOnTheOldMajority) {
+            let old_quorums = voter_change::quorums(&scenario, OLD_EPOCH);
+            voter_change::with_quorums(&mut node.proposer, old_quorums, |proposer| proposer.on_message(now, from, message));
         } else {
             tampering::pass_answer(scenario.fault, &mut node.proposer, now, from, message);
         }

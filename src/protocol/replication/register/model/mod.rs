@@ -1,36 +1,36 @@
-//! The model checker: runs the real code of the *register*, Paxos on one key, in small *worlds*, in every possible order of events. A world
-//! has three nodes and one key. Messages are delivered in any order, late, twice or never. Disks are slow, nodes crash and restart, and
-//! clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
+//! The model checker: runs the real code of the *register*, Paxos on one key, in every possible order of events. A *scenario* describes a
+//! few nodes and clients, and a *world* is one state of them. Messages are delivered in any order, late, twice or never. Disks are slow,
+//! nodes crash and restart, and clients and nodes time out. After every step an [`oracle`] that sees everything checks the invariants.
 //!
 //! ```text
-//!   worlds        the scenarios that must hold      scenario, networks   the parameters of a scenario
-//!   fault_worlds  those that must expose a fault    faults, tampering    rules that are broken on purpose
-//!   search        visits every state once           world, node          one state
-//!   steps         the events between two states     driver, messages     how a node reacts to them
-//!   oracle        the invariants                    history              linearizability of the clients' answers
-//!   fingerprint   when two states are the same      dead                 messages that can change nothing
-//!   change        a change of voters                restart              what survives a crash
-//!   local         local writes                      lost                 a disk that loses a shard file
-//!   gc            collection of tombstones          node_set             sets of nodes
+//!   safe_scenarios   the scenarios that must hold      scenario, networks   the parameters of a scenario
+//!   fault_scenarios  those that must expose a fault    faults, tampering    rules that are broken on purpose
+//!   search           visits every state once           world, node          one state
+//!   steps            the events between two states     driver, messages     how a node reacts to them
+//!   oracle           the invariants                    history              linearizability of the clients' answers
+//!   fingerprint      when two states are the same      dead_messages        messages that can change nothing
+//!   voter_change     a change of voters                restart              what survives a crash
+//!   local            local writes                      lost_file            a disk that loses a shard file
+//!   gc               collection of tombstones          node_set             sets of nodes
 //! ```
 //!
 //! Not modelled: several keys (registers of different keys share only the floor and the ceiling), clocks that are set while a node runs,
 //! and disks that lie. The small scenarios are searched exhaustively. The large ones, and the faults' scenarios without their fault, are
 //! searched up to a limit on states, and pass if they reach it.
 //!
-//! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further worlds, the large ones too. `MODEL_FAULT` selects
-//! the faults whose name contains its value.
+//! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further scenarios, the large ones too. `MODEL_FAULT`
+//! selects the faults whose name contains its value.
 
-mod change;
-mod dead;
+mod voter_change;
+mod dead_messages;
 mod driver;
-mod fault_worlds;
+mod fault_scenarios;
 mod faults;
 pub(super) mod fingerprint;
 mod gc;
 mod history;
 mod local;
-mod lost;
+mod lost_file;
 mod messages;
 mod networks;
 mod node;
@@ -42,13 +42,13 @@ mod search;
 mod steps;
 mod tampering;
 mod world;
-mod worlds;
+mod safe_scenarios;
 
 use faults::Fault;
 use scenario::Scenario;
 use search::{Order, Report, explore};
 
-/// More states than any small world has. A search that reaches this limit fails.
+/// More states than any small scenario has. A search that reaches this limit fails.
 const SMALL_STATES_MAX: usize = 400_000;
 /// The most states that a search for a fault may visit.
 const FAULT_STATES_MAX: usize = 100_000;
@@ -76,16 +76,16 @@ fn must_hold(report: &Report) {
     }
 }
 
-/// Searches half of the small worlds: those with an even index if `part` is 0, and the others if it is 1.
+/// Searches half of the small scenarios: those with an even index if `part` is 0, and the others if it is 1.
 fn search_small(part: usize) {
-    for (index, scenario) in worlds::small().into_iter().enumerate() {
+    for (index, scenario) in safe_scenarios::small().into_iter().enumerate() {
         if index % 2 == part {
             let is_change = scenario.voters_after.is_some();
             let report = explore(scenario, Order::DepthFirst, SMALL_STATES_MAX);
             must_hold(&report);
             assert!(report.exhausted, "{} is not small any more: {} states", report.name, report.states);
-            // In a world with a change of voters, some path must reach the epoch after the change.
-            assert!(!is_change || report.epoch == change::NEW, "{}: the change never ends", report.name);
+            // In a scenario with a change of voters, some path must reach the epoch after the change.
+            assert!(!is_change || report.epoch == voter_change::NEW_EPOCH, "{}: the change never ends", report.name);
         }
     }
 }
@@ -105,7 +105,7 @@ fn small_worlds_hold_in_every_state_too() {
 /// Regression: after their clocks were corrected, three nodes refused everything for as long as the clocks had been ahead.
 #[test]
 fn clients_are_served_although_disks_are_ahead_of_the_clocks() {
-    for scenario in worlds::with_disks_ahead() {
+    for scenario in safe_scenarios::with_disks_ahead() {
         let one_is_ahead = scenario.disks_ahead.iter().count() == 1;
         let report = explore(scenario.clone(), Order::DepthFirst, SMALL_STATES_MAX);
         must_hold(&report);
@@ -124,7 +124,7 @@ fn every_fault_is_caught() {
     println!("| rule | fault | states | steps | seconds | what is wrong |\n|---|---|---|---|---|---|");
     let mut missed = Vec::new();
     for (fault, rule, title) in picked_faults() {
-        let report = explore(fault_worlds::exposing(fault, title), Order::BreadthFirst, FAULT_STATES_MAX);
+        let report = explore(fault_scenarios::exposing(fault, title), Order::BreadthFirst, FAULT_STATES_MAX);
         let Some(violation) = &report.violation else {
             missed.push(title);
             continue;
@@ -138,13 +138,13 @@ fn every_fault_is_caught() {
     assert!(missed.is_empty(), "not caught: {missed:?}");
 }
 
-/// The worlds in which faults are caught are also searched without the fault, to show that the fault causes the violation.
+/// The scenarios in which faults are caught are also searched without the fault, to show that the fault causes the violation.
 #[test]
 #[ignore = "long"]
 fn the_same_worlds_hold_with_every_rule_in_place() {
     for (fault, _, title) in picked_faults() {
         must_hold(&explore(
-            fault_worlds::exposing(fault, title).fault(None),
+            fault_scenarios::exposing(fault, title).fault(None),
             Order::BreadthFirst,
             FAULT_STATES_MAX / 4,
         ));
@@ -158,7 +158,7 @@ fn large_worlds_hold() {
         std::env::var("MODEL_STATES_MAX").map_or(20_000_000, |text| text.parse().expect("MODEL_STATES_MAX"));
     let name = std::env::var("MODEL_WORLD").unwrap_or_default();
     println!("| world | states | deepest | seconds | looked at |\n|---|---|---|---|---|");
-    for scenario in worlds::large().into_iter().chain(worlds::small()).filter(|world| world.name.contains(&name)) {
+    for scenario in safe_scenarios::large().into_iter().chain(safe_scenarios::small()).filter(|scenario| scenario.name.contains(&name)) {
         must_hold(&explore(scenario, Order::DepthFirst, states_max));
     }
 }

@@ -1,10 +1,15 @@
-//! One node of the model (`world.rs`), with the content of its disk. The model has only one key, `address()`.
+//! One node of the model checker's cluster (`world.rs`), with the content of its disk. The model has only one key, `address()`.
 //!
-//! A *fingerprint* is a hash by which the search recognizes a state that it has seen.
+//! - A *fingerprint* is a hash by which the search recognizes a state that it has seen.
+//! - The *horizon* is the ballot that the ceilings of a majority have reached. A node refuses a ballot that is far ahead of its clock,
+//!   unless it is near the horizon.
+//! - The *outbox* is where local writes wait until they are proposed.
+//! - An *LSN* (log sequence number) is a position in the journal.
+//! - A node's index is also its slot.
 
 use std::time::Duration;
 
-use super::change::{self, InstalledEpoch, OLD};
+use super::voter_change::{self, InstalledEpoch, OLD_EPOCH};
 use super::faults::Fault;
 use super::fingerprint;
 use super::scenario::{Scenario, VALUE_BYTES_MAX};
@@ -25,9 +30,13 @@ use crate::types::{Ballot, Expiry, Key, ShardId, Slot, Value};
 
 /// The initial wall clock time, in nanoseconds. It advances only when a timeout fires. In between, ballots rise by counting alone.
 pub(super) const START_NANOS: i64 = 1 << 30;
-/// The expiry of values that expire: half a millisecond later.
+/// When the initial value expires, in scenarios where it does: half a millisecond after the start.
 pub(super) const EXPIRY: Expiry = Expiry(START_NANOS + 500_000);
 pub(super) const FOREVER: Duration = Duration::from_secs(1_000_000_000);
+/// How far a ballot may be ahead of a node's clock.
+const MAX_SKEW: Duration = Duration::from_secs(10);
+/// The seed of the proposers' random back-offs.
+const BACK_OFF_SEED: u64 = 1;
 
 thread_local! {
     static ADDRESS: Address = Address { shard: ShardId::parse("", "default").unwrap(), key: Key::parse("k").unwrap() };
@@ -40,7 +49,9 @@ pub(super) fn address() -> Address {
 /// An action that is held back until the node's journal is synced.
 #[derive(Debug, Clone)]
 pub(super) enum Effect {
+    /// Sends the message to the node with this index.
     Send(usize, Message),
+    /// Writes a chosen record to the shard file.
     Commit(Commit),
     /// Answers the local write with this id and version.
     AcknowledgeLocalWrite(OpId, Ballot),
@@ -54,10 +65,12 @@ pub(super) struct Node {
     /// The shard file.
     pub(super) stored: std::collections::HashMap<Address, StoredRow>,
     pub(super) gc_floor: Ballot,
+    /// The effects that wait for a sync of the journal.
     pub(super) sealed: SealedQueue<Effect>,
     pub(super) outbox: Outbox,
     /// The journal, as a restart would read it.
     pub(super) disk: Replay,
+    /// The journal entries that a crash would lose.
     pub(super) unsynced: Vec<Entry>,
     /// The journal position after the last entry in `unsynced`.
     pub(super) lsn: Lsn,
@@ -67,6 +80,7 @@ pub(super) struct Node {
     pub(super) row_requests: Vec<(usize, Ballot)>,
     /// Which epoch it is in.
     pub(super) installed: InstalledEpoch,
+    /// Its wall clock, in nanoseconds.
     pub(super) wall: i64,
     pub(super) monotonic: Duration,
     /// The node's fingerprint, cached.
@@ -139,32 +153,36 @@ pub(super) fn new_acceptor_and_proposer(
     restored: Restored,
     floor: Ballot,
 ) -> (Acceptor, Proposer) {
-    let config = AcceptorConfig { ceiling_lead: scenario.ceiling_lead, ..AcceptorConfig::default() };
-    let slot_number = Slot::new(u16::try_from(slot).unwrap()).unwrap();
-    let mut proposing = ProposerConfig::new(slot, change::quorums(scenario, OLD), 1);
-    proposing.value_bytes_max = VALUE_BYTES_MAX;
+    // The scenario says how far ahead of the clock the acceptor sets its ceiling.
+    let acceptor_config = AcceptorConfig { ceiling_lead: scenario.ceiling_lead, ..AcceptorConfig::default() };
+    let mut acceptor = Acceptor::new(acceptor_config, restored);
+
+    let mut proposer_config = ProposerConfig::new(slot, voter_change::quorums(scenario, OLD_EPOCH), BACK_OFF_SEED);
+    proposer_config.value_bytes_max = VALUE_BYTES_MAX;
     // A *direct round* skips the `Prepare` (rule 5 of docs/protocol.md). A scenario allows these at any age of the last write, or never.
-    proposing.direct_age_max = if scenario.direct_rounds { FOREVER } else { Duration::ZERO };
-    let mut proposer = Proposer::new(proposing, HybridClock::new(slot_number, Duration::from_secs(10), floor));
+    proposer_config.direct_age_max = if scenario.direct_rounds { FOREVER } else { Duration::ZERO };
+    let clock = HybridClock::new(Slot::new(u16::try_from(slot).unwrap()).unwrap(), MAX_SKEW, floor);
+    let mut proposer = Proposer::new(proposer_config, clock);
     proposer.set_reachable((0..scenario.nodes()).collect());
-    let mut acceptor = Acceptor::new(config, restored);
-    // Ballots are admitted if they are near the clock or the horizon, unless the scenario judges them by the clock alone.
+
     if !scenario.ignores_horizon {
-        proposer.set_horizon(horizon(scenario));
-        acceptor.set_horizon(horizon(scenario));
+        let horizon = initial_horizon(scenario);
+        proposer.set_horizon(horizon);
+        acceptor.set_horizon(horizon);
     }
     (acceptor, proposer)
 }
 
-/// The initial horizon, which all voters know: how far the ballots on their disks have advanced, whatever the clocks say.
-fn horizon(scenario: &Scenario) -> Ballot {
-    let known = |slot| Known { slot, ceiling: scenario.initial_ceiling(slot), in_reach: true, is_off: false };
-    let voters: Vec<Known> = (0..scenario.voters).map(known).collect();
+/// The horizon that follows from the voters' initial ceilings. All voters count as reachable, with correct clocks.
+fn initial_horizon(scenario: &Scenario) -> Ballot {
+    let (is_reachable, has_wrong_clock) = (true, false);
+    let voter = |slot| Known { slot, ceiling: scenario.initial_ceiling(slot), in_reach: is_reachable, is_off: has_wrong_clock };
+    let voters: Vec<Known> = (0..scenario.voters).map(voter).collect();
     let quorums = Quorums::majority_of(0..scenario.voters);
-    Horizon::default().look(Duration::ZERO, &voters, |has| quorums.is_met(has))
+    Horizon::default().look(Duration::ZERO, &voters, |is_included| quorums.is_met(is_included))
 }
 
-/// The record that was chosen before the world begins, in scenarios that have one.
+/// The record that was chosen before the scenario begins, in scenarios that have one.
 pub(super) fn initial_record(scenario: &Scenario) -> Record {
     let ballot = Ballot::at(START_NANOS, Slot::new(0).unwrap());
     let value = Value::from("5").expiring(scenario.initial_value_expires.then_some(EXPIRY));

@@ -237,11 +237,11 @@ impl Oracle {
         // What the disk backs up: a promise if the ceiling covers its ballot, and a vote if the disk has held it or has a chosen record
         // that is at least as new.
         let is_under_ceiling = |ballot: Ballot| ballot <= disk.ceiling;
-        let has_chosen_record_from = |ballot: Ballot| disk.chosen.values().any(|record| record.ballot >= ballot);
+        let has_chosen_record_at_or_above = |ballot: Ballot| disk.chosen.values().any(|record| record.ballot >= ballot);
         let is_on_disk = |ballot: Ballot| {
             let voted =
                 self.proposals.iter().any(|proposal| proposal.record.ballot == ballot && proposal.disks.contains(n));
-            voted || has_chosen_record_from(ballot)
+            voted || has_chosen_record_at_or_above(ballot)
         };
         let is_vote_on_disk = |vote: &Vote| match vote {
             Vote::Absent(_) => true,
@@ -254,7 +254,7 @@ impl Oracle {
             Body::Held { vote, .. } => is_vote_on_disk(vote),
             // A row that was learnt as chosen blocks lower ballots by itself, after a restart too.
             Body::Accepted { ballot, .. } => {
-                has_chosen_record_from(*ballot) || is_under_ceiling(*ballot) && is_on_disk(*ballot)
+                has_chosen_record_at_or_above(*ballot) || is_under_ceiling(*ballot) && is_on_disk(*ballot)
             }
             _ => true,
         };

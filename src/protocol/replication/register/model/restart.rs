@@ -1,6 +1,6 @@
 //! The model of a crash and restart: what survives of a node, and how it is recovered.
 
-use super::change;
+use super::voter_change;
 use super::node::{START_NANOS, new_acceptor_and_proposer};
 use super::scenario::AHEAD_OF_TIME;
 use super::tampering;
@@ -30,7 +30,7 @@ impl World {
         (node.acceptor, node.proposer) = new_acceptor_and_proposer(&scenario, n, restored, ceiling);
         // An undecided vote may be from an earlier epoch. So a change of voters waits for it before it compares this node's rows.
         node.installed.inherited_vote = node.disk.pending.values().map(|record| record.ballot).max();
-        node.proposer.set_electorate(node.now(), change::quorums(&scenario, node.installed.epoch));
+        node.proposer.set_electorate(node.now(), voter_change::quorums(&scenario, node.installed.epoch));
         node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row_of(record))).collect();
         // Tombstones up to the GC floor were collected, and a replay does not bring them back.
         let floor = node.gc_floor;

@@ -11,7 +11,7 @@ use super::node_set::NodeSet;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Ballot, Value};
 
-/// The largest value of these worlds.
+/// The largest value in any scenario.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// A disk is *ahead* if its ceiling is later than the clocks show. This is by how much: an hour, in nanoseconds.
@@ -148,9 +148,14 @@ impl Scenario {
         Self { voters_after: Some(NodeSet::of(nodes)), ..self }
     }
 
-    /// During the change of voters, only these new voters compare rows, and only with these old voters.
-    pub(super) fn comparing_rows(self, new: &[usize], old: &[usize]) -> Self {
-        Self { comparing_new: NodeSet::of(new), comparing_old: NodeSet::of(old), ..self }
+    /// During the change of voters, only these new voters compare their rows with old ones.
+    pub(super) fn compared_by_new_voters(self, nodes: &[usize]) -> Self {
+        Self { comparing_new: NodeSet::of(nodes), ..self }
+    }
+
+    /// During the change of voters, the new voters compare their rows only with these old ones.
+    pub(super) fn compared_with_old_voters(self, nodes: &[usize]) -> Self {
+        Self { comparing_old: NodeSet::of(nodes), ..self }
     }
 
     pub(super) fn slow_disks(self, nodes: &[usize]) -> Self {
@@ -167,8 +172,14 @@ impl Scenario {
         Self { may_crash: NodeSet::of(nodes), ..self }
     }
 
-    pub(super) fn node_1_ahead_millis(self, millis: u64) -> Self {
-        Self { node_1_ahead: Duration::from_millis(millis), ..self }
+    /// Sets node 1's clock ahead by just enough that its ballots are above those of the others' first tries.
+    pub(super) fn node_1_clock_ahead(self) -> Self {
+        Self { node_1_ahead: Duration::from_millis(1), ..self }
+    }
+
+    /// Each timeout advances a node's clock by a second. So node 1's ballots are above another node's first retry, but below its second.
+    pub(super) fn node_1_clock_ahead_of_first_retry(self) -> Self {
+        Self { node_1_ahead: Duration::from_millis(1500), ..self }
     }
 
     pub(super) fn disks_ahead(self, nodes: &[usize]) -> Self {
@@ -188,7 +199,7 @@ impl Scenario {
     }
 
     /// Sets ceilings just high enough, so that every round has to raise them.
-    pub(super) fn tight_ceilings(self) -> Self {
+    pub(super) fn ceilings_raised_every_round(self) -> Self {
         Self { ceiling_lead: Duration::ZERO, ..self }
     }
 
@@ -210,7 +221,7 @@ impl Scenario {
 
     /// Like `initial_value_on`, with a value that has expired by node 1's clock, but not by the others'.
     pub(super) fn expiring_value_on(self, nodes: &[usize]) -> Self {
-        Self { initial_value_expires: true, ..self }.initial_value_on(nodes).node_1_ahead_millis(1)
+        Self { initial_value_expires: true, ..self }.initial_value_on(nodes).node_1_clock_ahead()
     }
 
     pub(super) fn adopting_gc_floors(self) -> Self {

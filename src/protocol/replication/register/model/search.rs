@@ -27,7 +27,7 @@ impl Hasher for IdentityHasher {
 
 type Visited = HashSet<u128, BuildHasherDefault<IdentityHasher>>;
 
-/// A violation, with the shortest path found to it.
+/// A violation, with a path to it. That is a shortest one if the search was breadth first.
 #[derive(Debug)]
 pub(super) struct Violation {
     pub(super) what: String,
@@ -42,7 +42,7 @@ pub(super) struct Report {
     pub(super) states: usize,
     pub(super) took: Duration,
     pub(super) violation: Option<Violation>,
-    /// False if the search gave up at its limit.
+    /// Whether every state was visited. False if the search stopped at its limit or at a violation.
     pub(super) exhausted: bool,
     /// The number of steps of the longest path taken.
     pub(super) depth: usize,
@@ -70,26 +70,26 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     visited.insert(first.fingerprint());
     // For each state: its predecessor's index here, its depth, and the step that led to it. So the path to a violation can be printed. The
     // first state has no entry, and the index `u32::MAX`.
-    let mut origins: Vec<(u32, u16, Step)> = Vec::new();
+    let mut predecessors: Vec<(u32, u16, Step)> = Vec::new();
     let mut frontier = std::collections::VecDeque::from([(first, u32::MAX)]);
     let mut report = Report { name: scenario.name, exhausted: true, ..Report::default() };
     'search: loop {
         let next = if order == Order::BreadthFirst { frontier.pop_front() } else { frontier.pop_back() };
         let Some((world, at)) = next else { break };
-        let depth = origins.get(at as usize).map_or(0, |(_, depth, _)| *depth) + 1;
+        let depth = predecessors.get(at as usize).map_or(0, |(_, depth, _)| *depth) + 1;
         for step in world.steps() {
             let after = world.after(step);
             let violated = after.oracle.violation.clone();
             if !visited.insert(after.fingerprint()) && violated.is_none() {
                 continue;
             }
-            origins.push((at, depth, step));
+            predecessors.push((at, depth, step));
             report.depth = report.depth.max(usize::from(depth));
             report.epoch = report.epoch.max(after.latest_epoch);
-            report.all_clients_done |= after.has_called_all() && after.oracle.is_all_done();
-            let index = u32::try_from(origins.len() - 1).unwrap();
+            report.all_clients_done |= after.has_requested_all() && after.oracle.is_all_done();
+            let index = u32::try_from(predecessors.len() - 1).unwrap();
             if let Some(what) = violated {
-                report.violation = Some(Violation { what, steps: describe_path(&scenario, &origins, index) });
+                report.violation = Some(Violation { what, steps: describe_path(&scenario, &predecessors, index) });
                 break 'search;
             }
             if visited.len() >= states_max {
@@ -105,10 +105,10 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     report
 }
 
-/// Describes the steps from the first state to the state at index `at` of `origins`.
-fn describe_path(scenario: &Rc<Scenario>, origins: &[(u32, u16, Step)], mut at: u32) -> Vec<String> {
+/// Describes the steps from the first state to the state at index `at` of `predecessors`.
+fn describe_path(scenario: &Rc<Scenario>, predecessors: &[(u32, u16, Step)], mut at: u32) -> Vec<String> {
     let mut steps = Vec::new();
-    while let Some((before, _, step)) = origins.get(at as usize) {
+    while let Some((before, _, step)) = predecessors.get(at as usize) {
         steps.push(*step);
         at = *before;
     }

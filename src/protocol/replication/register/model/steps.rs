@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::change::{self, NEW};
+use super::voter_change::{self, NEW_EPOCH};
 use super::faults::Fault;
 use super::gc::{GcPhase, pairs};
 use super::node::{address, chosen_message};
@@ -128,12 +128,12 @@ impl World {
         if self.scenario.voters_after.is_none() {
             return;
         }
-        if change::next_epoch(self).is_some() {
+        if voter_change::next_epoch(self).is_some() {
             steps.push(Step::PublishEpoch);
         }
         let outdated = (0..self.nodes.len()).filter(|n| self.nodes[*n].installed.epoch < self.latest_epoch);
         steps.extend(outdated.map(Step::InstallEpoch));
-        let ready = change::comparing_pairs(&self.scenario).filter(|(new, old)| change::can_compare(self, *new, *old));
+        let ready = voter_change::comparing_pairs(&self.scenario).filter(|(new, old)| voter_change::can_compare(self, *new, *old));
         steps.extend(ready.map(|(new, old)| Step::CompareRows(new, old)));
     }
 
@@ -294,9 +294,9 @@ impl World {
     }
 
     fn publish_epoch(&mut self) {
-        self.latest_epoch = change::next_epoch(self).unwrap_or(self.latest_epoch);
-        if self.latest_epoch == NEW {
-            let new_quorums = change::quorums(&self.scenario, NEW);
+        self.latest_epoch = voter_change::next_epoch(self).unwrap_or(self.latest_epoch);
+        if self.latest_epoch == NEW_EPOCH {
+            let new_quorums = voter_change::quorums(&self.scenario, NEW_EPOCH);
             self.oracle().on_voters_changed(new_quorums);
         }
     }

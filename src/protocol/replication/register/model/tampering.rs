@@ -3,7 +3,7 @@
 //!
 //! - A `Sealed` answer may be sent only once the journal is durable up to a given position, an `Lsn`.
 //! - `Promised` answers a Prepare, and `Held` a quorum Read. Both carry the acceptor's `Vote`: its highest record.
-//! - A *try* is one evaluation of a client's update that was sent out for votes. A round's *attempt* holds all its tries so far.
+//! - A *try* is one evaluation of a client's update that was sent out for votes. A round's *history* holds all its tries so far.
 
 use std::time::Duration;
 
@@ -125,18 +125,18 @@ pub(super) fn pass_answer(fault: Option<Fault>, proposer: &mut Proposer, now: No
 /// Makes the proposer forget some or all of its earlier tries (the faults of rule 4). Called after anything that may start a retry.
 pub(super) fn forget_tries(fault: Option<Fault>, proposer: &mut Proposer) {
     let Some(round) = proposer.keys.values_mut().next().and_then(|queue| queue.round.as_mut()) else { return };
-    let Some(attempt) = &mut round.earlier_tries else { return };
+    let Some(history) = &mut round.earlier_tries else { return };
     match fault {
         Some(Fault::RetryAlwaysReapplies) => {
-            round.updates.extend(attempt.updates());
+            round.updates.extend(history.updates());
             round.earlier_tries = None;
         }
         // Keep only the last try.
-        Some(Fault::EarlierTriesForgotten) => drop(attempt.tries.drain(..attempt.tries.len() - 1)),
+        Some(Fault::EarlierTriesForgotten) => drop(history.tries.drain(..history.tries.len() - 1)),
         // Keep only the last ballot of the last try.
-        Some(Fault::OnlyLastBallotSought) => {
-            drop(attempt.tries.drain(..attempt.tries.len() - 1));
-            for last_try in &mut attempt.tries {
+        Some(Fault::OnlyLastBallotChecked) => {
+            drop(history.tries.drain(..history.tries.len() - 1));
+            for last_try in &mut history.tries {
                 drop(last_try.ballots.drain(..last_try.ballots.len() - 1));
                 last_try.upd = last_try.ballots[0];
             }

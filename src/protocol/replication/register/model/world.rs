@@ -7,10 +7,10 @@ use std::hash::Hash;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::change::{self, OLD};
+use super::voter_change::{self, OLD_EPOCH};
 use super::fingerprint::Fingerprint;
 use super::gc::GcPhase;
-use super::lost::LostFile;
+use super::lost_file::LostFile;
 use super::messages::Packet;
 use super::node::{Node, initial_record};
 use super::node_set::NodeSet;
@@ -61,7 +61,7 @@ impl World {
         let checks_internal = scenario.fault.is_none();
         let mut oracle = Oracle::new(checks_internal);
         if scenario.initial_holders != NodeSet::NONE {
-            oracle.begin_with(initial_record(scenario), change::quorums(scenario, OLD), scenario.initial_holders);
+            oracle.begin_with(initial_record(scenario), voter_change::quorums(scenario, OLD_EPOCH), scenario.initial_holders);
         }
         Self {
             nodes: nodes.collect(),
@@ -69,7 +69,7 @@ impl World {
             clients: vec![ClientProgress::default(); scenario.clients.len()],
             budget: scenario.budget,
             oracle: Rc::new(oracle),
-            latest_epoch: OLD,
+            latest_epoch: OLD_EPOCH,
             compared: vec![NodeSet::NONE; scenario.nodes()],
             gc: GcPhase::Idle,
             lost_files: vec![None; scenario.nodes()],
@@ -88,7 +88,7 @@ impl World {
         (network, &self.clients, self.budget, self.latest_epoch).hash(&mut hasher);
         (&self.compared, &self.gc, &self.lost_files).hash(&mut hasher);
         self.oracle.hash(&mut hasher);
-        hasher.done()
+        hasher.finish_u128()
     }
 
     /// Node `n`, for a change. It is copied first if other states share it.
@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Whether every client has requested its whole script.
-    pub(super) fn has_called_all(&self) -> bool {
+    pub(super) fn has_requested_all(&self) -> bool {
         let mut clients = self.scenario.clients.iter().zip(&self.clients);
         clients.all(|(client, progress)| progress.requested == client.script.len())
     }

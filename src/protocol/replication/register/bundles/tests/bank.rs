@@ -2,12 +2,12 @@
 //!
 //! - *Transfers* move thousands between accounts and increment a counter in the same transaction, while single-key *deposits* add one to
 //!   an account. So a partial, duplicated or lost transfer shows in the sums.
-//! - Two keys, the *sides*, are each written only if the other is absent. If both are present, a client acted on stale state (write skew).
-//! - Two keys, the *steps*, are incremented by clients that wait for the first before they request the second. No reader may see
-//!   the second ahead of the first.
+//! - Two *exclusive keys* are each written only if the other is absent. If both are present, a client acted on stale state (write skew).
+//! - Two *ordered keys* are incremented by clients that wait for the first before they request the second. No reader may see the second
+//!   ahead of the first.
 //!
-//! The *extended* workload has a fourth node, changes of voters and garbage collection. There the sides are deleted again and again, and
-//! each transfer writes a *note*, which other clients overwrite with local writes.
+//! The *extended* workload has a fourth node, changes of voters and garbage collection. There the exclusive keys are deleted again and
+//! again, and each transfer writes one more key, the *note*, which other clients overwrite with local writes.
 //!
 //! `n` is always the index of the node that a client uses.
 
@@ -27,13 +27,16 @@ pub(super) const ACCOUNTS: [&str; 3] = ["a", "b", "c"];
 const COUNTER: &str = "n";
 const TRANSFER_AMOUNT: i64 = 1_000;
 /// At most one of them is present at any time.
-pub(super) const SIDES: [&str; 2] = ["x", "y"];
+pub(super) const EXCLUSIVE_KEYS: [&str; 2] = ["x", "y"];
 /// The second never exceeds the first.
-pub(super) const STEPS: [&str; 2] = ["p", "q"];
+pub(super) const ORDERED_KEYS: [&str; 2] = ["p", "q"];
 /// The note that the last transfer or local write left.
-pub(super) const NOTE: &str = "z";
+pub(super) const NOTE_KEY: &str = "z";
 /// How far each node's clock is ahead of that of the node before.
 const CLOCK_SKEW_NANOS: i64 = 40_000_000;
+/// `converge` makes at most this many passes, each with this many steps of the change of voters.
+const CONVERGE_PASSES_MAX: usize = 200;
+const STEPS_PER_PASS: usize = 8;
 /// The number of nodes in the extended workload.
 pub(super) const EXTENDED_NODES: usize = 4;
 
@@ -52,8 +55,8 @@ pub(super) enum RequestKind {
     Transfer,
     /// A single-key write that adds one to an account.
     Deposit,
-    /// An increment of the first of the `STEPS`. Its answer triggers the increment of the second.
-    FirstStep,
+    /// An increment of the first of the `ORDERED_KEYS`. Its answer triggers the increment of the second.
+    FirstOrderedKey,
     Snapshot,
     Other,
 }
@@ -125,37 +128,37 @@ impl Bank {
             (key(COUNTER), Change::Add(1)),
         ];
         if self.is_extended() {
-            then.insert(0, (key(NOTE), Change::Put(Value::from(self.transfers.requested.to_string().into_bytes()))));
+            then.insert(0, (key(NOTE_KEY), Change::Put(Value::from(self.transfers.requested.to_string().into_bytes()))));
         }
         self.transact(n, RequestKind::Transfer, Transaction { then, ..Transaction::default() });
     }
 
-    /// Writes one side if the other is absent.
-    pub(super) fn write_side(&mut self, n: usize, side: usize) {
-        self.transact(n, RequestKind::Other, adds_if_absent(SIDES[side], SIDES[1 - side]));
+    /// Writes one exclusive key if the other is absent.
+    pub(super) fn write_exclusive_key(&mut self, n: usize, key_index: usize) {
+        self.transact(n, RequestKind::Other, adds_if_absent(EXCLUSIVE_KEYS[key_index], EXCLUSIVE_KEYS[1 - key_index]));
     }
 
-    /// Deletes one side, in a single-key round.
-    pub(super) fn delete_side(&mut self, n: usize, side: usize) {
-        self.world.propose(n, &key(SIDES[side]), Update::del(), TEST_TIMEOUT);
+    /// Deletes one exclusive key, in a single-key round.
+    pub(super) fn delete_exclusive_key(&mut self, n: usize, key_index: usize) {
+        self.world.propose(n, &key(EXCLUSIVE_KEYS[key_index]), Update::del(), TEST_TIMEOUT);
     }
 
-    pub(super) fn delete_sides_and_note(&mut self, n: usize) {
-        let then = SIDES.iter().chain([&NOTE]).map(|name| (key(name), Change::Del)).collect();
+    pub(super) fn delete_exclusive_keys_and_note(&mut self, n: usize) {
+        let then = EXCLUSIVE_KEYS.iter().chain([&NOTE_KEY]).map(|name| (key(name), Change::Del)).collect();
         self.transact(n, RequestKind::Other, Transaction { then, ..Transaction::default() });
     }
 
-    pub(super) fn delete_side_locally(&mut self, n: usize, side: usize) {
-        self.world.write_locally(n, &key(SIDES[side]), |_| Op::Del);
+    pub(super) fn delete_exclusive_key_locally(&mut self, n: usize, key_index: usize) {
+        self.world.write_locally(n, &key(EXCLUSIVE_KEYS[key_index]), |_| Op::Del);
     }
 
     pub(super) fn write_note_locally(&mut self, n: usize) {
-        self.world.write_locally(n, &key(NOTE), |upd| Op::Put(local_note(upd)));
+        self.world.write_locally(n, &key(NOTE_KEY), |upd| Op::Put(local_note(upd)));
     }
 
-    /// Increments `STEPS[step]`.
-    pub(super) fn increment_step(&mut self, n: usize, step: usize) {
-        self.transact(n, if step == 0 { RequestKind::FirstStep } else { RequestKind::Other }, adds_to(&[STEPS[step]]));
+    /// Increments `ORDERED_KEYS[key_index]`.
+    pub(super) fn increment_ordered_key(&mut self, n: usize, key_index: usize) {
+        self.transact(n, if key_index == 0 { RequestKind::FirstOrderedKey } else { RequestKind::Other }, adds_to(&[ORDERED_KEYS[key_index]]));
     }
 
     /// Reads all keys of the workload in one read-only transaction.
@@ -164,7 +167,7 @@ impl Bank {
     }
 
     /// The same in a transaction that would write under a condition that never holds. So it begins with a Prepare instead of a Read.
-    pub(super) fn snapshot_as_writer(&mut self, n: usize) {
+    pub(super) fn snapshot_with_prepare(&mut self, n: usize) {
         let transaction = Transaction {
             when: vec![(key(COUNTER), Condition::UpdIs(Ballot(1)))],
             then: vec![(key(COUNTER), Change::Del)],
@@ -175,9 +178,9 @@ impl Bank {
 
     /// `check_snapshot` relies on the order of the keys.
     fn read_of_all_keys(&self) -> Transaction {
-        let mut names = [&ACCOUNTS[..], &[COUNTER], &STEPS].concat();
+        let mut names = [&ACCOUNTS[..], &[COUNTER], &ORDERED_KEYS].concat();
         if self.is_extended() {
-            names.extend([SIDES[0], SIDES[1], NOTE]);
+            names.extend([EXCLUSIVE_KEYS[0], EXCLUSIVE_KEYS[1], NOTE_KEY]);
         }
         Transaction::read(names.into_iter().map(key))
     }
@@ -192,7 +195,7 @@ impl Bank {
     /// Runs the world without losses or crashes, until no work and no answers are left.
     pub(super) fn run_until_idle(&mut self) {
         self.world.run_until_idle();
-        // A client that hears of the first step asks for the second.
+        // A client that has incremented the first ordered key goes on to the second.
         while !self.world.answers.is_empty() {
             self.process_answers();
             self.world.run_until_idle();
@@ -202,7 +205,7 @@ impl Bank {
     /// Processes the answers that clients got since the last call.
     pub(super) fn process_answers(&mut self) {
         for (id, answer) in std::mem::take(&mut self.world.answers) {
-            // The single-key deletions of a side are not tracked.
+            // The single-key deletions of an exclusive key are not tracked.
             let Some((kind, acknowledged_before)) = self.unanswered.remove(&id) else { continue };
             match (kind, answer) {
                 (RequestKind::Deposit, Answer::Update(Outcome { verdict: Verdict::Written, .. })) => {
@@ -219,9 +222,9 @@ impl Bank {
                         self.note = self.note.max(note.upd);
                     }
                 }
-                (RequestKind::FirstStep, Answer::Transaction(_)) => {
+                (RequestKind::FirstOrderedKey, Answer::Transaction(_)) => {
                     let any_node = id.0 as usize % self.world.nodes.len();
-                    self.increment_step(any_node, 1);
+                    self.increment_ordered_key(any_node, 1);
                 }
                 (RequestKind::Snapshot, Answer::Transaction(transacted)) => {
                     self.check_snapshot(acknowledged_before, &transacted)
@@ -234,7 +237,7 @@ impl Bank {
     /// Checks a snapshot of all keys that a client got. In each outcome, `before` is the row that was read.
     fn check_snapshot(&mut self, acknowledged_before: Acknowledged, snapshot: &Transacted) {
         let (accounts, others) = snapshot.outcomes.split_at(ACCOUNTS.len());
-        let [counter, first_step, second_step, extended @ ..] = others else {
+        let [counter, first_ordered, second_ordered, extended @ ..] = others else {
             panic!("keys are missing: {snapshot:?}")
         };
         check_counter(acknowledged_before, counter);
@@ -243,11 +246,11 @@ impl Bank {
         let (sum, possible) =
             (accounts.iter().map(value).sum::<i64>(), acknowledged_before.deposits..=self.deposits.requested);
         assert!(possible.contains(&sum), "the accounts add up to {sum}, expected {possible:?}: {snapshot:?}");
-        assert!(value(first_step) >= value(second_step), "the second step was seen without the first: {snapshot:?}");
-        let [side_x, side_y, note] = extended else { return };
+        assert!(value(first_ordered) >= value(second_ordered), "the second ordered key is ahead of the first: {snapshot:?}");
+        let [exclusive_x, exclusive_y, note] = extended else { return };
         assert!(
-            side_x.before.is_none() || side_y.before.is_none(),
-            "both sides are present (write skew): {snapshot:?}"
+            exclusive_x.before.is_none() || exclusive_y.before.is_none(),
+            "both exclusive keys are present (write skew): {snapshot:?}"
         );
         if let Some(row) = &note.before {
             assert!(
@@ -262,12 +265,12 @@ impl Bank {
 
     /// Finishes a change of voters that is under way, and has each voter fetch what it has missed.
     pub(super) fn converge(&mut self) {
-        for _ in 0..200 {
+        for _ in 0..CONVERGE_PASSES_MAX {
             self.run_until_idle();
             if !self.world.voter_change.voters.is_joint() {
                 break;
             }
-            (0..8).for_each(|choice| self.world.advance_voter_change(choice));
+            self.world.advance_voter_change_by(STEPS_PER_PASS);
         }
         let voters = self.world.voter_change.voters;
         assert!(!voters.is_joint(), "a change of voters must end once nothing fails");
@@ -297,7 +300,7 @@ impl Bank {
         let unanswered = self.unanswered.len();
         for n in 0..self.world.nodes.len() {
             if n % 2 == 1 {
-                self.snapshot_as_writer(n);
+                self.snapshot_with_prepare(n);
             } else {
                 self.snapshot(n);
             }
@@ -315,7 +318,7 @@ impl Bank {
         let table = &self.world.nodes[n].table;
         let row = |name: &str| table.get(&key(name)).row.and_then(StoredRow::into_row);
         let value = |name: &str| number(row(name).as_ref());
-        assert!(!SIDES.iter().all(|side| value(side) > 0), "both sides are present (write skew)");
+        assert!(!EXCLUSIVE_KEYS.iter().all(|name| value(name) > 0), "both exclusive keys are present (write skew)");
         let (transfers, deposits) = (value(COUNTER), ACCOUNTS.iter().map(|name| value(name)).sum::<i64>());
         assert!(self.transfers.allows(transfers), "{transfers} transfers took effect, of {:?}", self.transfers);
         assert!(self.deposits.allows(deposits), "{deposits} deposits took effect, of {:?}", self.deposits);
@@ -326,7 +329,7 @@ impl Bank {
             let op = table.get(key).row.map_or(Op::Del, |row| row.op);
             assert_eq!(op, latest.op, "node {n} must hold the latest chosen record of {key}, {latest:?}");
         }
-        if let Some(row) = row(NOTE).filter(|row| row.value.as_bytes().starts_with(b"local")) {
+        if let Some(row) = row(NOTE_KEY).filter(|row| row.value.as_bytes().starts_with(b"local")) {
             assert_eq!(row.value, local_note(row.upd), "a local write must keep its version");
         }
     }

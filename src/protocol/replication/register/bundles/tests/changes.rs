@@ -62,7 +62,7 @@ impl VoterChangeProgress {
     }
 
     /// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
-    fn have_enough_compared(&self) -> bool {
+    fn has_quorum_caught_up(&self) -> bool {
         self.voters.has_caught_up(&self.compared)
     }
 }
@@ -95,14 +95,14 @@ impl World {
             self.nodes[n].voters = latest;
             let now = self.now(n);
             self.nodes[n].proposer.set_electorate(now, latest.quorums());
-            self.sort_out_open_votes(n);
+            self.inherit_or_drop_open_votes(n);
             self.run_node(n);
         }
     }
 
     /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node compares with it. Drops
     /// the open votes if the node no longer votes.
-    pub(super) fn sort_out_open_votes(&mut self, n: usize) {
+    pub(super) fn inherit_or_drop_open_votes(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
         let open = node.acceptor.all_pending().filter(|_| voters.is_joint());
@@ -136,7 +136,7 @@ impl World {
         if !voters.is_joint() {
             return;
         }
-        if self.voter_change.have_enough_compared() || self.fault == Some(Fault::NoComparison) {
+        if self.voter_change.has_quorum_caught_up() || self.fault == Some(Fault::NoComparison) {
             return self.end_joint_epoch();
         }
         let pairs = nodes(voters.new).flat_map(|new| nodes(voters.old).map(move |old| (new, old)));
@@ -150,6 +150,11 @@ impl World {
         } else {
             self.begin_fetch(old, new, FetchPurpose::VoterChange);
         }
+    }
+
+    /// Takes this many steps of the change of voters, and varies which pair of nodes compares.
+    pub(super) fn advance_voter_change_by(&mut self, steps: usize) {
+        (0..steps).for_each(|choice| self.advance_voter_change(choice));
     }
 
     fn may_compare(&self, new: usize, old: usize) -> bool {

@@ -1,8 +1,10 @@
 //! Drives a node of the simulated cluster as the real driver does: carries out its proposer's actions, writes and syncs its journal, and
 //! stores chosen records. `n` is always a node's index.
 //!
-//! An `Effect` that needs the disk is `Sealed` until the journal is synced. A *bundle* is the records of one transaction. It is *settled*
-//! once a majority has noted that it is chosen, and then its records become rows.
+//! - An `Effect` that needs the disk is `Sealed` until the journal is synced.
+//! - A *bundle* is the records of one transaction. A node that accepts it keeps a *write intent*, a provisional record, on each key.
+//! - A bundle is *settled* once a majority has noted that it is chosen. Its intents then become rows.
+//! - A node's *outbox* is the queue of its local writes, which are acknowledged before they are proposed.
 
 use super::messages::Payload;
 use super::world::{Answer, Effect, SETTLING_OP, World, shard};
@@ -48,30 +50,27 @@ impl World {
     /// Carries out one action of node `n`'s proposer.
     fn run_action(&mut self, n: usize, action: Action) {
         match action {
+            // A round on one key begins. It needs the stored row, and the version of a local write that waits in the outbox.
             Action::Start(address) => {
                 let (now, stored) = (self.now(n), self.stored(n, &address.key));
                 let node = &mut self.nodes[n];
                 let outbox_version = node.outbox.get(&address).map(|write| write.upd).unwrap_or_default();
                 node.proposer.start(now, &address, &mut node.acceptor, &stored, outbox_version);
             }
+            // The request of a round on one key, and that of a round on all keys of a bundle.
             Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Payload::Key(message)),
             Action::AskAll { ballot, message } => self.send_to_all(n, ballot, &Payload::Bundle(message)),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
-                    let body = Body::Chosen { record: record.clone() };
-                    self.announce(n, |_| Payload::Key(Message { address: address.clone(), body: body.clone() }));
+                    self.announce_record(n, &address, &record);
                 }
-                let is_stored_already = self.stored(n, &address.key).ballot() >= record.ballot;
-                if is_stored_already {
-                    self.nodes[n].acceptor.on_stored(&address, record.ballot);
-                }
-                self.install(n, &address, record);
+                self.store_own_record(n, &address, record);
                 decisions.into_iter().for_each(|(id, decision)| self.decide(n, id, decision));
             }
             Action::Decide(id, decision) => self.decide(n, id, decision),
             // Only a hint that the key is hot, which these tests ignore.
             Action::Contended(_) => {}
-            // The replicas in `noted` have the bundle already, and are sent only its id.
+            // The replicas that have noted the bundle as chosen are sent only its id. The others are sent all of it.
             Action::Settled { bundle, noted, ended: answer } => {
                 self.announce(n, |to| {
                     let has_bundle = noted.contains(&to);
@@ -81,13 +80,30 @@ impl World {
                 });
                 self.settle_and_answer(n, bundle, answer);
             }
-            Action::Transacted(id, Decision::Accept(transacted)) => {
-                self.answers.push((id, Answer::Transaction(transacted)))
+            // A transaction has ended, with an answer or without one.
+            Action::Transacted(id, Decision::Accept(outcome)) => {
+                self.answers.push((id, Answer::Transaction(outcome)))
             }
             Action::Transacted(id, decision) => self.count_failure(id, &decision),
         }
     }
 
+    fn announce_record(&mut self, n: usize, address: &Address, record: &Record) {
+        let body = Body::Chosen { record: record.clone() };
+        self.announce(n, |_| Payload::Key(Message { address: address.clone(), body: body.clone() }));
+    }
+
+    /// Stores a record that a round of node `n` found to be chosen.
+    fn store_own_record(&mut self, n: usize, address: &Address, record: Record) {
+        // If the table has the record already, no commit will follow that clears the acceptor's older votes. So they are cleared here.
+        if self.stored(n, &address.key).ballot() >= record.ballot {
+            self.nodes[n].acceptor.on_stored(address, record.ballot);
+        }
+        // Even then, a bundle that the record was built on may be left to settle.
+        self.install(n, address, record);
+    }
+
+    /// Counts a request that ended without an answer: its outcome is unknown, or it was rejected as busy.
     fn count_failure<T>(&mut self, id: OpId, decision: &Decision<T>) {
         match decision {
             Decision::Timeout => self.unknown_outcomes += 1,
@@ -106,9 +122,9 @@ impl World {
     /// Makes a settled bundle visible on node `n`, and then answers its client, if that is on this node.
     fn settle_and_answer(&mut self, n: usize, bundle: Bundle, answer: Option<(OpId, Transacted)>) {
         self.settle_bundle(n, bundle);
-        if let Some((id, transacted)) = answer {
+        if let Some((id, outcome)) = answer {
             // The answer waits until everything in the journal so far is durable.
-            let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, transacted));
+            let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, outcome));
             self.run_when_durable(n, sealed);
         }
     }
@@ -129,10 +145,10 @@ impl World {
         }
     }
 
-    /// Stores a chosen record on node `n`, after the bundle that it was built on, if that still has an intent on the key.
+    /// Stores a chosen record on node `n`. If it was built on a bundle that still has an intent on the key, that bundle is settled first.
     pub(super) fn install(&mut self, n: usize, address: &Address, record: Record) {
-        if let Some(bundle) = self.nodes[n].acceptor.known_beneath(address, record.ballot).cloned() {
-            self.settle_bundle(n, bundle);
+        if let Some(base_bundle) = self.nodes[n].acceptor.known_beneath(address, record.ballot).cloned() {
+            self.settle_bundle(n, base_bundle);
         }
         let (now, stored) = (self.now(n), self.stored(n, &address.key));
         if let Some(commit) = self.nodes[n].acceptor.install(now, address, record, &stored) {
@@ -153,7 +169,7 @@ impl World {
             Effect::Send(packet) if packet.payload.is_of_epoch() && packet.epoch != self.nodes[n].voters.epoch => {}
             Effect::Send(packet) => self.network.push(packet),
             Effect::AcknowledgeLocalWrite(key, upd) => self.acknowledge_local_write(n, key, upd),
-            Effect::Answer(id, transacted) => self.answers.push((id, Answer::Transaction(transacted))),
+            Effect::Answer(id, outcome) => self.answers.push((id, Answer::Transaction(outcome))),
             Effect::Commit(commits) => {
                 let node = &mut self.nodes[n];
                 for commit in commits {

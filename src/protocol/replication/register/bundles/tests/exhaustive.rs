@@ -1,8 +1,10 @@
-//! An exhaustive model check of transactions in small worlds: three nodes, two or three keys, and a few clients with one request each.
+//! An exhaustive model check of transactions in small scenarios: three nodes, two or three keys, and a few clients with one request each.
 //! Messages arrive in any order, late or never, and nodes time out and crash. After each answer, the history must be linearizable:
 //! some order of all requests must respect real time and explain every answer.
 //!
-//! A *bundle* is the records of one transaction. A node that accepts it keeps a *write intent* on each key, until the bundle is settled.
+//! - A `Scenario` says what may happen. A `State` is one moment of it: the simulated cluster (`World`), and the clients' calls so far.
+//! - A *bundle* is the records of one transaction. A node that accepts it keeps a *write intent* on each key, until the bundle is settled.
+//! - A round that meets another bundle's intent may *widen*: it adds that bundle's keys to its own Prepare, to settle it on the way.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
@@ -13,7 +15,7 @@ use super::world::{Answer, Fault, VOTERS, World, key};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{BundleBody, OnLoss, OpId};
 use crate::store::StoredRow;
-use crate::store::transaction::{Before, Transaction};
+use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Op, Outcome, Row, Update};
 use crate::types::{Ballot, Key};
 
@@ -39,8 +41,9 @@ struct Budget {
     ticks: u8,
     /// Crashes of node 0.
     crashes: u8,
-    /// Crashes after which node 0's ceiling is an hour ahead of the clock, so that node 2 has to settle an open bundle for it.
-    crashes_ahead: u8,
+    /// Crashes after which node 0's ceiling is an hour ahead of the clock. Its ballots are then above that ceiling, and the others refuse
+    /// them. So it cannot settle its own write intent, and node 2 does that for it.
+    crashes_with_ceiling_ahead: u8,
     /// Messages that overtake others on their way between two nodes.
     overtaking: u8,
 }
@@ -53,23 +56,26 @@ struct Scenario {
     budget: Budget,
     /// A rule that is broken on purpose, to show that the check notices.
     fault: Option<Fault>,
-    /// Whether a round that finds another bundle may add that one's keys to its Prepare. If not, it yields to a separate round that settles
-    /// the bundle. That makes for many more states, so node 2 then receives nothing.
+    /// Whether rounds may widen. If not, a round that meets another bundle waits for a separate round to settle it.
     may_widen: bool,
+    /// Whether all messages to node 2 are lost. This keeps the number of states small.
+    drops_messages_to_node_2: bool,
     /// Whether a transaction that loses to another is retried, or returned to its client.
     on_loss: OnLoss,
 }
 
-/// What can happen next. `Ask` has a client's index. `Deliver` and `Overtake` have a packet's index in the network: `Deliver` if it is the
-/// oldest between its two nodes, and `Overtake` if it is not.
+/// What can happen next.
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    Ask(usize),
+    /// The client with this index makes its request.
+    Request(usize),
+    /// The packet at this index of the network arrives. It is the oldest between its two nodes.
     Deliver(usize),
+    /// The packet at this index arrives before an older one between the same two nodes.
     Overtake(usize),
     Tick,
     Crash,
-    CrashAhead,
+    CrashWithCeilingAhead,
 }
 
 /// A request that a client has made, and its answer once that has come.
@@ -105,38 +111,38 @@ impl State {
             steps.push(Step::Crash);
         }
         let node_0_has_intent = self.world.nodes[0].acceptor.keys_with_intents().next().is_some();
-        if self.budget.crashes_ahead > 0 && node_0_has_intent {
-            steps.push(Step::CrashAhead);
+        if self.budget.crashes_with_ceiling_ahead > 0 && node_0_has_intent {
+            steps.push(Step::CrashWithCeilingAhead);
         }
         if self.budget.ticks > 0 && self.world.nodes.iter().any(|node| node.proposer.is_busy()) {
             steps.push(Step::Tick);
         }
-        for at in 0..self.world.network.len() {
-            if self.queue_position(at) == 0 {
-                steps.push(Step::Deliver(at));
+        for index in 0..self.world.network.len() {
+            if self.queue_position(index) == 0 {
+                steps.push(Step::Deliver(index));
             } else if self.budget.overtaking > 0 {
-                steps.push(Step::Overtake(at));
+                steps.push(Step::Overtake(index));
             }
         }
-        steps.extend((0..self.calls.len()).filter(|client| self.calls[*client].is_none()).map(Step::Ask));
+        steps.extend((0..self.calls.len()).filter(|client| self.calls[*client].is_none()).map(Step::Request));
         steps
     }
 
     /// How many messages are ahead of this one between the same two nodes.
-    fn queue_position(&self, at: usize) -> usize {
+    fn queue_position(&self, index: usize) -> usize {
         let network = &self.world.network;
-        network[..at].iter().filter(|other| (other.from, other.to) == (network[at].from, network[at].to)).count()
+        network[..index].iter().filter(|other| (other.from, other.to) == (network[index].from, network[index].to)).count()
     }
 
     /// The state after a step, or what is wrong with it.
     fn after(&self, scenario: &Scenario, step: Step) -> Result<Self, String> {
         let mut next = self.clone();
         match step {
-            Step::Ask(client) => next.ask(scenario, client),
-            Step::Deliver(at) => next.world.deliver(at),
-            Step::Overtake(at) => {
+            Step::Request(client) => next.make_request(scenario, client),
+            Step::Deliver(index) => next.world.deliver(index),
+            Step::Overtake(index) => {
                 next.budget.overtaking -= 1;
-                next.world.deliver(at);
+                next.world.deliver(index);
             }
             Step::Tick => {
                 next.budget.ticks -= 1;
@@ -146,16 +152,16 @@ impl State {
                 next.budget.crashes -= 1;
                 next.world.crash(0);
             }
-            Step::CrashAhead => {
-                next.budget.crashes_ahead -= 1;
-                next.world.crash_ahead(0, HOUR_NANOS);
-                let helper = 2;
-                next.world.settle_for(helper, 0, CLIENT_TIMEOUT);
+            Step::CrashWithCeilingAhead => {
+                next.budget.crashes_with_ceiling_ahead -= 1;
+                let (crashed, helper) = (0, 2);
+                next.world.crash_with_ceiling_ahead(crashed, HOUR_NANOS);
+                next.world.settle_for(helper, crashed, CLIENT_TIMEOUT);
             }
         }
         // Sync all disks, and deliver the messages that nodes send to themselves. These are not separate steps of the search.
         next.world.flush_local();
-        if !scenario.may_widen {
+        if scenario.drops_messages_to_node_2 {
             next.world.network.retain(|packet| packet.to != 2);
         }
         next.drop_obsolete_messages();
@@ -172,6 +178,7 @@ impl State {
         let Self { world: World { nodes, network, .. }, .. } = self;
         network.retain(|Packet { from, to, payload, .. }| {
             let Payload::Bundle(message) = payload else { return true };
+            // A read comes from its requester, and every kind of reply goes to it. Other messages always stay.
             let requester = match message.body {
                 BundleBody::Read { .. } => from,
                 BundleBody::Held { .. }
@@ -185,7 +192,7 @@ impl State {
         });
     }
 
-    fn ask(&mut self, scenario: &Scenario, client: usize) {
+    fn make_request(&mut self, scenario: &Scenario, client: usize) {
         let mut predecessors = 0;
         for (answered, _) in self.made_calls().filter(|(_, call)| call.answer.is_some()) {
             predecessors |= 1 << answered;
@@ -220,7 +227,7 @@ impl State {
         if remaining().all(|(_, call)| call.answer.is_none()) {
             return true;
         }
-        // Any ballot will do that rises along the order.
+        // The ballots only have to rise along the order, and `ordered` rises with each call that is added.
         let ballot = Ballot(i64::from(ordered) + 1);
         remaining().filter(|(_, call)| are_ordered(call.predecessors)).any(|(client, call)| {
             let (_, request) = &scenario.clients[client];
@@ -238,20 +245,20 @@ impl State {
     fn fingerprint(&self) -> u128 {
         let mut hasher = Fingerprint::default();
         for node in &self.world.nodes {
-            fingerprint::cores(&node.acceptor, &node.proposer, &mut hasher);
+            fingerprint::hash_acceptor_and_proposer(&node.acceptor, &node.proposer, &mut hasher);
             node.outbox.hash_state(&mut hasher);
             node.table.rows.len().hash(&mut hasher);
             for (key, row) in &node.table.rows {
                 (key, row.ballot, row.upd, &row.op).hash(&mut hasher);
             }
-            if self.budget.crashes + self.budget.crashes_ahead > 0 {
+            if self.budget.crashes + self.budget.crashes_with_ceiling_ahead > 0 {
                 node.disk.hash_state(&mut hasher);
             }
         }
-        // Sums and sets, so that neither the order of packets on different links matters, nor that of rejections.
+        // The packets' hashes are summed, so that their order matters only within a link. Likewise the rejected clients are a set of bits.
         let mut network = 0_u128;
-        for (at, packet) in self.world.network.iter().enumerate() {
-            network = network.wrapping_add(Fingerprint::of(&(self.queue_position(at), packet)));
+        for (index, packet) in self.world.network.iter().enumerate() {
+            network = network.wrapping_add(Fingerprint::of(&(self.queue_position(index), packet)));
         }
         let rejected = self.world.rejected_busy.iter().fold(0_u8, |clients, id| clients | 1 << client_of(*id));
         (network, self.budget, rejected).hash(&mut hasher);
@@ -260,10 +267,10 @@ impl State {
             match call.as_ref().and_then(|call| call.answer.as_ref()) {
                 None => 0_u8.hash(&mut hasher),
                 Some(Answer::Update(outcome)) => fingerprint::hash_outcome(outcome, &mut hasher),
-                Some(Answer::Transaction(transacted)) => transacted.hash(&mut hasher),
+                Some(Answer::Transaction(outcome)) => outcome.hash(&mut hasher),
             }
         }
-        hasher.done()
+        hasher.finish_u128()
     }
 }
 
@@ -273,7 +280,7 @@ fn client_of(id: OpId) -> usize {
 }
 
 /// Each key's row, if it has one, and its version.
-type Rows = BTreeMap<Key, Before>;
+type Rows = BTreeMap<Key, (Option<Row>, Ballot)>;
 
 /// Carries out a request on `rows`, as a store without concurrency would. Returns its answer. A local write has none.
 fn evaluate(request: &ClientRequest, rows: &mut Rows, ballot: Ballot) -> Option<Answer> {
@@ -290,12 +297,12 @@ fn evaluate(request: &ClientRequest, rows: &mut Rows, ballot: Ballot) -> Option<
             None
         }
         ClientRequest::Transaction(transaction) => {
-            let transacted = transaction.evaluate(rows, ballot, VALUE_BYTES_MAX);
-            for (key, op) in transaction.writes(&transacted) {
+            let outcome = transaction.evaluate(rows, ballot, VALUE_BYTES_MAX);
+            for (key, op) in transaction.writes(&outcome) {
                 let row = StoredRow { op, upd: ballot, ballot }.into_row();
                 rows.insert(key.clone(), (row, ballot));
             }
-            Some(Answer::Transaction(transacted))
+            Some(Answer::Transaction(outcome))
         }
     }
 }
@@ -358,6 +365,7 @@ fn scenarios() -> Vec<Scenario> {
         budget,
         fault: None,
         may_widen: true,
+        drops_messages_to_node_2: false,
         on_loss: OnLoss::Retry,
     };
     let (both, no_failures) = (["x", "y"], Budget::default());
@@ -376,16 +384,17 @@ fn scenarios() -> Vec<Scenario> {
             Budget { crashes: 1, ..no_failures },
         ),
         scenario(
-            "two that each write if the other key is absent",
+            "two transactions that each write if the other key is absent",
             &[(0, adds_if_absent("x", "y")), (1, adds_if_absent("y", "x"))],
             no_failures,
         ),
-        scenario("two on the same keys", &[(0, adds(&both)), (1, adds(&both))], no_failures),
-        scenario("two with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], no_failures),
+        scenario("two transactions on the same keys", &[(0, adds(&both)), (1, adds(&both))], no_failures),
+        scenario("two transactions with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], no_failures),
         scenario("beside a single write", &[(0, adds(&both)), (1, add)], overtaking),
         scenario("beside a local write", &[(0, adds(&both)), (1, ClientRequest::Local("x", "7"))], overtaking),
         Scenario {
             may_widen: false,
+            drops_messages_to_node_2: true,
             ..scenario(
                 "a round that yields instead of widening",
                 &[(0, adds(&both)), (1, adds(&["y", "z"]))],
@@ -394,12 +403,12 @@ fn scenarios() -> Vec<Scenario> {
         },
         Scenario {
             on_loss: OnLoss::Return,
-            ..scenario("two on the same keys, without retries", &[(0, adds(&both)), (1, adds(&both))], no_failures)
+            ..scenario("two transactions on the same keys, without retries", &[(0, adds(&both)), (1, adds(&both))], no_failures)
         },
         scenario(
-            "a snapshot, and a disk that comes back ahead",
+            "a snapshot, and a crash that leaves the ceiling ahead of the clock",
             &[(0, adds(&both)), (1, reads(&both))],
-            Budget { crashes_ahead: 1, ..no_failures },
+            Budget { crashes_with_ceiling_ahead: 1, ..no_failures },
         ),
     ]
 }
@@ -418,33 +427,33 @@ fn check_scenarios(is_wanted: impl Fn(usize) -> bool) {
 }
 
 #[test]
-fn the_first_world_of_transactions_holds_in_every_state() {
+fn the_first_scenario_of_transactions_holds_in_every_state() {
     check_scenarios(|index| index == 0);
 }
 
 #[test]
 #[ignore = "long"]
-fn small_worlds_of_transactions_hold_in_every_state() {
+fn the_even_scenarios_of_transactions_hold_in_every_state() {
     check_scenarios(|index| index > 0 && index % 2 == 0);
 }
 
 /// The other half of the scenarios. They are split between two tests, so that they run on two cores.
 #[test]
 #[ignore = "long"]
-fn small_worlds_of_transactions_hold_in_every_state_too() {
+fn the_odd_scenarios_of_transactions_hold_in_every_state() {
     check_scenarios(|index| index % 2 == 1);
 }
 
 /// Shows that the check can find violations. The other faults need longer histories, which the randomized and scripted tests cover.
 #[test]
-fn faults_in_the_rule_of_bundles_are_caught_in_small_worlds() {
+fn faults_in_the_rule_of_bundles_are_caught_in_small_scenarios() {
     for (fault, name) in [
         (Fault::IntentIgnored, "beside a single write"),
         (Fault::OnlyFirstRecordStored, "a transaction and a snapshot"),
     ] {
-        let world = scenarios().into_iter().find(|world| world.name == name).unwrap();
+        let scenario = scenarios().into_iter().find(|scenario| scenario.name == name).unwrap();
         let why =
-            explore(&Scenario { fault: Some(fault), ..world }, STATES_MAX).expect_err("a check must catch the fault");
+            explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX).expect_err("a check must catch the fault");
         println!("{fault:?}, in {name:?}: {why}");
     }
 }

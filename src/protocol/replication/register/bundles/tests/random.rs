@@ -1,56 +1,72 @@
 //! Randomized tests of transactions beside single-key rounds. A seed decides the clients' requests, the order, loss and duplication of
-//! messages, and the crashes. `bank.rs` has the workload, and checks every answer and the final state.
+//! messages, and the crashes. The basic tests have three voters. The *extended* ones add a fourth node, changes of voters, garbage
+//! collection and local writes.
 //!
-//! The basic tests have three voters. The *extended* ones add a fourth node, changes of voters, garbage collection and local writes.
+//! `bank.rs` has the workload, and checks every answer and the final state. It uses these keys:
+//!
+//! - Three *accounts*, whose sum shows a partial, duplicated or lost transfer.
+//! - Two *exclusive keys*, of which at most one may be present. They show write skew.
+//! - Two *ordered keys*, which are incremented one after the other. They show a read that sees the second write without the first.
+//! - The *note*, a key that both transfers and local writes overwrite. Its version must never go back.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 
-use super::bank::{ACCOUNTS, Bank, EXTENDED_NODES, SIDES};
-use super::world::{Fault, VOTERS};
+use super::bank::{ACCOUNTS, Bank, EXTENDED_NODES, EXCLUSIVE_KEYS};
+use super::world::{Fault, MILLI_NANOS, VOTERS};
 
 /// The sets of voters that the extended tests may change to. Bit n stands for node n.
 const VOTER_SETS: [u8; 6] = [0b0111, 0b1011, 0b1110, 0b1111, 0b1100, 0b1000];
 
-/// One random step of a test. The first ones are clients' requests to `node`, and are named like the methods of `Bank` that make them.
+/// One random step of a test. A variant with a field `node` is a client's request to that node.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
+    /// A transaction moves an amount between two accounts.
     Transfer {
         node: usize,
         from: usize,
         to: usize,
     },
+    /// A single-key write adds one to an account.
     Deposit {
         node: usize,
         account: usize,
     },
-    WriteSide {
+    /// A transaction writes one exclusive key if the other is absent.
+    WriteExclusiveKey {
         node: usize,
-        side: usize,
+        key_index: usize,
     },
-    DeleteSide {
+    /// A single-key write deletes one exclusive key.
+    DeleteExclusiveKey {
         node: usize,
-        side: usize,
+        key_index: usize,
     },
-    DeleteSidesAndNote {
+    /// A transaction deletes all three.
+    DeleteExclusiveKeysAndNote {
         node: usize,
     },
-    DeleteSideLocally {
+    /// A local write deletes one exclusive key.
+    DeleteExclusiveKeyLocally {
         node: usize,
-        side: usize,
+        key_index: usize,
     },
+    /// A local write replaces the note.
     WriteNoteLocally {
         node: usize,
     },
-    IncrementFirstStep {
+    /// Once this is answered, the client increments the second ordered key.
+    IncrementFirstOrderedKey {
         node: usize,
     },
+    /// A read-only transaction reads all keys.
     Snapshot {
         node: usize,
     },
-    SnapshotAsWriter {
+    /// Like `Snapshot`, in a transaction that might write, and so begins with a Prepare.
+    SnapshotWithPrepare {
         node: usize,
     },
     /// The packet at this index, modulo the number of packets, arrives. The next two pick a packet in the same way.
@@ -81,6 +97,7 @@ pub(super) enum Event {
     BeginGc {
         age_millis: i64,
     },
+    /// The garbage collection takes a step.
     AdvanceGc,
 }
 
@@ -88,12 +105,12 @@ pub(super) enum Event {
 pub(super) fn event(nodes: usize) -> impl Strategy<Value = Event> {
     let account = || 0..ACCOUNTS.len();
     let snapshot =
-        |(node, as_writer)| if as_writer { Event::SnapshotAsWriter { node } } else { Event::Snapshot { node } };
+        |(node, with_prepare)| if with_prepare { Event::SnapshotWithPrepare { node } } else { Event::Snapshot { node } };
     prop_oneof![
         3 => (0..nodes, account(), account()).prop_map(|(node, from, to)| Event::Transfer { node, from, to }),
         1 => (0..nodes, account()).prop_map(|(node, account)| Event::Deposit { node, account }),
-        1 => (0..nodes, 0..SIDES.len()).prop_map(|(node, side)| Event::WriteSide { node, side }),
-        1 => (0..nodes).prop_map(|node| Event::IncrementFirstStep { node }),
+        1 => (0..nodes, 0..EXCLUSIVE_KEYS.len()).prop_map(|(node, key_index)| Event::WriteExclusiveKey { node, key_index }),
+        1 => (0..nodes).prop_map(|node| Event::IncrementFirstOrderedKey { node }),
         2 => (0..nodes, any::<bool>()).prop_map(snapshot),
         40 => any::<usize>().prop_map(Event::Deliver),
         2 => any::<usize>().prop_map(Event::Duplicate),
@@ -108,18 +125,18 @@ pub(super) fn event(nodes: usize) -> impl Strategy<Value = Event> {
 
 fn extended_event() -> impl Strategy<Value = Event> {
     let node = || 0..EXTENDED_NODES;
-    // A deletion and a local write each have three forms, which are equally likely.
+    // A deletion and a local write each have three equally likely forms. Forms 0 and 1 concern the exclusive key with that index.
     let deletion = |(node, form)| match form {
-        side @ (0 | 1) => Event::DeleteSide { node, side },
-        _ => Event::DeleteSidesAndNote { node },
+        key_index @ (0 | 1) => Event::DeleteExclusiveKey { node, key_index },
+        _ => Event::DeleteExclusiveKeysAndNote { node },
     };
     let local_write = |(node, form)| match form {
-        side @ (0 | 1) => Event::DeleteSideLocally { node, side },
+        key_index @ (0 | 1) => Event::DeleteExclusiveKeyLocally { node, key_index },
         _ => Event::WriteNoteLocally { node },
     };
     prop_oneof![
         60 => event(EXTENDED_NODES),
-        2 => (node(), 0..SIDES.len()).prop_map(|(node, side)| Event::WriteSide { node, side }),
+        2 => (node(), 0..EXCLUSIVE_KEYS.len()).prop_map(|(node, key_index)| Event::WriteExclusiveKey { node, key_index }),
         3 => (node(), 0_usize..3).prop_map(deletion),
         1 => (node(), 0_usize..3).prop_map(local_write),
         1 => (0..VOTER_SETS.len()).prop_map(|index| Event::ChangeVoters(VOTER_SETS[index])),
@@ -137,14 +154,14 @@ pub(super) fn apply(bank: &mut Bank, event: &Event) {
     match *event {
         Event::Transfer { node, from, to } => bank.transfer(node, from, to),
         Event::Deposit { node, account } => bank.deposit(node, account),
-        Event::WriteSide { node, side } => bank.write_side(node, side),
-        Event::DeleteSide { node, side } => bank.delete_side(node, side),
-        Event::DeleteSidesAndNote { node } => bank.delete_sides_and_note(node),
-        Event::DeleteSideLocally { node, side } => bank.delete_side_locally(node, side),
+        Event::WriteExclusiveKey { node, key_index } => bank.write_exclusive_key(node, key_index),
+        Event::DeleteExclusiveKey { node, key_index } => bank.delete_exclusive_key(node, key_index),
+        Event::DeleteExclusiveKeysAndNote { node } => bank.delete_exclusive_keys_and_note(node),
+        Event::DeleteExclusiveKeyLocally { node, key_index } => bank.delete_exclusive_key_locally(node, key_index),
         Event::WriteNoteLocally { node } => bank.write_note_locally(node),
-        Event::IncrementFirstStep { node } => bank.increment_step(node, 0),
+        Event::IncrementFirstOrderedKey { node } => bank.increment_ordered_key(node, 0),
         Event::Snapshot { node } => bank.snapshot(node),
-        Event::SnapshotAsWriter { node } => bank.snapshot_as_writer(node),
+        Event::SnapshotWithPrepare { node } => bank.snapshot_with_prepare(node),
         Event::Deliver(index) => bank.world.deliver(index),
         Event::Duplicate(index) => bank.world.deliver_duplicate(index),
         Event::Lose(index) => {
@@ -164,7 +181,7 @@ pub(super) fn apply(bank: &mut Bank, event: &Event) {
         Event::InstallEpoch(node) => bank.world.install_latest_epoch(node),
         Event::AdvanceVoterChange(choice) => bank.world.advance_voter_change(choice),
         Event::Repair { from, to } => bank.world.repair(from, to),
-        Event::BeginGc { age_millis } => bank.world.begin_gc(age_millis * 1_000_000),
+        Event::BeginGc { age_millis } => bank.world.begin_gc(age_millis * MILLI_NANOS),
         Event::AdvanceGc => bank.world.advance_gc(),
     }
     bank.process_answers();
@@ -185,7 +202,7 @@ proptest! {
     #![proptest_config(cases(32))]
 
     #[test]
-    fn a_few_random_worlds_hold(
+    fn a_few_random_runs_keep_the_invariants(
         basic in prop::collection::vec(event(VOTERS), 1..500),
         extended in prop::collection::vec(extended_event(), 1..700),
     ) {
@@ -214,22 +231,22 @@ proptest! {
     }
 }
 
-/// A seed with which every fault is caught early. Other seeds take up to a few thousand *worlds*, that is, random runs.
+/// A seed with which every fault is caught early. Other seeds take up to a few thousand random runs.
 const SEED: u8 = 5;
 
-/// Runs random worlds with `fault` injected until a check fails. Panics if none does.
+/// Makes random runs with `fault` injected until a check fails. Panics if none does.
 fn assert_fault_is_caught(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) {
     let config =
         ProptestConfig { cases: 8_000, max_shrink_iters: 0, failure_persistence: None, ..ProptestConfig::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &[SEED; 32]));
-    let worlds = std::cell::Cell::new(0);
-    let found = runner.run(&prop::collection::vec(event, 1..500), |events| {
-        worlds.set(worlds.get() + 1);
+    let runs = std::cell::Cell::new(0);
+    let result = runner.run(&prop::collection::vec(event, 1..500), |events| {
+        runs.set(runs.get() + 1);
         run(nodes, &events, Some(fault));
         Ok(())
     });
-    let Err(TestError::Fail(why, _)) = found else { panic!("no check catches {fault:?}: {found:?}") };
-    println!("{fault:?}, in world {}: {why}", worlds.get());
+    let Err(TestError::Fail(why, _)) = result else { panic!("no check catches {fault:?}: {result:?}") };
+    println!("{fault:?}, in run {}: {why}", runs.get());
 }
 
 /// Shows that the checks can find violations. Each `Fault` is a deliberate bug in the protocol.

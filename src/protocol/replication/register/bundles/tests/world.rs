@@ -27,6 +27,7 @@ use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// The nodes that vote in the beginning.
 pub(super) const VOTERS: usize = 3;
+pub(super) const MILLI_NANOS: i64 = 1_000_000;
 /// The wall clock time at which the world begins, in nanoseconds.
 pub(super) const START_NANOS: i64 = 1 << 40;
 /// How far `run_until_idle` advances the clock at a time while a proposer is busy.
@@ -135,7 +136,7 @@ pub(super) struct World {
     pub(super) gc: Option<GcProgress>,
     /// The latest record of each key that some node knows to be chosen.
     pub(super) latest_chosen: BTreeMap<Key, Record>,
-    /// The key and the version of each.
+    /// The key and the version of each local write that was acknowledged.
     pub(super) acknowledged_local_writes: Vec<(Key, Ballot)>,
     pub(super) fault: Option<Fault>,
 }
@@ -224,11 +225,11 @@ impl World {
 
     /// SIGKILL: memory and unsynced writes are gone, and the node's clients never get an answer.
     pub(super) fn crash(&mut self, n: usize) {
-        self.crash_ahead(n, 0);
+        self.crash_with_ceiling_ahead(n, 0);
     }
 
     /// Like `crash`. If `ahead` is positive, the node restarts with a ceiling that is this many nanoseconds ahead of the clock.
-    pub(super) fn crash_ahead(&mut self, n: usize, ahead: i64) {
+    pub(super) fn crash_with_ceiling_ahead(&mut self, n: usize, ahead: i64) {
         let (nodes, node) = (self.nodes.len(), &mut self.nodes[n]);
         let Recovered { mut restored, chosen, outbox, .. } = node.disk.crash();
         // Restart: the table is the synced file plus the journal's chosen records, and the clock moves up to the old ceiling.
@@ -246,7 +247,7 @@ impl World {
                 node.outbox.restore(&address, write);
             }
         }
-        self.sort_out_open_votes(n);
+        self.inherit_or_drop_open_votes(n);
         self.forget_comparisons(n);
     }
 
@@ -277,7 +278,7 @@ impl World {
         }
     }
 
-    /// Makes node `helper` settle one write intent of node `n`. For tests in which `n`'s ceiling is ahead of the clock (`crash_ahead`).
+    /// Makes node `helper` settle one write intent of node `n`. For tests in which `n`'s ceiling is ahead of the clock.
     pub(super) fn settle_for(&mut self, helper: usize, n: usize, timeout: Duration) {
         let intents = self.nodes[n].acceptor.keys_with_intents();
         if let Some(vote) = intents.map(|(address, ballot)| (address.clone(), ballot)).min() {

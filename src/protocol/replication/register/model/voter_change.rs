@@ -19,9 +19,9 @@ use crate::replication::register::proposer::Proposer;
 use crate::replication::register::tests::Voters;
 use crate::types::Ballot;
 
-pub(super) const OLD: u8 = 1;
-pub(super) const JOINT: u8 = 2;
-pub(super) const NEW: u8 = 3;
+pub(super) const OLD_EPOCH: u8 = 1;
+pub(super) const JOINT_EPOCH: u8 = 2;
+pub(super) const NEW_EPOCH: u8 = 3;
 
 /// What a node knows of the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,7 +33,7 @@ pub(super) struct InstalledEpoch {
 }
 
 impl InstalledEpoch {
-    pub(super) const FIRST: Self = Self { epoch: OLD, inherited_vote: None };
+    pub(super) const FIRST: Self = Self { epoch: OLD_EPOCH, inherited_vote: None };
 }
 
 impl World {
@@ -80,8 +80,8 @@ fn swap_quorums(proposer: &mut Proposer, electors: Arc<Electors>) -> Option<Arc<
 fn voters(scenario: &Scenario, epoch: u8) -> Voters {
     let (before, after) = (NodeSet::first(scenario.voters), scenario.voters_after.unwrap_or_default());
     let (old, new) = match epoch {
-        OLD => (before, before),
-        JOINT => (before, after),
+        OLD_EPOCH => (before, before),
+        JOINT_EPOCH => (before, after),
         _ => (after, after),
     };
     Voters { epoch, old: old.bits(), new: new.bits() }
@@ -97,17 +97,17 @@ pub(super) fn next_epoch(world: &World) -> Option<u8> {
     let fault = world.scenario.fault;
     world.scenario.voters_after?;
     match world.latest_epoch {
-        OLD if fault == Some(Fault::NoJointEpoch) => Some(NEW),
-        OLD => Some(JOINT),
-        JOINT if fault == Some(Fault::NoComparison) || have_enough_compared(world) => Some(NEW),
+        OLD_EPOCH if fault == Some(Fault::NoJointEpoch) => Some(NEW_EPOCH),
+        OLD_EPOCH => Some(JOINT_EPOCH),
+        JOINT_EPOCH if fault == Some(Fault::NoComparison) || has_quorum_caught_up(world) => Some(NEW_EPOCH),
         _ => None,
     }
 }
 
 /// Whether each of a majority of the new voters has compared its rows with a majority of the old ones.
-fn have_enough_compared(world: &World) -> bool {
+fn has_quorum_caught_up(world: &World) -> bool {
     let compared: Vec<u8> = world.compared.iter().map(|nodes| nodes.bits()).collect();
-    voters(&world.scenario, JOINT).has_caught_up(&compared)
+    voters(&world.scenario, JOINT_EPOCH).has_caught_up(&compared)
 }
 
 /// Whether `new` may compare with `old`: everything that was chosen in the old epoch with the vote of `old` is a row on that node.
@@ -115,11 +115,11 @@ pub(super) fn can_compare(world: &World, new: usize, old: usize) -> bool {
     let fault = world.scenario.fault;
     let may_answer = |node: &Node| match fault {
         Some(Fault::CompareBeforeInstalling) => true,
-        Some(Fault::CompareBeforeSettling) => node.installed.epoch >= JOINT,
-        _ => node.installed.epoch >= JOINT && node.installed.inherited_vote.is_none(),
+        Some(Fault::CompareBeforeSettling) => node.installed.epoch >= JOINT_EPOCH,
+        _ => node.installed.epoch >= JOINT_EPOCH && node.installed.inherited_vote.is_none(),
     };
-    world.latest_epoch == JOINT
-        && world.nodes[new].installed.epoch >= JOINT
+    world.latest_epoch == JOINT_EPOCH
+        && world.nodes[new].installed.epoch >= JOINT_EPOCH
         && may_answer(&world.nodes[old])
         && !world.compared[new].contains(old)
 }

@@ -1,8 +1,19 @@
 //! The scenarios in which the model checker must find no violation: small ones for every test run, and large ones on request.
 //!
-//! Each has one key, three voters unless it changes them, and some clients. `client(n, [..])` adds a client on node `n` that requests these
-//! updates in order. Lists such as `&[0, 2]` name nodes. `network` rules out some messages. `budget` says how often each kind of failure
-//! may happen: never, unless it is set. A *direct round* is one that skips the Prepare (rule 5 of docs/protocol.md).
+//! Each has one key, three voters unless it changes them, and some clients. Every list such as `&[0, 2]` names nodes. The builder's methods
+//! (`scenario.rs`) that need explaining are:
+//!
+//! - `client(n, [..])` adds a client on node `n` that requests these updates in order.
+//! - `network` rules out some messages. `cut_0_1` drops all between nodes 0 and 1.
+//! - `budget` says how often each kind of event may happen: never, unless it is set. `settles` counts rounds that settle an open vote, and
+//!   `repairs` counts rows that are sent to a node that missed them. `may_crash` and `may_time_out` limit those events to some nodes.
+//! - `slow_disks`: on these nodes a sync is a step of its own, so other events can come before it.
+//! - `node_1_clock_ahead`: node 1's ballots are higher than those of the others, until those retry.
+//! - `without_commit_messages`: a proposer does not announce that its record is chosen.
+//! - `adopting_gc_floors`: a node may take over another's higher GC floor.
+//!
+//! A disk is *ahead* if its ceiling is an hour later than all clocks show, as happens after a clock was wrong. A *direct round* is one that
+//! skips the Prepare (rule 5 of docs/protocol.md). A *rival* is a second node that writes the key.
 
 use super::networks::{
     cut_0_1, cut_0_1_and_2_3, cut_0_2, cut_1_2, each_node_needs_the_next, node_0_reads_only_with_2,
@@ -15,20 +26,20 @@ pub(super) fn two_increments(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [increment()]).client(1, [increment()])
 }
 
-/// The writer's node crashes, and returns with its disk ahead of the clock. So another node has to settle its open vote.
+/// The writer's node crashes, and returns with its disk ahead. The others refuse its ballots, so one of them has to settle its open vote.
 fn vote_settled_by_another_node(name: &'static str) -> Scenario {
     let scenario =
         Scenario::new(name).client(0, [increment()]).disk_ahead_after_crash().may_crash(&[0]).without_commit_messages();
     scenario.budget(|budget| (budget.crashes, budget.settles) = (1, 1))
 }
 
-/// The worlds that `cargo test` and `tests/long` search exhaustively.
+/// The scenarios that `cargo test` and `tests/long` search exhaustively.
 pub(super) fn small() -> Vec<Scenario> {
     vec![
         two_increments("two increments"),
         two_increments("two increments, nodes 0 and 1 cut off from each other, a retry")
             .network(cut_0_1)
-            .node_1_ahead_millis(1)
+            .node_1_clock_ahead()
             .budget(|budget| budget.round_timeouts = 1),
         two_increments("two increments, a retry, no commits")
             .may_time_out(&[0])
@@ -38,10 +49,10 @@ pub(super) fn small() -> Vec<Scenario> {
         two_increments("two increments, nodes 0 and 1 cut off from each other, slow disks, a crash")
             .slow_disks(&[2])
             .network(cut_0_1)
-            .node_1_ahead_millis(1)
+            .node_1_clock_ahead()
             .budget(|budget| budget.crashes = 1),
-        two_increments("two increments, tight ceilings, a crash")
-            .tight_ceilings()
+        two_increments("two increments, ceilings raised every round, a crash")
+            .ceilings_raised_every_round()
             .network(cut_0_1)
             .may_crash(&[0, 2])
             .without_commit_messages()
@@ -94,7 +105,7 @@ pub(super) fn small() -> Vec<Scenario> {
         local_write_beside_increment("a local write beside an increment and a read").without_commit_messages(),
         local_write_beside_increment("a local write, nodes 0 and 1 cut off from each other, a retry")
             .network(cut_0_1)
-            .node_1_ahead_millis(1)
+            .node_1_clock_ahead()
             .may_time_out(&[0])
             .budget(|budget| budget.round_timeouts = 1),
         Scenario::new("a local write, an increment, a crash")
@@ -117,15 +128,15 @@ pub(super) fn small() -> Vec<Scenario> {
             .without_commit_messages(),
         expiry_beside_a_put("an expired value deleted beside a put"),
         voter_replaced("a voter replaced, an increment, a read")
-            .comparing_rows(&[1, 3], &[1, 2])
+            .compared_by_new_voters(&[1, 3]).compared_with_old_voters(&[1, 2])
             .network(node_3_reaches_only_1),
         late_rows_after_gc("a tombstone collected, rows that come late"),
-        with_one_gc("a put beside a garbage collection", &[])
+        with_one_gc("a put beside a garbage collection")
             .client(0, [put_if_absent("a")])
             .client(2, [read()])
             .network(cut_0_2),
         late_rows_after_gc("a tombstone collected, its floor adopted").adopting_gc_floors(),
-        with_one_gc("a tombstone collected, slow disks, a crash", &[0, 1, 2])
+        with_one_gc("a tombstone collected, slow disks, a crash").initial_value_on(&[0, 1, 2])
             .client(0, [del()])
             .slow_disks(&[1])
             .may_crash(&[1])
@@ -136,7 +147,7 @@ pub(super) fn small() -> Vec<Scenario> {
     ]
 }
 
-/// Worlds in which some nodes' disks are an hour ahead of all clocks, because those nodes' clocks once were.
+/// The scenarios in which some disks are ahead from the start.
 pub(super) fn with_disks_ahead() -> Vec<Scenario> {
     vec![
         Scenario::new("an increment and a read, all disks ahead of time")
@@ -151,7 +162,7 @@ pub(super) fn with_disks_ahead() -> Vec<Scenario> {
             .may_crash(&[2])
             .slow_disks(&[2])
             .budget(|budget| budget.crashes = 1),
-        // The third node cannot vote until that time has come, and the others do without it.
+        // Node 2 cannot vote until the clocks reach its ceiling, and the other two are a majority without it.
         Scenario::new("an increment and a read, one disk ahead of time")
             .disks_ahead(&[2])
             .client(0, [increment()])
@@ -160,9 +171,9 @@ pub(super) fn with_disks_ahead() -> Vec<Scenario> {
     ]
 }
 
-/// The worlds that take minutes to hours, and gigabytes of memory.
+/// The scenarios that take minutes to hours, and gigabytes of memory.
 pub(super) fn large() -> Vec<Scenario> {
-    let slow_and_tight = |name| two_increments(name).slow_disks(&[0, 1, 2]).tight_ceilings();
+    let slow_with_rising_ceilings = |name| two_increments(name).slow_disks(&[0, 1, 2]).ceilings_raised_every_round();
     vec![
         two_increments("two increments, a retry").budget(|budget| budget.round_timeouts = 1),
         vote_settled_by_another_node("a read, and a vote that is settled for a disk that is ahead").client(1, [read()]),
@@ -173,8 +184,8 @@ pub(super) fn large() -> Vec<Scenario> {
         two_increments("two increments, slow disks, a crash")
             .slow_disks(&[0, 1, 2])
             .budget(|budget| budget.crashes = 1),
-        slow_and_tight("two increments, slow disks, tight ceilings"),
-        slow_and_tight("two increments, slow disks, tight ceilings, a crash and a retry")
+        slow_with_rising_ceilings("two increments, slow disks, ceilings raised every round"),
+        slow_with_rising_ceilings("two increments, slow disks, ceilings raised every round, a crash and a retry")
             .without_commit_messages()
             .budget(|budget| {
                 budget.crashes = 1;
@@ -189,7 +200,7 @@ pub(super) fn large() -> Vec<Scenario> {
         two_increments("two increments, messages to oneself delayed, two retries")
             .delays_self_messages(&[0])
             .may_time_out(&[0])
-            .node_1_ahead_millis(1500)
+            .node_1_clock_ahead_of_first_retry()
             .without_commit_messages()
             .budget(|budget| budget.round_timeouts = 2),
         Scenario::new("reads beside an increment, and commits").client(0, [increment()]).client(1, [read(), read()]),
@@ -227,12 +238,12 @@ pub(super) fn large() -> Vec<Scenario> {
             .client(1, [read()])
             .without_commit_messages(),
         voter_replaced("a voter replaced, an increment, a read, an open vote settled")
-            .comparing_rows(&[1, 3], &[0, 2])
+            .compared_by_new_voters(&[1, 3]).compared_with_old_voters(&[0, 2])
             .network(cut_0_1_and_2_3)
             .budget(|budget| budget.settles = 1),
         late_increment_after_gc("a tombstone collected, an increment that comes late"),
         deletion_chosen_again("a tombstone collected that was chosen again"),
-        with_one_gc("a tombstone collected, put and read meanwhile, a floor adopted", &[0, 1, 2])
+        with_one_gc("a tombstone collected, put and read meanwhile, a floor adopted").initial_value_on(&[0, 1, 2])
             .client(0, [del(), put_if_absent("a")])
             .client(2, [read()])
             .adopting_gc_floors(),
@@ -243,14 +254,14 @@ pub(super) fn large() -> Vec<Scenario> {
             .client(0, [increment()])
             .client(3, [read()])
             .voters_change_to(&[0, 1, 2, 3])
-            .comparing_rows(&[0, 1, 3], &[0, 1])
+            .compared_by_new_voters(&[0, 1, 3]).compared_with_old_voters(&[0, 1])
             .without_commit_messages()
             .network(node_3_reaches_only_1),
         Scenario::new("a voter removed, an increment, a read")
             .client(2, [increment()])
             .client(0, [read()])
             .voters_change_to(&[0, 1])
-            .comparing_rows(&[0, 1], &[0, 1])
+            .compared_by_new_voters(&[0, 1]).compared_with_old_voters(&[0, 1])
             .without_commit_messages(),
     ]
 }
@@ -282,7 +293,7 @@ pub(super) fn expiry_beside_a_put(name: &'static str) -> Scenario {
 /// A node loses its shard's file while nodes 0 and 1, which cannot reach each other, both increment, and node 1 then reads.
 fn file_lost(name: &'static str) -> Scenario {
     let scenario = Scenario::new(name).client(0, [increment()]).client(1, [increment(), read()]);
-    scenario.node_1_ahead_millis(1).network(cut_0_1).budget(|budget| budget.file_losses = 1)
+    scenario.node_1_clock_ahead().network(cut_0_1).budget(|budget| budget.file_losses = 1)
 }
 
 /// Node 0's increment may be chosen by nodes 1 and 2 alone, while node 0 loses its own unsynced vote in a crash. A node loses its file.
@@ -297,20 +308,20 @@ pub(super) fn file_lost_before_a_crash(name: &'static str) -> Scenario {
     scenario.network(cut_1_2).without_commit_messages().budget(|budget| (budget.crashes, budget.file_losses) = (1, 1))
 }
 
-/// The nodes in `holders` begin with a value, and tombstones may be garbage-collected once.
-pub(super) fn with_one_gc(name: &'static str, holders: &[usize]) -> Scenario {
-    Scenario::new(name).initial_value_on(holders).budget(|budget| budget.gc_runs = 1)
+/// Tombstones may be garbage-collected once.
+pub(super) fn with_one_gc(name: &'static str) -> Scenario {
+    Scenario::new(name).budget(|budget| budget.gc_runs = 1)
 }
 
 /// Node 2 never had the value that is deleted and garbage-collected, and is sent rows at any time.
 pub(super) fn late_rows_after_gc(name: &'static str) -> Scenario {
-    let scenario = with_one_gc(name, &[0, 1]).client(0, [del(), read()]);
+    let scenario = with_one_gc(name).initial_value_on(&[0, 1]).client(0, [del(), read()]);
     scenario.without_commit_messages().network(node_2_never_votes).budget(|budget| budget.repairs = 3)
 }
 
 /// The increment was requested before the deletion, and its vote arrives after the tombstone was collected.
 pub(super) fn late_increment_after_gc(name: &'static str) -> Scenario {
-    with_one_gc(name, &[0, 1, 2])
+    with_one_gc(name).initial_value_on(&[0, 1, 2])
         .client(0, [increment()])
         .client(1, [del()])
         .delays_self_messages(&[0])
@@ -322,9 +333,9 @@ pub(super) fn late_increment_after_gc(name: &'static str) -> Scenario {
 
 /// Node 1 settles its vote for node 0's deletion. So the deletion is chosen again, with its old version but a ballot above the GC floor.
 pub(super) fn deletion_chosen_again(name: &'static str) -> Scenario {
-    with_one_gc(name, &[0, 1, 2])
+    with_one_gc(name).initial_value_on(&[0, 1, 2])
         .client(0, [del(), put_if_absent("a"), read()])
-        .node_1_ahead_millis(1)
+        .node_1_clock_ahead()
         .without_direct_rounds()
         .without_commit_messages()
         .network(node_1_settles_only_with_2)

@@ -4,7 +4,7 @@
 //! a quorum has done so and the rows are on disk, `Step::ResumeVoting` lets it vote again. Each `Fault` here leaves out one of these
 //! conditions on purpose, and the model check must then find a violation.
 
-use super::change;
+use super::voter_change;
 use super::faults::Fault;
 use super::node::{address, chosen_message};
 use super::node_set::NodeSet;
@@ -16,7 +16,7 @@ use crate::types::Ballot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LostFile {
     /// The highest ballot at which it may have voted.
-    upto: Ballot,
+    max_voted_ballot: Ballot,
     /// The replicas that have sent it their rows.
     senders: NodeSet,
 }
@@ -51,14 +51,14 @@ impl World {
         let keeps_voting = self.scenario.fault == Some(Fault::VotesWithoutFile);
         let node = self.node(n);
         // The highest of the node's promise, vote, row and floors.
-        let upto = node.acceptor.ballot_to_beat(&address(), &node.stored_state());
+        let max_voted_ballot = node.acceptor.ballot_to_beat(&address(), &node.stored_state());
         node.stored.clear();
         node.gc_floor = Ballot::ZERO;
         // The journal has forgotten what was in the file.
         node.disk.chosen.clear();
         if !keeps_voting {
             node.acceptor.lose(&address().shard);
-            self.lost_files[n] = Some(LostFile { upto, senders: NodeSet::NONE });
+            self.lost_files[n] = Some(LostFile { max_voted_ballot, senders: NodeSet::NONE });
         }
     }
 
@@ -85,7 +85,7 @@ impl World {
         let fault = self.scenario.fault;
         // With this fault the node counts itself towards the quorum, although it has lost its rows.
         let senders = if fault == Some(Fault::RestoredWithoutQuorum) { lost.senders.with(n) } else { lost.senders };
-        let quorums = change::quorums(&self.scenario, self.nodes[n].installed.epoch);
+        let quorums = voter_change::quorums(&self.scenario, self.nodes[n].installed.epoch);
         let is_durable = self.nodes[n].unsynced.is_empty() || fault == Some(Fault::VotesBeforeRestoreIsSynced);
         is_durable && quorums.is_met(|slot| senders.contains(slot))
     }
@@ -93,7 +93,7 @@ impl World {
     /// `Step::ResumeVoting`: node `n` votes again. Its acceptor is given the highest ballot at which it may have voted before.
     pub(super) fn vote_again(&mut self, n: usize) {
         if let Some(lost) = self.lost_files[n].take() {
-            self.node(n).acceptor.regain(&address().shard, lost.upto);
+            self.node(n).acceptor.regain(&address().shard, lost.max_voted_ballot);
         }
     }
 }

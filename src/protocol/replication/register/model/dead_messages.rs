@@ -60,9 +60,9 @@ impl World {
         let network = std::mem::take(&mut self.network);
         let touched = |packet: &Packet| packet.to == n || packet.from == n;
         let is_obsolete_answer = |packet: &Packet| packet.to == n && self.is_obsolete_answer(n, &packet.message.body);
-        let alive =
+        let is_kept =
             |packet: &Rc<Packet>| !(is_obsolete_answer(packet) || touched(packet) && self.is_obsolete_request(packet));
-        let network = network.into_iter().filter(alive).collect();
+        let network = network.into_iter().filter(is_kept).collect();
         self.network = network;
     }
 }
