@@ -1,8 +1,9 @@
 //! The hybrid logical clock that issues a proposer's ballots. It is pure: the time comes in as the argument `wall`, in Unix nanoseconds.
 //!
 //! - A ballot is made of a *tick*, which is a time rounded down to 0.26 ms, the proposer's *slot*, and a count within that tick.
-//! - The *horizon* is how far the ballots on a majority of the voters' disks have advanced. It is ahead of the time if clocks once were.
-//! - `max_skew` is how far another node's ballot may be ahead of both the time and the horizon. Beyond that it is refused.
+//!   `Ballot::nanos` returns the tick alone.
+//! - The *horizon* is how far the ballots on a majority of the voters' disks have advanced. It is in the future if their clocks once were.
+//! - `max_skew` is how far another node's ballot may be ahead of both `wall` and the horizon. Beyond that it is refused.
 
 use std::time::Duration;
 
@@ -18,13 +19,12 @@ pub struct TooFarAhead {
     pub max_skew: Duration,
 }
 
-/// Hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014) that issues ballots: never below the wall
-/// clock, never below anything it issued or merged, unique by its slot.
+/// A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). Its ballots always rise, and keep up with the wall clock.
+/// If other nodes' ballots are ahead of the wall clock, it counts on from those. It learns of them in two ways:
 ///
-/// Other nodes' ballots of the same moment may be slightly higher or lower. If busy nodes always stayed above all of them, they would drive
-/// each other's clocks ahead. So only a ballot that has to be exceeded is *merged*. The others are *followed*: only their tick counts.
-///
-/// If the cluster's ballots are ahead of the given wall clock, it counts on from those ballots.
+/// - `merge`: all later ballots are higher than the given one. This is for a ballot that has to be outbid.
+/// - `follow`: all later ballots have at least the same tick, but may be lower. This is for every other ballot. If busy nodes merged all
+///   of each other's ballots, they would drive their clocks ever further ahead.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     slot: Slot,
@@ -66,12 +66,16 @@ impl HybridClock {
     #[doc(hidden)]
     pub fn issue_for(&mut self, kind: RoundKind, wall: i64) -> Ballot {
         if kind != RoundKind::Single {
-            // Leave the ballot before a transaction's unused. If this node's write of a key was chosen at that one, its next write could
-            // take the ballot after the transaction's without a Prepare, and so overlook the transaction (rule 5 of docs/protocol.md).
+            // This round is for a transaction, so skip one ballot. Suppose that this node wrote a key at ballot b, and the transaction took
+            // b+1. The key's next write could then take b+2 without a Prepare, and overlook the transaction (rule 5 of docs/protocol.md).
             self.issue(wall);
         }
-        while self.issue(wall).kind() != kind {}
-        self.highest
+        loop {
+            let ballot = self.issue(wall);
+            if ballot.kind() == kind {
+                return ballot;
+            }
+        }
     }
 
     /// Whether the ballot was issued here, under the current slot.
@@ -86,7 +90,7 @@ impl HybridClock {
         wall.max(self.reached().0)
     }
 
-    /// The tick of the latest ballot that was issued, merged or followed here.
+    /// The latest tick of any ballot that was issued, merged or followed here. It is returned as a ballot whose slot and count are zero.
     #[must_use]
     pub fn reached(&self) -> Ballot {
         Ballot(self.highest.nanos().max(self.followed_tick))
@@ -121,8 +125,8 @@ impl HybridClock {
         Ok(())
     }
 
-    /// How far this clock's ballots are ahead of both `wall` and the horizon, if that is more than `max_skew`. Other nodes will then refuse
-    /// its next ballot.
+    /// How far this clock's ballots are ahead of both `wall` and the horizon. `None` if that is within `max_skew`. Otherwise other nodes
+    /// will refuse its next ballot.
     #[must_use]
     pub fn overshoot(&self, wall: i64) -> Option<Duration> {
         let ahead = self.distance_ahead(self.reached(), wall);
@@ -177,14 +181,15 @@ mod tests {
     /// Following a ballot of the same tick must not advance the clock. Otherwise busy nodes would drive each other's clocks ahead of time.
     #[test]
     fn clocks_that_follow_each_other_keep_the_time() {
-        let slot = |number| HybridClock::new(Slot::new(number).unwrap(), Duration::from_secs(10), Ballot::ZERO);
-        let (mut a, mut b, wall) = (slot(1), slot(2), 1_000 * SECOND);
+        let clock_of_slot = |number| HybridClock::new(Slot::new(number).unwrap(), Duration::from_secs(10), Ballot::ZERO);
+        let (mut a, mut b, wall) = (clock_of_slot(1), clock_of_slot(2), 1_000 * SECOND);
         for _ in 0..10 {
             let issued = a.issue(wall);
             b.follow(issued, wall).unwrap();
             a.follow(b.issue(wall), wall).unwrap();
         }
-        assert_eq!((a.reached(), b.reached()), (Ballot(Ballot(wall).nanos()), Ballot(Ballot(wall).nanos())));
+        let current_tick = Ballot(Ballot(wall).nanos());
+        assert_eq!((a.reached(), b.reached()), (current_tick, current_tick));
         b.follow(Ballot(wall + SECOND), wall).unwrap();
         assert_eq!(b.issue(wall).nanos(), Ballot(wall + SECOND).nanos(), "a clock that is behind must catch up");
     }

@@ -1,30 +1,32 @@
-//! Whether a new cluster is to be founded. Pure: no tokio, no I/O, no clocks, no randomness.
+//! Decides whether to *found* a new cluster, that is, to write its initial configuration. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
-//! The *first voters* are those in the configuration file. A voter that starts on a new, empty disk cannot tell whether the cluster is
-//! new or its old disk was lost. A majority of such disks would agree among themselves, and know nothing of what was acknowledged. So none
-//! votes until it has a stored configuration that names its disk. The first one is written only if all first voters are on new disks:
+//! - The *initial voters* are those in the configuration file. Messages and the manual call them the "first voters".
+//! - The *founder* is the initial voter whose name sorts lowest.
 //!
-//! ```text
-//!   all first voters are connected and new ──► the first of them stores all their disks ──► sends that to the others
-//!   a node has the configuration           ──► sends it: a node that is not in it registers as a member
-//! ```
+//! A voter that starts on a new, empty disk cannot tell whether the cluster is new or its old disk was lost. A majority of such disks
+//! would agree among themselves, and know nothing of what was acknowledged. So a node votes only once it has a stored configuration that
+//! names its disk. It gets one in either of two ways:
+//!
+//! - All initial voters are connected and on new disks. The founder then stores a configuration with those disks, and sends it to them.
+//! - The cluster exists already, and a peer sends its configuration. A node that is not in it then registers as a member.
 
 use std::fmt;
 
-use super::membership::{Member, Membership, names};
+use super::membership::{Membership, names};
 use crate::types::{NodeId, StorageId};
 
-/// What a first voter on a new disk is to do.
+/// What an initial voter on a new disk does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Founding {
-    /// Store this configuration and announce it: the cluster is new.
+    /// Found the cluster: store this configuration, and announce it.
     Found(Membership),
-    /// Wait until all of these are connected and new, or until a peer sends the configuration.
+    /// Wait to meet these voters, which are not yet connected with a new disk. The wait also ends if a peer sends the configuration.
     Meet(Vec<NodeId>),
-    /// Wait for this node, which stores the configuration once it is connected to all first voters.
+    /// Leave the founding to this node, the founder.
     LeftTo(NodeId),
 }
 
+/// Each text follows "this node's disk is new and knows of no cluster yet: ". So "one" stands for a cluster.
 impl fmt::Display for Founding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -35,24 +37,24 @@ impl fmt::Display for Founding {
     }
 }
 
-/// Decides what `me`, a node and its disk, does. `first` has the configuration file's voters, of which the first by name is the founder.
-/// `new_disk` returns a node's disk if it is connected and says it is new.
+/// Decides the next step of `me`, which is this node and its disk. `initial_config` has the initial voters, sorted by name.
+/// `new_disk_of` returns a peer's disk if that peer is connected and says that its disk is new.
 #[must_use]
 pub fn founding(
-    first: &Membership,
+    initial_config: &Membership,
     me: (&NodeId, StorageId),
-    new_disk: impl Fn(&NodeId) -> Option<StorageId>,
+    new_disk_of: impl Fn(&NodeId) -> Option<StorageId>,
 ) -> Founding {
-    let (node, disk) = me;
-    let disk_of = |voter: &NodeId| if voter == node { Some(disk) } else { new_disk(voter) };
-    let missing: Vec<_> =
-        first.voters().filter(|voter| disk_of(&voter.node).is_none()).map(|voter| voter.node.clone()).collect();
-    match first.voters().next() {
-        Some(Member { node: founder, .. }) if missing.is_empty() && founder != node => {
-            Founding::LeftTo(founder.clone())
-        }
-        _ if missing.is_empty() => Founding::Found(first.with_disks(disk_of)),
-        _ => Founding::Meet(missing),
+    let (own_name, own_disk) = me;
+    let disk_of = |voter: &NodeId| if voter == own_name { Some(own_disk) } else { new_disk_of(voter) };
+    let voter_names = || initial_config.voters().map(|voter| &voter.node);
+    let missing: Vec<NodeId> = voter_names().filter(|name| disk_of(name).is_none()).cloned().collect();
+    if !missing.is_empty() {
+        return Founding::Meet(missing);
+    }
+    match voter_names().next() {
+        Some(founder) if founder != own_name => Founding::LeftTo(founder.clone()),
+        _ => Founding::Found(initial_config.with_disks(disk_of)),
     }
 }
 
@@ -61,34 +63,38 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{node, nodes};
 
-    /// What `me`, whose disk is 9, is to do if the nodes `there` are connected and new. Each one's disk id is its index in `there`.
-    fn decided(me: &str, there: &[&str]) -> Founding {
-        let (first, there) = (Membership::epoch_one(nodes(&["c", "a", "b"])).unwrap(), nodes(there));
-        founding(&first, (&node(me), StorageId(9)), |node| {
-            there.iter().position(|known| known == node).map(|at| StorageId(at as u64))
-        })
+    const OWN_DISK: StorageId = StorageId(9);
+
+    /// The next step of `me`, if the `connected` nodes are on new disks. Each one's disk id is its index in `connected`.
+    fn next_step(me: &str, connected: &[&str]) -> Founding {
+        let initial_config = Membership::epoch_one(nodes(&["c", "a", "b"])).unwrap();
+        let new_disk_of = |peer: &NodeId| {
+            let index = connected.iter().position(|name| *name == peer.as_str())?;
+            Some(StorageId(index as u64))
+        };
+        founding(&initial_config, (&node(me), OWN_DISK), new_disk_of)
     }
 
     /// Regression: two of three voters had lost their disks, and founded a new cluster without the third.
     #[test]
-    fn nobody_founds_a_cluster_while_a_first_voter_is_missing() {
+    fn nobody_founds_a_cluster_while_an_initial_voter_is_missing() {
         for me in ["a", "b", "c"] {
             let others: Vec<_> = ["a", "b", "c"].into_iter().filter(|name| *name != me).collect();
-            assert_eq!(decided(me, &[]), Founding::Meet(nodes(&others)));
-            for (one, other) in [(0, 1), (1, 0)] {
-                assert_eq!(decided(me, &[others[one]]), Founding::Meet(nodes(&[others[other]])));
+            assert_eq!(next_step(me, &[]), Founding::Meet(nodes(&others)));
+            for (connected, missing) in [(others[0], others[1]), (others[1], others[0])] {
+                assert_eq!(next_step(me, &[connected]), Founding::Meet(nodes(&[missing])));
             }
         }
     }
 
     #[test]
-    fn only_the_first_voter_founds_the_cluster_and_records_all_disks() {
-        let Founding::Found(founded) = decided("a", &["b", "c"]) else { panic!("all are there") };
+    fn only_the_founder_founds_the_cluster_and_records_all_disks() {
+        let Founding::Found(founded) = next_step("a", &["b", "c"]) else { panic!("the founder must found the cluster") };
         let disks: Vec<_> = founded.members().iter().map(|member| member.storage_id).collect();
-        assert_eq!(disks, [Some(StorageId(9)), Some(StorageId(0)), Some(StorageId(1))]);
+        assert_eq!(disks, [Some(OWN_DISK), Some(StorageId(0)), Some(StorageId(1))]);
         assert_eq!((founded.epoch(), founded.voter_names()), (1, nodes(&["a", "b", "c"])));
         for me in ["b", "c"] {
-            assert_eq!(decided(me, &["a", "b", "c"]), Founding::LeftTo(node("a")));
+            assert_eq!(next_step(me, &["a", "b", "c"]), Founding::LeftTo(node("a")));
         }
     }
 }

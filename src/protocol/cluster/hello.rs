@@ -84,7 +84,7 @@ pub struct Hello {
     pub storage_id: StorageId,
     /// A random number of its process; see [`Figures::run`].
     pub run: u64,
-    /// Its clock ceiling, as durable on its disk: it has promised or accepted no ballot above this.
+    /// Its ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,
     /// Its journal position, as durable on its disk.
     pub position: u64,
@@ -265,12 +265,12 @@ pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<
     if theirs.node == ours.node {
         return Err(Refusal::OurName(node));
     }
-    judge_membership(ours, theirs)
+    check_membership(ours, theirs)
 }
 
 /// Nodes in the same epoch must count the same votes. A node in an older epoch is sent the newer one, and counts no votes until then.
 /// The same goes for a node that is not a member, or has not heard of any configuration.
-fn judge_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
+fn check_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     let epoch = ours.membership.epoch();
     if theirs.epoch != epoch || epoch == NO_EPOCH {
         return Ok(());
@@ -377,7 +377,7 @@ mod tests {
         assert_eq!(judge(&ours, &same, &node("b")), Ok(()));
         let elsewhere = Hello { epoch: 2, ..hello() };
         // Factors are not compared across epochs: the node in the older epoch will be sent the newer configuration.
-        assert_eq!(judge(&ours, &elsewhere, &node("b")), Ok(()), "it hears of the newer one");
+        assert_eq!(judge(&ours, &elsewhere, &node("b")), Ok(()), "the peer must be admitted, to learn the newer configuration");
     }
 
     #[test]
@@ -388,9 +388,9 @@ mod tests {
         assert_eq!(judge(&local(), &observer, &node("x")), Ok(()));
         // A voter that returns on a new disk has no slot. It may connect, and then learns that its disk is not the recorded one.
         let moved = Hello { slot: None, ..hello() };
-        assert_eq!(judge(&local(), &moved, &node("b")), Ok(()), "its disk is another one: it hears of that");
-        let unknowing = Hello { epoch: NO_EPOCH, voters: Vec::new(), ..observer };
-        assert_eq!(judge(&local(), &unknowing, &node("x")), Ok(()));
+        assert_eq!(judge(&local(), &moved, &node("b")), Ok(()), "a voter on another disk must be admitted");
+        let without_configuration = Hello { epoch: NO_EPOCH, voters: Vec::new(), ..observer };
+        assert_eq!(judge(&local(), &without_configuration, &node("x")), Ok(()));
         let ahead = Hello { epoch: 3, voters: nodes(&["b", "x"]), slot: Slot::new(9), ..hello() };
         assert_eq!(judge(&local(), &ahead, &node("b")), Ok(()));
     }

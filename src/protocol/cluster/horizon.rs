@@ -43,17 +43,17 @@ pub struct Horizon {
 }
 
 impl Horizon {
-    /// Computes the current horizon. `now` is monotonic. `is_enough` is given a set of voters, as a test of slots, and says whether it
+    /// Computes the current horizon. `now` is monotonic. `is_quorum` is given a set of voters, as a test of slots, and says whether it
     /// includes a majority of the replicas of every shard.
     pub fn look(
         &mut self,
         now: Duration,
         voters: &[Known],
-        is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
+        is_quorum: impl Fn(&dyn Fn(usize) -> bool) -> bool,
     ) -> Ballot {
-        let of_all = majority_ceiling(voters.iter(), &is_enough).unwrap_or(Ballot::ZERO);
+        let of_all = majority_ceiling(voters.iter(), &is_quorum).unwrap_or(Ballot::ZERO);
         let reachable = voters.iter().filter(|voter| voter.in_reach && !voter.is_off);
-        match majority_ceiling(reachable, &is_enough) {
+        match majority_ceiling(reachable, &is_quorum) {
             Some(of_reachable) if of_reachable > of_all => {
                 let since = *self.waiting_since.get_or_insert(now);
                 if now.saturating_sub(since) < PATIENCE { of_all } else { of_reachable }
@@ -69,7 +69,7 @@ impl Horizon {
 /// The lowest ballot such that enough of these voters have a ceiling at or below it. `None` if even all of them are not enough.
 fn majority_ceiling<'a>(
     voters: impl Iterator<Item = &'a Known>,
-    is_enough: impl Fn(&dyn Fn(usize) -> bool) -> bool,
+    is_quorum: impl Fn(&dyn Fn(usize) -> bool) -> bool,
 ) -> Option<Ballot> {
     let trusted_ceiling = |voter: &Known| if voter.is_off { Ballot::ZERO } else { voter.ceiling };
     let mut ceilings: Vec<_> = voters.map(|voter| (trusted_ceiling(voter), voter.slot)).collect();
@@ -77,7 +77,7 @@ fn majority_ceiling<'a>(
     // Add voters, lowest ceiling first, until they are enough.
     for (last, (ceiling, _)) in ceilings.iter().enumerate() {
         let is_added = |slot: usize| ceilings.iter().take(last + 1).any(|(_, added)| *added == slot);
-        if is_enough(&is_added) {
+        if is_quorum(&is_added) {
             return Some(*ceiling);
         }
     }

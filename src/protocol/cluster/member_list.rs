@@ -11,14 +11,14 @@ use crate::types::{NodeId, Slot, StorageId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
-    /// Its number among the replicas and in its ballots.
+    /// Its number in the configuration and in its ballots.
     pub slot: Slot,
     /// The id of its data directory. `None` in epoch 1 until the cluster has recorded it.
     pub storage_id: Option<StorageId>,
 }
 
 impl Member {
-    /// Its slot, as the number that identifies it among the replicas.
+    /// Its slot as a `usize`, the form in which sets of voters and replicas hold it.
     #[must_use]
     pub fn replica(&self) -> usize {
         self.slot.replica()

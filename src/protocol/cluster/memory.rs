@@ -3,8 +3,8 @@
 //! A voter that has lost promises and votes again can undo what a majority chose (rule 12 of docs/protocol.md). A new directory or a
 //! restored snapshot cannot know that it has lost anything, so its peers compare what it reports with what it reported before.
 //!
-//! - A node's `Figures` describe its disk: the disk's id, its ceiling (a bound on the ballots that it has voted on) and its journal
-//!   position. On a sound disk the id never changes, and the other two only rise.
+//! - A node's *figures*, a `DiskReport`, describe its disk: the disk's id, its ceiling (a bound on the ballots that it has voted on) and
+//!   its journal position. On a sound disk the id never changes, and the other two only rise.
 //! - A *run* is one process of a node, from its start to its exit.
 //! - The *hello* is the first message of a connection. It has the sender's figures, which `PeerMemory::observe` checks. It also has what
 //!   the sender remembers of the receiver, from which `self_standing` tells the receiver whether it has lost data itself.
@@ -28,7 +28,7 @@ pub struct Figures {
     /// A random number drawn once per process. Within one run, lower figures are merely delayed. Across runs, they mean
     /// that the disk was rolled back. A counter of starts could not tell the two apart, as it would be rolled back with the disk.
     pub run: u64,
-    /// Its durable clock ceiling.
+    /// Its durable ceiling.
     pub ceiling: Ballot,
     /// Its durable journal position.
     pub position: u64,

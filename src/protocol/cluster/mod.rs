@@ -7,7 +7,7 @@
 //!   change       the steps from one epoch to the next
 //!   observers    members without a vote, which come and go
 //!   recovery     a change of voters without disks that are lost for good
-//!   founding     whether first voters on new disks are a new cluster
+//!   founding     whether the initial voters, all on new disks, found a new cluster
 //!   wanted       the changes that make the voters match the pods of a StatefulSet
 //!   placement    which voters replicate which shard
 //!   hello        the first message between two nodes, and whether they may go on
@@ -31,3 +31,6 @@ mod quorums;
 pub mod recovery;
 pub mod timekeeping;
 pub mod wanted;
+
+#[cfg(test)]
+mod tests;

@@ -45,10 +45,14 @@ impl fmt::Display for ProtocolLevel {
     }
 }
 
-/// What a node's hello (its first message) showed: the boot counter of its disk, then its newest protocol version. Of two, the greater is
-/// the later.
+/// What a node's hello (its first message) showed. Of two, the greater is the later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SeenVersion(pub u64, pub u16);
+pub struct SeenVersion(
+    /// The boot counter of its disk.
+    pub u64,
+    /// The newest protocol version that it spoke.
+    pub u16,
+);
 
 impl SeenVersion {
     pub fn version(self) -> u16 {

@@ -1,16 +1,16 @@
 //! Which voters replicate which shard. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
 //! By default all voters replicate every shard. With a replication factor R, a shard goes to the R voters that score highest in a
-//! rendezvous hash of node and shard. An operator can *pin* a shard to voters, which then come first. Voters are given by their *slots*,
-//! their numbers in the member list.
+//! rendezvous hash of node and shard. The *system shard*, which holds the cluster's own registers, is always replicated by every voter.
 //!
-//! Replicas vote on their shard's keys and hold all its rows, and a majority of *them* decides. For a shard that it does
-//! not replicate, a voter acts like an observer: it proposes, and holds a copy only if its application uses one. The shard
-//! of the cluster's own registers is replicated by every voter.
+//! Replicas vote on their shard's keys and hold all its rows, and a majority of *them* decides. For a shard that it does not replicate, a
+//! voter acts like an observer: it proposes, and holds a copy only if its application uses one.
 //!
-//! While the voters change, the configuration is *joint*: it holds the old and the new placement. A shard *moves* if those give it
-//! different replicas. The change may end once the *scan* is complete, in which the new voters compare their rows with the old ones.
-//! If only pins change, it is known which shards move. Otherwise any shard may, so the checks here must hold for every possible shard.
+//! - Each `usize` that names a voter is its *slot*, its number in the configuration.
+//! - An operator can *pin* a shard to some voters, which then come first, whatever their hashes.
+//! - During a change the configuration is *joint*: it holds the old and the new placement. A shard *moves* if those give it different
+//!   replicas. If only pins change, it is known which shards move. Otherwise any shard may, so checks must hold for every possible shard.
+//! - A new voter *catches up* by comparing its rows with the old voters. The change may end once enough new voters have done so.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,6 +19,9 @@ use super::membership::{Membership, Quorums, names};
 use super::quorums::score;
 pub use super::quorums::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId};
+
+/// With this as its key, `score` ranks a voter for a whole shard.
+const NO_KEY: &str = "";
 
 impl Membership {
     /// The replicas of `shard` by this placement: those it is pinned to, then the best by rendezvous hash (see `score`).
@@ -29,13 +32,12 @@ impl Membership {
         let pinned = placement.pins.get(shard);
         let rank = |slot: &usize| {
             let is_pinned = pinned.is_some_and(|pinned| pinned.contains(slot));
-            let hash = self.member(*slot).map_or(0, |member| score(&member.node, shard, ""));
+            let hash = self.member(*slot).map_or(0, |member| score(&member.node, shard, NO_KEY));
             (is_pinned, hash, *slot)
         };
         let mut voters: Vec<usize> = placement.voters.iter().copied().collect();
         voters.sort_by_cached_key(|slot| std::cmp::Reverse(rank(slot)));
-        let replicas_per_shard = placement.copies();
-        voters.into_iter().take(replicas_per_shard).collect()
+        voters.into_iter().take(placement.copies()).collect()
     }
 
     /// The replicas of `shard` before the change that is under way. Without a change, these are its current replicas.
@@ -67,10 +69,11 @@ impl Membership {
     /// True for a member that has, or will have, a vote on the keys of `shard`.
     #[must_use]
     pub fn is_replica(&self, shard: &ShardId, slot: usize) -> bool {
-        self.is_voter(slot)
-            && ((self.is_everywhere() && !self.is_joint())
-                || self.old_replicas(shard).contains(&slot)
-                || self.new_replicas(shard).contains(&slot))
+        if !self.is_voter(slot) {
+            return false;
+        }
+        let all_voters_replicate = self.is_everywhere() && !self.is_joint();
+        all_voters_replicate || self.old_replicas(shard).contains(&slot) || self.new_replicas(shard).contains(&slot)
     }
 
     /// Whether every voter replicates every shard, both before and after a change that is under way.
@@ -96,20 +99,18 @@ impl Membership {
         Some(pinned_shards.into_iter().filter(|shard| self.moves(shard)).collect())
     }
 
-    /// Whether the scan is complete, so that the new voters know everything that was chosen before the change. For every shard that moves,
-    /// each of a majority of its new replicas must have compared rows with a majority of its old ones. `has_compared` takes the slots of a
-    /// new and an old voter.
+    /// Whether the new voters know everything that was chosen before the change. For every shard that moves, a majority of its new replicas
+    /// must each have compared rows with a majority of its old ones. `has_compared` takes the slots of a new and an old voter.
     #[must_use]
     pub fn is_scanned(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         if let Some(moved) = self.moved_pins() {
-            return moved.into_iter().all(|shard| self.is_shard_scanned(shard, &has_compared));
+            return moved.into_iter().all(|shard| self.is_catch_up_complete_for(shard, &has_compared));
         }
-        // Any shard may move. `is_enough` says whether the voters that have caught up include a majority of every shard's replicas.
-        let has_caught_up = |new_voter: usize| self.is_level(new_voter, &has_compared);
-        self.next_placement().is_enough(has_caught_up)
+        // Any shard may move.
+        self.next_placement().is_enough(|new_voter| self.is_level(new_voter, &has_compared))
     }
 
-    fn is_shard_scanned(&self, shard: &ShardId, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+    fn is_catch_up_complete_for(&self, shard: &ShardId, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         let old_majority = Quorums::majority_of(self.old_replicas(shard));
         let new_majority = Quorums::majority_of(self.new_replicas(shard));
         let has_caught_up = |new_voter: usize| old_majority.is_met(|old_voter| has_compared(new_voter, old_voter));
@@ -139,13 +140,12 @@ impl Membership {
         }
     }
 
-    /// A message for people, if the reachable voters lack a quorum for the configuration, or for any shard that the change may move.
-    /// `None` if the change can finish.
+    /// Describes the quorum that the reachable voters lack, as in "1 of 3 voters, 2 needed". A change needs one for the configuration, and
+    /// one for each shard that it may move. `None` if they have all of those.
     #[must_use]
     pub fn cannot_decide(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
         let quorums = self.quorums();
         if !quorums.is_met(&is_reachable) {
-            // `tell` and `tell_on` describe the shortfall, as in "1 of 3 voters, 2 needed".
             return Some(quorums.tell(is_reachable));
         }
         match self.moved_pins() {
@@ -161,7 +161,7 @@ impl Membership {
     }
 }
 
-/// A message for people, if so many voters are unreachable that some shard could lack a majority of its replicas.
+/// A message for people, if the unreachable voters could leave some shard without a majority of its replicas.
 fn shortfall_on_any_shard(placement: &Placement, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
     if placement.is_enough(&is_reachable) {
         return None;
@@ -188,7 +188,7 @@ impl From<Quorums> for Electors {
     }
 }
 
-/// Looks up the `Electors` of any shard, as of one configuration. A proposer asks it whose votes a round needs.
+/// Looks up the `ReplicaSet` of any shard, as of one configuration. A proposer asks it whose votes a round needs.
 #[derive(Debug, Clone)]
 pub struct Electorate {
     all_voters: Arc<Electors>,
@@ -197,14 +197,14 @@ pub struct Electorate {
 }
 
 impl Electorate {
-    /// The electorate of this configuration.
+    /// The lookup for this configuration.
     #[must_use]
     pub fn of(membership: &Membership) -> Self {
         let partial_replication = (!membership.is_everywhere()).then(|| Arc::new(membership.clone()));
         Self { all_voters: Arc::new(membership.quorums().into()), partial_replication }
     }
 
-    /// The voters that decide on this shard.
+    /// The replicas of this shard.
     #[must_use]
     pub fn on(&self, shard: &ShardId) -> Arc<Electors> {
         match &self.partial_replication {
@@ -215,12 +215,12 @@ impl Electorate {
 
     /// A message for people: how far the reachable replicas are from a quorum on this shard, and which replicas are unreachable.
     pub fn tell(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> String {
-        let electors = self.on(shard);
-        let description = electors.quorums.tell_on(shard, &is_reachable);
-        let unreachable = electors.replicas.iter().copied().filter(|slot| !is_reachable(*slot)).collect();
-        let away =
+        let replica_set = self.on(shard);
+        let description = replica_set.quorums.tell_on(shard, &is_reachable);
+        let unreachable = replica_set.replicas.iter().copied().filter(|slot| !is_reachable(*slot)).collect();
+        let unreachable_names =
             self.partial_replication.as_ref().map(|membership| membership.names_of(&unreachable)).unwrap_or_default();
-        if away.is_empty() { description } else { format!("{description}; away: {}", names(&away)) }
+        if unreachable_names.is_empty() { description } else { format!("{description}; away: {}", names(&unreachable_names)) }
     }
 }
 

@@ -1,7 +1,11 @@
 //! Tests of which voters replicate which shard, also while that changes.
 //!
-//! `cluster(n, factor)` is a configuration with `n` voters and this replication factor. The voters have the slots `0..n`, and the names in
-//! `NAMES`. `begin` returns the *joint* configuration of a change, which has both the old and the new replicas, and `finish` the one after.
+//! - `cluster(n, factor)` is a configuration with `n` voters and this replication factor. The voters have the slots `0..n`, and the names
+//!   in `NAMES`.
+//! - `begin` returns the *joint* configuration of a change, which has both the old and the new replicas. `finish` returns the one after.
+//! - `VoterChange::Move` *pins* a shard to some voters, which then come first among its replicas.
+//! - A voter *gains* a shard if it is a replica after the change, and was none before.
+//! - A new voter *catches up* by comparing its rows with old voters.
 
 use proptest::prelude::*;
 
@@ -18,6 +22,21 @@ fn shard(name: &str) -> ShardId {
 /// The shard's replicas in a configuration without a change under way.
 fn replicas(membership: &Membership, shard: &ShardId) -> BTreeSet<usize> {
     membership.old_replicas(shard)
+}
+
+/// The joint configuration that begins a change, which must be allowed and must change something.
+fn begin(membership: &Membership, change: VoterChange) -> Membership {
+    membership.begin(&change).unwrap().unwrap()
+}
+
+/// The change that pins a shard to the voters with these slots.
+fn pin(shard: &ShardId, slots: &[usize]) -> VoterChange {
+    VoterChange::Move { shard: shard.clone(), to: slots.iter().map(|slot| node(NAMES[*slot])).collect() }
+}
+
+/// The slots of the voters that do not replicate the shard.
+fn non_replicas(membership: &Membership, shard: &ShardId) -> Vec<usize> {
+    membership.old_voters().difference(&replicas(membership, shard)).copied().collect()
 }
 
 #[test]
@@ -49,110 +68,130 @@ fn all_voters_replicate_the_system_shard_and_every_shard_of_a_small_cluster() {
 
 #[test]
 fn a_pinned_voter_comes_first_and_the_other_replicas_follow_by_hash() {
-    let five = cluster(5, Some(3));
-    let shard = shard("x");
-    let before = replicas(&five, &shard);
-    let other = (0..5).find(|slot| !before.contains(slot)).unwrap();
-    let to = vec![node(NAMES[other])];
-    let joint = five.begin(&VoterChange::Move { shard: shard.clone(), to: to.clone() }).unwrap().unwrap();
-    assert!(joint.moves(&shard) && joint.moved_pins() == Some(vec![&shard]));
-    let done = joint.finish().unwrap();
-    let after = replicas(&done, &shard);
-    let named: BTreeSet<_> = joint.replica_names(&shard).into_iter().collect();
+    let (five, x) = (cluster(5, Some(3)), shard("x"));
+    let before = replicas(&five, &x);
+    let pinned_slot = non_replicas(&five, &x)[0];
+    let joint = begin(&five, pin(&x, &[pinned_slot]));
+    assert!(joint.moves(&x) && joint.moved_pins() == Some(vec![&x]));
+    let pinned = joint.finish().unwrap();
+    let after = replicas(&pinned, &x);
     // During the change, both the old and the new replicas are named.
-    assert_eq!(named, before.union(&after).map(|slot| node(NAMES[*slot])).collect());
-    assert_eq!(done.replica_names(&shard).len(), 3);
-    assert!(after.contains(&other) && after.len() == 3 && after.intersection(&before).count() == 2);
-    // Repeating the pin changes nothing. An empty list removes it.
-    assert_eq!(
-        done.begin(&VoterChange::Move { shard: shard.clone(), to }),
-        Ok(None),
-        "the shard is pinned there already"
-    );
-    let back = done.begin(&VoterChange::Move { shard: shard.clone(), to: Vec::new() }).unwrap().unwrap();
-    assert_eq!(replicas(&back.finish().unwrap(), &shard), before);
-    // Removing the voter also removes the pin to it.
-    let gone = done.begin(&VoterChange::Remove(node(NAMES[other]))).unwrap().unwrap().finish().unwrap();
-    assert!(gone.placement().pins.is_empty());
+    let names_during_change: BTreeSet<_> = joint.replica_names(&x).into_iter().collect();
+    assert_eq!(names_during_change, before.union(&after).map(|slot| node(NAMES[*slot])).collect());
+    assert_eq!(pinned.replica_names(&x).len(), 3);
+    assert!(after.contains(&pinned_slot) && after.len() == 3 && after.intersection(&before).count() == 2);
+    assert_eq!(pinned.begin(&pin(&x, &[pinned_slot])), Ok(None), "repeating the pin must change nothing");
+    let unpinned = begin(&pinned, pin(&x, &[])).finish().unwrap();
+    assert_eq!(replicas(&unpinned, &x), before, "an empty list must remove the pin");
+    let without_voter = begin(&pinned, VoterChange::Remove(node(NAMES[pinned_slot]))).finish().unwrap();
+    assert!(without_voter.placement().pins.is_empty(), "removing the voter must remove the pin to it");
 }
 
 /// Guards against an off-by-one in the limit, with which an operator could not pin all replicas of a shard.
 #[test]
 fn a_shard_is_pinned_to_as_many_as_it_has_replicas_and_no_more() {
     let five = cluster(5, Some(3));
-    let begin = |count: usize| five.begin(&VoterChange::Move { shard: shard("x"), to: nodes(&NAMES[..count]) });
-    assert_eq!(replicas(&begin(3).unwrap().unwrap().finish().unwrap(), &shard("x")), (0..3).collect());
-    assert_eq!(begin(4), Err(Refused::TooManyReplicas(4, 3)));
+    let pin_to_first = |count: usize| five.begin(&VoterChange::Move { shard: shard("x"), to: nodes(&NAMES[..count]) });
+    assert_eq!(replicas(&pin_to_first(3).unwrap().unwrap().finish().unwrap(), &shard("x")), (0..3).collect());
+    assert_eq!(pin_to_first(4), Err(Refused::TooManyReplicas(4, 3)));
 }
 
-/// Checks `gains`, `may_gain`, `moves` and `is_replica` directly. Otherwise only tests of whole nodes would catch a bug in them.
 #[test]
-fn a_change_says_which_voters_gain_which_shards() {
-    // Without a replication factor, only the added voter (d, in slot 3) gains shards. Slot 4 is unused.
+fn without_a_replication_factor_only_an_added_voter_gains_shards() {
+    // The added voter is d, in slot 3. Slot 4 is unused.
+    let (slots, x) = ([0, 1, 2, 3, 4], shard("x"));
     let three = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
-    let joint = three.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
-    assert_eq!([0, 1, 2, 3, 4].map(|slot| joint.may_gain(slot)), [false, false, false, true, false]);
-    assert_eq!([0, 1, 2, 3, 4].map(|slot| joint.gains(slot, &shard("x"))), [false, false, false, true, false]);
-    assert!(joint.moves(&shard("x")) && !three.moves(&shard("x")) && !joint.finish().unwrap().moves(&shard("x")));
-    assert_eq!([0, 1, 2, 3, 4].map(|slot| joint.is_replica(&shard("x"), slot)), [true, true, true, true, false]);
-    assert_eq!([2, 3].map(|slot| three.is_replica(&shard("x"), slot)), [true, false]);
-    // Pin x to the two voters that did not replicate it. Only those two gain a shard.
-    let five = cluster(5, Some(3));
-    let old_slots = replicas(&five, &shard("x"));
-    let to: Vec<usize> = (0..5).filter(|slot| !old_slots.contains(slot)).collect();
-    let names = to.iter().map(|slot| node(NAMES[*slot])).collect();
-    let joint = five.begin(&VoterChange::Move { shard: shard("x"), to: names }).unwrap().unwrap();
-    assert!(!joint.is_everywhere() && joint.moved_pins() == Some(vec![&shard("x")]) && !joint.moves(&shard("y")));
-    for slot in 0..5 {
-        assert_eq!(five.is_replica(&shard("x"), slot), old_slots.contains(&slot));
-        let (before, after) = (old_slots.contains(&slot), joint.new_replicas(&shard("x")).contains(&slot));
-        assert_eq!(joint.is_replica(&shard("x"), slot), before || after);
-    }
-    let done = joint.finish().unwrap();
-    let other = (0..5).find(|slot| !replicas(&done, &shard("y")).contains(slot)).unwrap();
-    let again = VoterChange::Move { shard: shard("y"), to: vec![node(NAMES[other])] };
-    // Pinning y afterwards moves only y, although x has a pin too.
-    assert_eq!(done.begin(&again).unwrap().unwrap().moved_pins(), Some(vec![&shard("y")]), "x must not move");
+    let joint = begin(&three, VoterChange::Add(node("d")));
+    assert_eq!(slots.map(|slot| joint.may_gain(slot)), [false, false, false, true, false]);
+    assert_eq!(slots.map(|slot| joint.gains(slot, &x)), [false, false, false, true, false]);
+    assert!(joint.moves(&x) && !three.moves(&x) && !joint.finish().unwrap().moves(&x));
+    assert_eq!(slots.map(|slot| joint.is_replica(&x, slot)), [true, true, true, true, false]);
+    assert_eq!([2, 3].map(|slot| three.is_replica(&x, slot)), [true, false]);
+}
+
+#[test]
+fn only_the_voters_that_a_shard_is_newly_pinned_to_gain_it() {
+    let (five, x) = (cluster(5, Some(3)), shard("x"));
+    let (old_slots, pinned_slots) = (replicas(&five, &x), non_replicas(&five, &x));
+    let joint = begin(&five, pin(&x, &pinned_slots));
+    assert!(!joint.is_everywhere() && joint.moved_pins() == Some(vec![&x]) && !joint.moves(&shard("y")));
+    // Slot 5 is unused.
     for slot in 0..6 {
-        assert_eq!((joint.may_gain(slot), joint.gains(slot, &shard("x"))), (to.contains(&slot), to.contains(&slot)));
-        assert!(!five.may_gain(slot) || five.will_vote(slot));
+        let (is_old, is_new) = (old_slots.contains(&slot), joint.new_replicas(&x).contains(&slot));
+        assert_eq!(five.is_replica(&x, slot), is_old);
+        assert_eq!(joint.is_replica(&x, slot), is_old || is_new);
+        let is_pinned = pinned_slots.contains(&slot);
+        assert_eq!((joint.may_gain(slot), joint.gains(slot, &x)), (is_pinned, is_pinned));
+        assert!(!five.may_gain(slot) || five.will_vote(slot), "only a voter may gain a shard");
     }
-    // If any shard may move, any voter may gain one.
-    let joint = five.begin(&VoterChange::Factor(None)).unwrap().unwrap();
+}
+
+#[test]
+fn a_second_pin_moves_only_its_own_shard() {
+    let (five, x, y) = (cluster(5, Some(3)), shard("x"), shard("y"));
+    let x_pinned = begin(&five, pin(&x, &non_replicas(&five, &x))).finish().unwrap();
+    let pinning_y = begin(&x_pinned, pin(&y, &non_replicas(&x_pinned, &y)[..1]));
+    assert_eq!(pinning_y.moved_pins(), Some(vec![&y]), "x must not move");
+}
+
+#[test]
+fn any_voter_may_gain_shards_if_the_replication_factor_changes() {
+    let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(None));
     assert!(!joint.is_everywhere() && (0..5).all(|slot| joint.may_gain(slot)) && !joint.may_gain(5));
 }
 
 #[test]
-fn cannot_decide_says_which_quorum_a_change_would_lack() {
-    let five = cluster(5, Some(3));
-    let old_slots: Vec<usize> = replicas(&five, &shard("x")).into_iter().collect();
-    let to: Vec<usize> = (0..5).filter(|slot| !old_slots.contains(slot)).collect();
-    let names = to.iter().map(|slot| node(NAMES[*slot])).collect();
-    let moving = five.begin(&VoterChange::Move { shard: shard("x"), to: names }).unwrap().unwrap();
-    let new_factor = five.begin(&VoterChange::Factor(Some(4))).unwrap().unwrap();
-    let shortfall = |joint: &Membership, away: &[usize]| joint.cannot_decide(|slot| !away.contains(&slot));
-    assert_eq!((shortfall(&moving, &[]), shortfall(&new_factor, &[])), (None, None));
-    assert_eq!((shortfall(&moving, &old_slots[..1]), shortfall(&new_factor, &old_slots[..1])), (None, None));
-    let message = shortfall(&moving, &to).unwrap();
+fn the_shortfall_says_which_quorum_a_change_would_lack() {
+    let (five, x) = (cluster(5, Some(3)), shard("x"));
+    let (one_old_replica, pinned_slots) = ([*replicas(&five, &x).first().unwrap()], non_replicas(&five, &x));
+    let pinning = begin(&five, pin(&x, &pinned_slots));
+    let new_factor = begin(&five, VoterChange::Factor(Some(4)));
+    let shortfall_without =
+        |joint: &Membership, unreachable: &[usize]| joint.cannot_decide(|slot| !unreachable.contains(&slot));
+    for joint in [&pinning, &new_factor] {
+        assert_eq!(shortfall_without(joint, &[]), None);
+        assert_eq!(shortfall_without(joint, &one_old_replica), None);
+    }
+    let message = shortfall_without(&pinning, &pinned_slots).unwrap();
     assert!(message.contains("1 of 3 replicas of acme/x, 2 needed"), "{message}");
-    let message = shortfall(&new_factor, &[0, 1]).unwrap();
+    let message = shortfall_without(&new_factor, &[0, 1]).unwrap();
     assert_eq!(message, "3 of 5 voters; with 3 replicas of each shard no more than 1 may be away");
-    assert!(shortfall(&moving, &[0, 1, 2]).unwrap().contains("2 of 5 voters, 3 needed"));
-    // Absent replicas are named if shards have different replicas.
-    let electorate = Electorate::of(&five);
-    let away = electorate.tell(&shard("x"), |slot| slot != old_slots[0]);
-    assert_eq!(away, format!("2 of 3 replicas of acme/x, 2 needed; away: {}", NAMES[old_slots[0]]));
-    assert_eq!(electorate.tell(&shard("x"), |_| true), "3 of 3 replicas of acme/x, 2 needed");
+    assert!(shortfall_without(&pinning, &[0, 1, 2]).unwrap().contains("2 of 5 voters, 3 needed"));
 }
 
 #[test]
-fn a_scan_is_complete_only_if_few_enough_voters_are_missing() {
-    let joint = cluster(5, Some(3)).begin(&VoterChange::Factor(Some(5))).unwrap().unwrap();
-    // `is_scanned` asks whether a new voter has compared rows with an old one. With 3 replicas per shard, one old voter may be left
-    // out, but not two. With 5 replicas afterwards, three new voters must have compared.
-    let all_but = |olds: &'static [usize]| move |_, old| !olds.contains(&old);
-    assert!(joint.is_scanned(all_but(&[3])) && !joint.is_scanned(all_but(&[3, 4])));
-    assert!(joint.is_scanned(|new, _| new < 3) && !joint.is_scanned(|new, _| new < 2));
+fn unreachable_replicas_are_named_if_shards_have_different_replicas() {
+    let (five, x) = (cluster(5, Some(3)), shard("x"));
+    let (lookup, unreachable) = (Electorate::of(&five), *replicas(&five, &x).first().unwrap());
+    let message = lookup.tell(&x, |slot| slot != unreachable);
+    assert_eq!(message, format!("2 of 3 replicas of acme/x, 2 needed; away: {}", NAMES[unreachable]));
+    assert_eq!(lookup.tell(&x, |_| true), "3 of 3 replicas of acme/x, 2 needed");
+}
+
+#[test]
+fn catch_up_is_complete_only_if_few_enough_voters_are_left_out() {
+    // The change goes from 3 to 5 replicas per shard. Each closure says whether a new voter has compared its rows with an old one.
+    let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(Some(5)));
+    assert!(joint.is_scanned(|_new, old| old != 3), "one old voter may be left out");
+    assert!(!joint.is_scanned(|_new, old| old != 3 && old != 4), "two old voters may be a shard's majority");
+    assert!(joint.is_scanned(|new, _old| new < 3), "three of five new voters are enough");
+    assert!(!joint.is_scanned(|new, _old| new < 2), "two of five new voters are too few");
+}
+
+/// A step from one configuration to the next. All but `Finish` concern one node.
+#[derive(Debug, Clone, Copy)]
+enum MembershipStep {
+    Register,
+    Finish,
+    Add,
+    PinShardX,
+    Remove,
+}
+
+/// A step, and its node's index in `NAMES`.
+fn any_step() -> impl Strategy<Value = (MembershipStep, usize)> {
+    use MembershipStep::*;
+    (prop::sample::select(vec![Register, Finish, Add, PinShardX, Remove]), 0..NAMES.len())
 }
 
 fn smallest_majority(replicas: BTreeSet<usize>) -> impl Iterator<Item = usize> {
@@ -164,17 +203,17 @@ proptest! {
     /// For every change and every shard, the quorums of one epoch intersect those of the next.
     #[test]
     fn quorums_of_neighbouring_epochs_meet_on_every_shard(
-        factor in prop::option::of(1_usize..5), steps in prop::collection::vec((0_u8..5, 0_usize..6), 1..40)
+        factor in prop::option::of(1_usize..5), steps in prop::collection::vec(any_step(), 1..40)
     ) {
         let mut membership = cluster(3, factor);
-        for (kind, which) in steps {
-            let name = node(NAMES[which]);
-            let next = match kind {
-                0 => membership.register(&name, StorageId(which as u64 + 50)).unwrap(),
-                1 => membership.finish(),
-                2 => membership.begin(&VoterChange::Add(name)).ok().flatten(),
-                3 => membership.begin(&VoterChange::Move { shard: shard("x"), to: vec![name] }).ok().flatten(),
-                _ => membership.begin(&VoterChange::Remove(name)).ok().flatten(),
+        for (step, index) in steps {
+            let name = node(NAMES[index]);
+            let next = match step {
+                MembershipStep::Register => membership.register(&name, StorageId(index as u64 + 50)).unwrap(),
+                MembershipStep::Finish => membership.finish(),
+                MembershipStep::Add => membership.begin(&VoterChange::Add(name)).ok().flatten(),
+                MembershipStep::PinShardX => membership.begin(&pin(&shard("x"), &[index])).ok().flatten(),
+                MembershipStep::Remove => membership.begin(&VoterChange::Remove(name)).ok().flatten(),
             };
             let Some(next) = next else { continue };
             prop_assert_eq!(Membership::decode(&next.encode()), Ok(next.clone()));
@@ -192,15 +231,16 @@ proptest! {
         }
     }
 
-    /// If `is_scanned` holds, then on every shard a majority of the new replicas has compared rows with a majority of the old ones.
+    /// If catch-up is complete, then on every shard a majority of the new replicas has compared rows with a majority of the old ones.
     #[test]
-    fn a_complete_scan_covers_a_majority_of_every_shard(
-        factor in prop::option::of(1_usize..5), new_factor in prop::option::of(1_usize..5), pairs in any::<u64>()
+    fn a_complete_catch_up_covers_a_majority_of_every_shard(
+        factor in prop::option::of(1_usize..5), new_factor in prop::option::of(1_usize..5), random_bits in any::<u64>()
     ) {
         let Some(joint) = cluster(5, factor).begin(&VoterChange::Factor(new_factor)).unwrap() else { return Ok(()) };
-        // The random bits of `pairs` say who has compared rows with whom. Either of two bits suffices, as otherwise the scan would
-        // hardly ever be complete.
-        let has_compared = |new: usize, old: usize| (pairs >> (new * 5 + old)) & 1 == 1 || (pairs >> (32 + old)) & 1 == 1;
+        // The low 25 bits say for each pair of voters whether it has compared rows. Alone, they would hardly ever complete the catch-up.
+        // So the bits from 32 on each say that all new voters have compared with one old voter.
+        let is_set = |bit: usize| (random_bits >> bit) & 1 == 1;
+        let has_compared = |new: usize, old: usize| is_set(new * 5 + old) || is_set(32 + old);
         if joint.is_scanned(has_compared) {
             for n in 0..20 {
                 let shard = shard(&format!("n{n}"));

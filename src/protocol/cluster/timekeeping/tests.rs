@@ -20,9 +20,9 @@ const MAX_SKEW: Duration = Duration::from_secs(10);
 
 /// Voters whose dates are wrong by given numbers of seconds.
 struct SimulatedVoters {
-    passed: Duration,
+    elapsed: Duration,
     /// By how many seconds each node's date is ahead of the true time.
-    wrong_by: Vec<i64>,
+    skew_seconds: Vec<i64>,
     timekeepers: Vec<Timekeeper>,
     /// How far the voters' ballots have advanced, in nanoseconds.
     horizon: i64,
@@ -32,45 +32,45 @@ struct SimulatedVoters {
 
 impl SimulatedVoters {
     /// Starts one voter for each entry, with its date wrong by that many seconds, and lets them agree.
-    fn start(wrong_by: &[i64]) -> Self {
+    fn start(skew_seconds: &[i64]) -> Self {
         let mut cluster = Self {
-            passed: Duration::ZERO,
-            wrong_by: wrong_by.to_vec(),
+            elapsed: Duration::ZERO,
+            skew_seconds: skew_seconds.to_vec(),
             timekeepers: Vec::new(),
             horizon: 0,
             cut_off: None,
         };
         cluster.timekeepers =
-            (0..wrong_by.len()).map(|n| Timekeeper::new(cluster.date(n), ClockOffset::NONE, MAX_SKEW)).collect();
+            (0..skew_seconds.len()).map(|n| Timekeeper::new(cluster.date(n), ClockOffset::NONE, MAX_SKEW)).collect();
         cluster.run(3);
         cluster
     }
 
     fn true_time(&self) -> i64 {
-        1_800_000_000 * SECOND + nanos(self.passed)
+        1_800_000_000 * SECOND + nanos(self.elapsed)
     }
 
     fn date(&self, n: usize) -> Now {
-        Now { wall: self.true_time() + self.wrong_by[n] * SECOND, monotonic: self.passed }
+        Now { wall: self.true_time() + self.skew_seconds[n] * SECOND, monotonic: self.elapsed }
     }
 
     /// Sets the clock of the running node `n`, so that it is wrong by this many seconds.
-    fn set_clock(&mut self, n: usize, wrong_by: i64) {
-        self.timekeepers[n].on_date_set((wrong_by - self.wrong_by[n]) * SECOND);
-        self.wrong_by[n] = wrong_by;
+    fn set_clock(&mut self, n: usize, skew_seconds: i64) {
+        self.timekeepers[n].on_date_set((skew_seconds - self.skew_seconds[n]) * SECOND);
+        self.skew_seconds[n] = skew_seconds;
     }
 
     /// Corrects the date of node `n` if both others contradict it by more than `MAX_SKEW`. A real node does that outside its `Timekeeper`.
     fn correct_date(&mut self, n: usize) {
-        let others_ahead = [1, 2].map(|other| (self.wrong_by[(n + other) % 3] - self.wrong_by[n]) * SECOND);
+        let others_ahead = [1, 2].map(|other| (self.skew_seconds[(n + other) % 3] - self.skew_seconds[n]) * SECOND);
         let majority = 2;
         let correction = crate::clock::correction(&others_ahead, majority, MAX_SKEW).unwrap_or(0);
-        self.set_clock(n, self.wrong_by[n] + correction / SECOND);
+        self.set_clock(n, self.skew_seconds[n] + correction / SECOND);
     }
 
-    /// Restarts node `n` with a date that is `wrong_by` seconds off, and this stored clock offset in seconds.
-    fn restart(&mut self, n: usize, wrong_by: i64, clock_offset: i64) {
-        self.wrong_by[n] = wrong_by;
+    /// Restarts node `n` with a date that is `skew_seconds` seconds off, and this stored clock offset in seconds.
+    fn restart(&mut self, n: usize, skew_seconds: i64, clock_offset: i64) {
+        self.skew_seconds[n] = skew_seconds;
         self.timekeepers[n] = Timekeeper::new(self.date(n), ClockOffset::nearest(clock_offset * SECOND), MAX_SKEW);
     }
 
@@ -97,7 +97,7 @@ impl SimulatedVoters {
     fn run(&mut self, seconds: usize) -> Vec<i64> {
         let mut ahead = Vec::new();
         for _ in 0..seconds {
-            self.passed += Duration::from_secs(1);
+            self.elapsed += Duration::from_secs(1);
             ahead = (0..self.timekeepers.len()).map(|n| self.update(n, 0) / SECOND).collect();
         }
         ahead
@@ -122,18 +122,18 @@ fn time_runs_on_through_longer_sequences() {
 /// An event that leaves a node's date wrong by this many seconds.
 #[derive(Debug, Clone, Copy)]
 enum ClockEvent {
-    Set { node: usize, wrong_by: i64 },
-    Restart { node: usize, wrong_by: i64 },
+    Set { node: usize, skew_seconds: i64 },
+    Restart { node: usize, skew_seconds: i64 },
 }
 
 /// Tries every sequence of this many clock changes and restarts on three nodes, with all reachable and with one cut off.
 fn check_all_sequences(length: u32) {
     let mut events = Vec::new();
     for node in 0..3 {
-        events.extend([0, 5, -40, HOUR].map(|wrong_by| ClockEvent::Set { node, wrong_by }));
+        events.extend([0, 5, -40, HOUR].map(|skew_seconds| ClockEvent::Set { node, skew_seconds }));
     }
-    events.push(ClockEvent::Restart { node: 0, wrong_by: HOUR * 2 });
-    events.push(ClockEvent::Restart { node: 1, wrong_by: -HOUR });
+    events.push(ClockEvent::Restart { node: 0, skew_seconds: HOUR * 2 });
+    events.push(ClockEvent::Restart { node: 1, skew_seconds: -HOUR });
     let base = events.len();
     for cut_off in [None, Some(2)] {
         // Each digit of `number`, in this base, picks one event of the sequence.
@@ -142,8 +142,8 @@ fn check_all_sequences(length: u32) {
             let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
             for event in &sequence {
                 match *event {
-                    ClockEvent::Set { node, wrong_by } => cluster.set_clock(node, wrong_by),
-                    ClockEvent::Restart { node, wrong_by } => cluster.restart(node, wrong_by, 0),
+                    ClockEvent::Set { node, skew_seconds } => cluster.set_clock(node, skew_seconds),
+                    ClockEvent::Restart { node, skew_seconds } => cluster.restart(node, skew_seconds, 0),
                 }
                 assert_eq!(cluster.run(1), [0, 0, 0], "the time must stay right through {sequence:?}");
             }
@@ -157,7 +157,7 @@ fn a_restart_after_a_small_step_moves_nothing() {
     for (seconds, restarted_node) in [(9, 0), (-9, 1)] {
         let mut cluster = SimulatedVoters { cut_off: Some(2), ..SimulatedVoters::start(&[0, 0, 0]) };
         cluster.set_clock(0, seconds);
-        cluster.restart(restarted_node, cluster.wrong_by[restarted_node], cluster.clock_offsets()[restarted_node]);
+        cluster.restart(restarted_node, cluster.skew_seconds[restarted_node], cluster.clock_offsets()[restarted_node]);
         assert_eq!(cluster.run(2), [0, 0, 0]);
     }
 }
@@ -178,10 +178,10 @@ fn nodes_that_hear_each_other_have_one_time() {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut cluster = SimulatedVoters::start(&[0, 0, 0]);
         for _ in 0..20 {
-            let (n, wrong_by) = (rng.random_range(0..3), rng.random_range(-9..=9));
+            let (n, skew_seconds) = (rng.random_range(0..3), rng.random_range(-9..=9));
             match rng.random_range(0..6) {
-                0 => cluster.restart(n, wrong_by, cluster.clock_offsets()[n]),
-                1 => cluster.set_clock(n, wrong_by),
+                0 => cluster.restart(n, skew_seconds, cluster.clock_offsets()[n]),
+                1 => cluster.set_clock(n, skew_seconds),
                 2 => cluster.cut_off = Some(n),
                 _ => drop(cluster.update(n, 0)),
             }
@@ -193,7 +193,7 @@ fn nodes_that_hear_each_other_have_one_time() {
         assert!(
             times.iter().all(|time| *time == times[0]),
             "{seed}: {times:?} {:?} {:?}",
-            cluster.wrong_by,
+            cluster.skew_seconds,
             cluster.clock_offsets()
         );
     }
@@ -204,7 +204,7 @@ fn nodes_that_hear_each_other_have_one_time() {
 fn late_readings_move_nothing() {
     let (mut cluster, mut rng) = (SimulatedVoters::start(&[0, 0, 0]), StdRng::seed_from_u64(1));
     for _ in 0..5_000 {
-        cluster.passed += Duration::from_millis(100);
+        cluster.elapsed += Duration::from_millis(100);
         assert_eq!(cluster.update(rng.random_range(0..3), rng.random_range(0..30 * SECOND)), 0);
     }
 }
@@ -225,7 +225,7 @@ fn all_follow_the_fastest_tolerated_clock_and_fall_back_slowly() {
 fn a_clock_that_runs_away_takes_no_other_along() {
     for cut_off in [None, Some(1)] {
         let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
-        cluster.wrong_by[2] = HOUR;
+        cluster.skew_seconds[2] = HOUR;
         assert_eq!(cluster.run(3)[..2], [0, 0]);
     }
 }
@@ -235,7 +235,7 @@ fn a_clock_that_runs_away_takes_no_other_along() {
 fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
     for cut_off in [None, Some(2)] {
         let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
-        cluster.wrong_by[0] = -60;
+        cluster.skew_seconds[0] = -60;
         assert_eq!(cluster.run(2), [-60, 0, 0]);
         cluster.set_clock(0, 0);
         assert_eq!((cluster.run(1), cluster.clock_offsets()), (vec![0, 0, 0], vec![0, 0, 0]));
