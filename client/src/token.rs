@@ -133,9 +133,9 @@ pub fn read_keys(path: &Path) -> Result<Vec<Token>, Error> {
 /// The digests of all tokens that a node accepts by this file: each line's token, and the unstripped line if that is a valid token too.
 #[doc(hidden)]
 pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
-    let spellings =
+    let accepted_tokens =
         read_lines(path, FILE_TOKENS_MAX)?.into_iter().flat_map(|line| [Some(line.token), line.verbatim]).flatten();
-    Ok(spellings.map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
+    Ok(accepted_tokens.map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
 }
 
 /// A line with a token.
@@ -205,8 +205,8 @@ fn parse_line(line: &str) -> Result<TokenLine, String> {
 /// A line without what was copied along with its token.
 fn strip_decoration(line: &str) -> &str {
     // Strips in turn a trailing comment, a label such as `token=`, quotes, the word `Bearer`, and list punctuation.
-    let mut before_marks = line.match_indices('#').map(|(at, _)| line.split_at(at).0);
-    let line = before_marks.find(|before| before.ends_with(char::is_whitespace)).unwrap_or(line).trim_end();
+    let mut before_each_hash_sign = line.match_indices('#').map(|(at, _)| line.split_at(at).0);
+    let line = before_each_hash_sign.find(|before| before.ends_with(char::is_whitespace)).unwrap_or(line).trim_end();
     let line = line.split_once(['=', ':']).filter(|(name, _)| is_label(name)).map_or(line, |(_, rest)| rest.trim());
     let line = text::unquoted(line).unwrap_or(line);
     let scheme = line.split_once(char::is_whitespace).filter(|(word, _)| word.eq_ignore_ascii_case("bearer"));

@@ -33,12 +33,12 @@ pub struct Copyable {
     /// Its program's version.
     pub version: String,
     /// The shards, sorted.
-    #[serde(deserialize_with = "named")]
+    #[serde(deserialize_with = "deserialize_shards")]
     pub shards: Vec<ShardId>,
 }
 
 /// Reads shards that are given as objects with `org` and `namespace`.
-fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ShardId>, D::Error> {
+fn deserialize_shards<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ShardId>, D::Error> {
     #[derive(Deserialize)]
     struct Named {
         org: Org,
@@ -62,11 +62,11 @@ pub struct Copy {
 
 /// Requests a copy. Returns `None` if there is no such shard.
 pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Option<Copy>, Error> {
-    let begun = wire::open(socket, "backup", request, |error| broken(socket, &error));
-    let begun = tokio::time::timeout(COPY_BEGINS_WITHIN, begun).await;
-    let (response, sender) = match begun.map_err(|_| wire::timed_out(socket, "backup", COPY_BEGINS_WITHIN))? {
+    let response_head = wire::open(socket, "backup", request, |error| broken(socket, &error));
+    let response_head = tokio::time::timeout(COPY_BEGINS_WITHIN, response_head).await;
+    let (response, sender) = match response_head.map_err(|_| wire::timed_out(socket, "backup", COPY_BEGINS_WITHIN))? {
         Err(Error::Problem(problem)) if is_no_shard(&problem) => return Ok(None),
-        begun => begun?,
+        response_head => response_head?,
     };
     let length = response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let bytes = length.ok_or_else(|| Error::Unreadable("a copy that does not say how long it is".to_owned()))?;

@@ -74,9 +74,9 @@ pub struct Listing {
 /// Sends a list request that asks for one JSON item per line, and waits up to `timeout` for the response to begin.
 pub(super) async fn start(socket: &Path, mut request: Request<Body>, timeout: Duration) -> Result<Listing, Error> {
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/x-ndjson"));
-    let begun = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));
-    let begun = tokio::time::timeout(timeout, begun).await;
-    let (response, sender) = begun.map_err(|_| wire::timed_out(socket, "list", timeout))??;
+    let response_head = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));
+    let response_head = tokio::time::timeout(timeout, response_head).await;
+    let (response, sender) = response_head.map_err(|_| wire::timed_out(socket, "list", timeout))??;
     let (socket, body) = (socket.to_owned(), response.into_body());
     Ok(Listing { socket, timeout, body, lines: Lines::default(), _sender: sender })
 }

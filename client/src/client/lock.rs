@@ -11,13 +11,13 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::watch::{Change, Mirror, Watch};
-use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, Problem, Written, escape, in_path};
+use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, Problem, Written, escape, shard_path};
 use crate::types::Ballot;
 
 /// What the keys of locks begin with.
 const PREFIX: &str = "lock/";
 /// The longest time that a node is asked to wait for a lock at once.
-const WAIT_AT_ONCE: Duration = Duration::from_secs(30);
+const LONG_POLL_MAX: Duration = Duration::from_secs(30);
 /// The pause before a retry if the node or its quorum is unreachable.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -171,8 +171,8 @@ struct LockGrant {
 
 impl LockGrant {
     /// Counts the validity from when the request was sent, so that it never ends later than on the node.
-    fn since(&self, asked: Instant) -> Held {
-        Held { token: self.token, until: asked + Duration::from_millis(self.valid_ms) }
+    fn to_held(&self, sent_at: Instant) -> Held {
+        Held { token: self.token, until: sent_at + Duration::from_millis(self.valid_ms) }
     }
 }
 
@@ -198,10 +198,10 @@ impl Client {
     /// ```
     pub async fn lock(&self, name: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
         let began = now();
-        let path = format!("/v1/locks/{}/{}", in_path(&self.options.shard), escape(name));
+        let path = format!("/v1/locks/{}/{}", shard_path(&self.options.shard), escape(name));
         loop {
             let left = wait.saturating_sub(began.elapsed());
-            match self.acquire_detached(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
+            match self.acquire_detached(&path, holder, ttl, left.min(LONG_POLL_MAX)).await {
                 // The lock may have expired while this process was paused.
                 Ok(Some(lock)) if lock.is_held() || left.is_zero() => return Ok(Some(lock)),
                 Ok(None) if left.is_zero() => return Ok(None),
@@ -246,15 +246,15 @@ impl Client {
 
     /// Sends one request for the lock, which waits on the node for up to `wait`. Returns `None` if another client still holds the lock.
     async fn take(self, path: String, holder: String, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
-        let (request, asked) = (format!("{path}?ttl={}&wait={}", parameter(ttl), parameter(wait)), now());
-        let answer = self.ask(Method::POST, &request, wait + ANSWER_WITHIN, holder.into()).await?;
+        let (request, sent_at) = (format!("{path}?ttl={}&wait={}", duration_param(ttl), duration_param(wait)), now());
+        let answer = self.send_lock_request(Method::POST, &request, wait + ANSWER_WITHIN, holder.into()).await?;
         if is_refused(&answer, "lock-held") {
             return Ok(None);
         }
-        Ok(Some(self.spawn_renewal(path, ttl, answer.success()?.json::<LockGrant>()?.since(asked))))
+        Ok(Some(self.spawn_renewal(path, ttl, answer.success()?.json::<LockGrant>()?.to_held(sent_at))))
     }
 
-    async fn ask(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
+    async fn send_lock_request(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
         let request = self.options.begin(method, path).body(Body::new(body));
         self.send_within(within, "lock", request.map_err(|why| Error::malformed_request(path, &why))?).await
     }
@@ -279,7 +279,7 @@ impl Client {
             };
             // Release the lock. `release_request` is a channel for the result after `Lock::release`, and an error if the guard was dropped.
             let path = format!("{path}?token={}", held.borrow().token);
-            let answer = self.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
+            let answer = self.send_lock_request(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
             let done = answer.and_then(|answer| answer.check());
             if let Ok(release_request) = release_request {
                 // The caller may have given up.
@@ -291,23 +291,23 @@ impl Client {
 
     /// Renews the lock once. Returns the time until the next renewal, or `None` if the lock is lost.
     async fn renew(&self, path: &str, ttl: Duration, held: &watch::Sender<Held>) -> Option<Duration> {
-        let (Held { token, until }, asked) = (*held.borrow(), now());
+        let (Held { token, until }, sent_at) = (*held.borrow(), now());
         let left = left(until);
         if left.is_zero() {
             return None;
         }
-        let path = format!("{path}?token={token}&ttl={}", parameter(ttl));
-        let answer = self.ask(Method::PUT, &path, left, Bytes::new()).await;
+        let path = format!("{path}?token={token}&ttl={}", duration_param(ttl));
+        let answer = self.send_lock_request(Method::PUT, &path, left, Bytes::new()).await;
         if answer.as_ref().is_ok_and(|answer| is_refused(answer, "lock-lost")) {
             // An expiry in the past marks the lock as lost.
-            held.send_replace(Held { token, until: asked });
+            held.send_replace(Held { token, until: sent_at });
             return None;
         }
         // After any other failure the lock is still valid, so try again soon, well before it expires.
         let Ok(taken) = answer.and_then(|answer| answer.success()?.json::<LockGrant>()) else {
             return Some(PAUSE.min(left / 4));
         };
-        held.send_replace(taken.since(asked));
+        held.send_replace(taken.to_held(sent_at));
         Some(renew_after(held.borrow().until))
     }
 }
@@ -331,6 +331,6 @@ fn is_refused(answer: &Answer, why: &str) -> bool {
     answer.status == StatusCode::CONFLICT && answer.problem().kind.ends_with(why)
 }
 
-fn parameter(duration: Duration) -> String {
+fn duration_param(duration: Duration) -> String {
     format!("{}ms", duration.as_millis())
 }

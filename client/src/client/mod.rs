@@ -353,7 +353,7 @@ impl Client {
         ops: &[BatchOp],
         kinds: &[ValueType],
     ) -> Result<Vec<Result<(ValueType, BatchDone), Problem>>, Error> {
-        let path = format!("/v1/batch/{}?", in_path(&self.options.shard));
+        let path = format!("/v1/batch/{}?", shard_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, batch::body(ops, kinds)?, None)?;
         request.headers_mut().insert(CONTENT_TYPE, batch::MSGPACK);
         let answer = self.send("batch", request).await?.success()?;
@@ -392,7 +392,7 @@ impl Client {
 
     async fn ask_for_copy(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
         let request =
-            self.options.request_without_options(Method::GET, &format!("/v1/backup/{}?{query}", in_path(shard)))?;
+            self.options.request_without_options(Method::GET, &format!("/v1/backup/{}?{query}", shard_path(shard)))?;
         backup::start(&self.options.socket, request).await
     }
 
@@ -418,7 +418,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn watch(&self, prefix: &str, since: Option<&str>) -> Result<Watch, Error> {
-        let path = format!("/v1/watch/{}?prefix={}", in_path(&self.options.shard), escape(prefix));
+        let path = format!("/v1/watch/{}?prefix={}", shard_path(&self.options.shard), escape(prefix));
         Watch::start(self.options.clone(), path, self.answer_within(), since).await
     }
 
@@ -458,7 +458,7 @@ impl Client {
     /// Pins `shard` to these voters, ahead of all others. An empty list returns it to placement by the hash of its name.
     /// Returns once the change has begun.
     pub async fn move_shard(&self, shard: &ShardId, to: &[NodeId]) -> Result<ClusterStatus, Error> {
-        let path = format!("/v1/cluster/pins/{}", in_path(shard));
+        let path = format!("/v1/cluster/pins/{}", shard_path(shard));
         if to.is_empty() {
             return self.call("migrate", Method::DELETE, &path).await;
         }
@@ -481,7 +481,7 @@ impl Client {
         struct Cleared {
             deleted: u64,
         }
-        let path = format!("/v1/shards/{}?consistency={}", in_path(&self.options.shard), self.consistency_or_quorum());
+        let path = format!("/v1/shards/{}?consistency={}", shard_path(&self.options.shard), self.consistency_or_quorum());
         let request = self.options.request_without_options(Method::DELETE, &path)?;
         let within = self.options.answer_within.unwrap_or(CLEARED_WITHIN);
         let Cleared { deleted } = self.send_within(within, "drop", request).await?.success()?.json()?;
@@ -491,7 +491,7 @@ impl Client {
     /// Starts a scrub of all shards of this node, or of the client's own shard: their rows are read and compared with the
     /// other replicas. Returns once the request is noted. [`Client::scrubbing`] reports its progress.
     pub async fn scrub(&self, everything: bool) -> Result<ScrubStatus, Error> {
-        let one = || format!("/v1/shards/{}/scrub", in_path(&self.options.shard));
+        let one = || format!("/v1/shards/{}/scrub", shard_path(&self.options.shard));
         let path = if everything { "/v1/scrub".to_owned() } else { one() };
         self.call("scrub", Method::POST, &path).await
     }
@@ -539,11 +539,11 @@ impl Client {
         if key.is_empty() {
             return Err(InvalidInput::EmptyKey.into());
         }
-        Ok(format!("/v1/kv/{}/{}?", in_path(&self.options.shard), escape(key)))
+        Ok(format!("/v1/kv/{}/{}?", shard_path(&self.options.shard), escape(key)))
     }
 
     fn list_path(&self, prefix: &str, keys_only: bool) -> String {
-        format!("/v1/kv/{}?prefix={}&keys_only={keys_only}", in_path(&self.options.shard), escape(prefix))
+        format!("/v1/kv/{}?prefix={}&keys_only={keys_only}", shard_path(&self.options.shard), escape(prefix))
     }
 
     /// Builds a request with the client's consistency and timeout. These are appended to `path`, which must end in a query or a `?`.
@@ -608,7 +608,7 @@ fn cas_of(answer: &Answer) -> Result<Cas, Error> {
 }
 
 /// A shard as two segments of a path.
-fn in_path(shard: &ShardId) -> impl fmt::Display {
+fn shard_path(shard: &ShardId) -> impl fmt::Display {
     fmt::from_fn(|f| write!(f, "{}/{}", escape(shard.org.as_str()), escape(shard.namespace.as_str())))
 }
 

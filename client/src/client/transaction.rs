@@ -8,7 +8,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::batch::{MSGPACK, OpResult};
-use super::{Answer, BatchDone, Client, Error, Problem, Versioned, in_path};
+use super::{Answer, BatchDone, Client, Error, Problem, Versioned, shard_path};
 use crate::messagepack;
 use crate::types::Ballot;
 
@@ -220,7 +220,7 @@ impl Client {
     }
 
     async fn transact(&self, format: HeaderValue, body: Bytes) -> Result<Answer, Error> {
-        let path = format!("/v1/txn/{}?", in_path(&self.options.shard));
+        let path = format!("/v1/txn/{}?", shard_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, body, None)?;
         request.headers_mut().insert(CONTENT_TYPE, format);
         self.send("txn", request).await?.success()

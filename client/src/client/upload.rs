@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hyper::Method;
 use serde::Deserialize;
 
-use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape, in_path};
+use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape, shard_path};
 use crate::types::{Kind, ValueType};
 
 /// An upload of a collection in progress: see [`Client::upload`]. If it is dropped, it expires on the nodes after ten minutes.
@@ -35,7 +35,7 @@ impl Client {
     pub fn upload_any(&self, kind: ValueType) -> Upload<'_> {
         // A random id of 128 bits. Each `RandomState` has different hash keys, which are seeded by the system's randomness.
         let [high, low] = [0, 1].map(|half| RandomState::new().hash_one(half));
-        let path = format!("/v1/uploads/{}/{high:016x}{low:016x}?", in_path(&self.options.shard));
+        let path = format!("/v1/uploads/{}/{high:016x}{low:016x}?", shard_path(&self.options.shard));
         Upload { client: self, kind, path, length: 0 }
     }
 }

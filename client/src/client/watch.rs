@@ -99,9 +99,9 @@ impl Watch {
             request = request.header(HeaderName::from_static("last-event-id"), id);
         }
         let request = request.body(Body::default()).map_err(|why| Error::malformed_request(&self.path, &why))?;
-        let begun = wire::open(&self.options.socket, "watch", request, |error| self.ended(&error));
-        let begun = tokio::time::timeout(self.timeout, begun).await;
-        let (response, sender) = begun.map_err(|_| self.ended(&"no answer in time"))??;
+        let response_head = wire::open(&self.options.socket, "watch", request, |error| self.ended(&error));
+        let response_head = tokio::time::timeout(self.timeout, response_head).await;
+        let (response, sender) = response_head.map_err(|_| self.ended(&"no answer in time"))??;
         self.connection = Some(Connection { body: response.into_body(), events: Events::default(), _sender: sender });
         Ok(())
     }
@@ -189,7 +189,7 @@ fn read(name: &str, data: &[u8]) -> Result<Option<(Shape, Change)>, Error> {
 
 /// One event of the Server-Sent Events (SSE) stream that carries a watch.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct SentEvent {
+struct SseEvent {
     name: String,
     data: Vec<u8>,
     id: Option<String>,
@@ -200,11 +200,11 @@ struct SentEvent {
 struct Events {
     lines: Lines,
     /// The event whose lines are being read. An empty line completes it.
-    partial: SentEvent,
+    partial: SseEvent,
 }
 
 impl Events {
-    fn next(&mut self) -> Result<Option<SentEvent>, Error> {
+    fn next(&mut self) -> Result<Option<SseEvent>, Error> {
         while let Some(line) = self.take_line()? {
             if line.is_empty() {
                 return Ok(Some(std::mem::take(&mut self.partial)));
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     /// Parses a stream that arrives in these chunks.
-    fn events(pieces: &[&str]) -> Vec<SentEvent> {
+    fn events(pieces: &[&str]) -> Vec<SseEvent> {
         let (mut events, mut found) = (Events::default(), Vec::new());
         for piece in pieces {
             events.lines.unread.extend_from_slice(piece.as_bytes());
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn events_are_parsed_however_the_stream_is_split() {
         let text = "event: put\nid: a.1\ndata: {\"k\":1}\n\n:\nid:a.2\r\n\r\ndata: x\ndata:y\nnew: 1\n\nevent: half";
-        let event = |name: &str, id: Option<&str>, data: &str| SentEvent {
+        let event = |name: &str, id: Option<&str>, data: &str| SseEvent {
             name: name.to_owned(),
             data: data.as_bytes().to_vec(),
             id: id.map(str::to_owned),

@@ -110,11 +110,11 @@ pub(super) async fn exchange(
     {
         // The node may close the idle connection while the request is on its way. It is then sent again on a new one, provided that this is
         // safe: the node cannot have received all of it, or it only reads.
-        let again = request.clone();
+        let retry = request.clone();
         match send(&mut sender, request).await {
             Ok(response) => return Ok((read_answer(socket, operation, response).await?, sender)),
-            Err((_, unsent)) if unsent || again.method() == Method::GET => {
-                return fresh_exchange(socket, operation, again).await;
+            Err((_, unsent)) if unsent || retry.method() == Method::GET => {
+                return fresh_exchange(socket, operation, retry).await;
             }
             Err((error, _)) => return Err(broken(socket, operation, &error)),
         }
