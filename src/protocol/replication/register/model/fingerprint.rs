@@ -86,15 +86,18 @@ impl Hasher for Fingerprint {
 /// Hashes a map in the order of its keys, with `hash_value` for the values.
 fn hash_map_sorted<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut hash_value: impl FnMut(&V, &mut Fingerprint)) {
     into.write_usize(map.len());
-    if map.len() > 1 {
-        let mut sorted: Vec<_> = map.iter().collect();
-        sorted.sort_unstable_by_key(|(address, _)| (&address.shard, &address.key));
-        for (address, value) in sorted {
-            address.hash(into);
-            hash_value(value, into);
-        }
+    // The model has one shard, so the key alone identifies an entry.
+    let hash_key_and_value = |(address, value): (&Address, &V)| {
+        address.key.hash(into);
+        hash_value(value, into);
+    };
+    // Most maps have at most one entry, and need no allocation for sorting.
+    if map.len() <= 1 {
+        map.iter().for_each(hash_key_and_value);
     } else {
-        map.values().for_each(|value| hash_value(value, into));
+        let mut sorted: Vec<_> = map.iter().collect();
+        sorted.sort_unstable_by_key(|(address, _)| &address.key);
+        sorted.into_iter().for_each(hash_key_and_value);
     }
 }
 
@@ -280,4 +283,16 @@ fn hash_decision(decision: &Decision, into: &mut Fingerprint) {
         Decision::Reject(_) => 1_u8.hash(into),
         Decision::Timeout => 2_u8.hash(into),
     }
+}
+
+/// Otherwise the search of transactions could take a state of one key for that of another, and skip it.
+#[test]
+fn maps_that_differ_only_in_their_one_key_have_different_fingerprints() {
+    let fingerprint_with_key = |name| {
+        let address = Address { key: crate::types::Key::parse(name).unwrap(), ..super::node::address() };
+        let mut into = Fingerprint::default();
+        hash_map_sorted(&HashMap::from([(address, 1_u8)]), &mut into, |value, into| value.hash(into));
+        into.finish_u128()
+    };
+    assert_ne!(fingerprint_with_key("x"), fingerprint_with_key("y"));
 }
