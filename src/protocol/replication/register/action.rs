@@ -1,4 +1,14 @@
 //! The effects that a proposer returns. The proposer does no I/O: the driver carries these out.
+//!
+//! Three effects exist twice, once for a single key and once for a transaction on several keys:
+//!
+//! | effect | one key | a transaction |
+//! | --- | --- | --- |
+//! | send a request to all replicas | `Ask` | `AskAll` |
+//! | commit what was chosen, then answer the clients | `Chosen` | `Settled` |
+//! | answer a client, with nothing to commit | `Decide` | `Transacted` |
+//!
+//! An `Address` is a shard and a key in it. An `OpId` identifies a client's request, and a `Decision` is the answer to that request.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +25,8 @@ use crate::types::Ballot;
 pub enum Action {
     /// Look up what this node holds for the key and call [`Proposer::start`](super::Proposer::start).
     Start(Address),
-    /// Send the message to every replica of the key's shard, this node included. Unless it is a Read, wait first until this node's
-    /// durable ceiling covers the ballot.
+    /// Send a request about one key to every replica of its shard, this node included. Unless it is a Read, wait first until the
+    /// ceiling on this node's disk is at or above the ballot, so that a restart cannot issue the ballot again.
     Ask {
         /// The ballot that the message carries.
         ballot: Ballot,
@@ -31,35 +41,24 @@ pub enum Action {
         /// The answers for the clients whose updates wait for this record.
         decisions: Vec<(OpId, Decision)>,
     },
-    /// Answer a client.
+    /// Answer the client of a single-key update.
     Decide(OpId, Decision),
     /// This key's rounds keep losing to other nodes. Further updates should be forwarded to the key's home.
     Contended(Address),
-    /// Like [`Action::Ask`], about several keys.
+    /// Like [`Action::Ask`], for a request about all keys of a transaction.
     AskAll {
         /// The ballot that the message carries.
         ballot: Ballot,
         message: BundleMessage,
     },
-    /// A bundle is chosen, and a majority has noted that. Make it visible here, notify the other replicas, then answer its client.
+    /// A bundle is chosen, and a majority has noted that on disk. Commit it here, notify the other replicas, then answer its client.
     Settled {
         bundle: Bundle,
         /// The slots of the replicas that are known to have noted it.
         noted: BTreeSet<usize>,
-        /// The transaction that it belongs to, and the answer for the client.
+        /// The client to answer, and its answer. `None` if no client of this node waits for this bundle.
         ended: Option<(OpId, Transacted)>,
     },
     /// Answer the client of a transaction.
     Transacted(OpId, Decision<Transacted>),
-}
-
-/// Moves all items out of a list that is refilled often. The list keeps its allocation, up to a capacity of `KEPT_CAPACITY_MAX` items.
-pub(super) fn take_all<T>(list: &mut Vec<T>) -> Vec<T> {
-    const KEPT_CAPACITY_MAX: usize = 128;
-    if list.capacity() > KEPT_CAPACITY_MAX {
-        return std::mem::replace(list, Vec::with_capacity(KEPT_CAPACITY_MAX));
-    }
-    let mut all = Vec::with_capacity(list.len());
-    all.append(list);
-    all
 }

@@ -1,5 +1,8 @@
-//! Finds the *base* of a round: the highest record that a majority of the replicas reports for the key. The round evaluates its updates
-//! on the base, and its new record builds on it (rule 4 of docs/protocol.md).
+//! Finds the *base* of a round: the highest record among the answers of a majority of the replicas. The round evaluates its updates on
+//! the base, and its new record builds on it (rule 4 of docs/protocol.md).
+//!
+//! A *try* is a record that a round has sent out for votes. A try that got too few votes is *open* while it can still be chosen, which
+//! happens if another proposer finds it and completes it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +12,7 @@ use crate::cluster::membership::Quorums;
 use crate::store::update::{Op, Row};
 use crate::types::Ballot;
 
-/// The highest record that a majority reports for a key, or the key's absence.
+/// The highest record among a majority's answers about a key, or the key's absence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Base {
     /// The record's ballot. For an absent key, the GC floor.
@@ -20,7 +23,7 @@ pub(super) struct Base {
     pub(super) record: Option<(Ballot, Op)>,
     /// It is certainly chosen: a replica has said so, or a majority has reported this same ballot (rule 4).
     pub(super) is_chosen: bool,
-    /// A replica has said that it is chosen, so this node need not announce that.
+    /// This node need not announce it as chosen: a replica has said that it is, or there is no record to announce.
     pub(super) reported_chosen: bool,
 }
 
@@ -36,8 +39,10 @@ impl VoteTally {
         self.votes.insert(voter, vote);
     }
 
-    /// The base, once a majority has answered, and `required_replica` too. Votes leave out a value that the proposer already has, so
-    /// `local_record` supplies it. `None` while answers are missing, or if the value is nowhere to be had.
+    /// The base, or `None` while answers are missing or no answer has the value.
+    ///
+    /// - `required_replica` has to be among the replicas that have answered, in addition to a majority.
+    /// - Votes leave out a value that the proposer already has, so `local_record`, this node's record of the key, supplies it.
     pub(super) fn base(
         &self,
         quorums: &Quorums,
@@ -124,19 +129,21 @@ impl Base {
     ///
     /// - The base is chosen.
     /// - The chosen record's ballot is at least `min_ballot`. That is zero, except for a read made by `Update::read_above`.
-    /// - No record that the round sent out earlier can still be chosen. `has_open_try` says that one can.
-    pub(super) fn without_write(&self, ballot: Ballot, min_ballot: Ballot, has_open_try: bool) -> WithoutWrite {
+    /// - The round has no open try.
+    pub(super) fn plan_without_write(&self, ballot: Ballot, min_ballot: Ballot, has_open_try: bool) -> NoWritePlan {
         let is_chosen_too_low = self.is_chosen && self.ballot < min_ballot;
         if self.is_chosen && !is_chosen_too_low && !has_open_try {
-            return WithoutWrite::AnswerNow;
+            return NoWritePlan::AnswerNow;
         }
-        // Have the same state chosen at `ballot`. An absent key has no record to propose again, so a deletion stands for it.
+        // The answers become valid once the same state is chosen again, at `ballot`.
         let record = match self.reproposed_at(ballot) {
             Some(record) => record,
+            // The key is absent, and the read asks for a record above `min_ballot`. A deletion is that record.
             None if is_chosen_too_low => self.deletion(ballot),
-            None => return WithoutWrite::Unknown,
+            // The key is absent, and a try is open. There is no record to propose again, so the try stays open.
+            None => return NoWritePlan::Unknown,
         };
-        if has_open_try { WithoutWrite::SupersedeTries(record) } else { WithoutWrite::AnswerOnceChosen(record) }
+        if has_open_try { NoWritePlan::SupersedeTries(record) } else { NoWritePlan::AnswerOnceChosen(record) }
     }
 
     /// The key's absence, written as a deletion.
@@ -152,13 +159,13 @@ impl Base {
 }
 
 /// The next step of a round whose updates write nothing.
-pub(super) enum WithoutWrite {
+pub(super) enum NoWritePlan {
     /// The base is chosen, so the clients are answered now.
     AnswerNow,
     /// The clients are answered once this record, which repeats the base, is chosen.
     AnswerOnceChosen(Record),
-    /// Likewise, and choosing this record also rules out the records that the round sent out earlier. It counts as one more try.
+    /// Like `AnswerOnceChosen`, and choosing this record also rules out the round's open tries. It counts as one more try.
     SupersedeTries(Record),
-    /// No record would make the answers valid, so their outcome is unknown.
+    /// A try stays open, so the clients are told that the outcome is unknown.
     Unknown,
 }

@@ -83,7 +83,8 @@ pub fn unanswered() -> Rejection {
     Rejection::NoQuorum("too few replicas answered in time; nothing was stored".to_owned())
 }
 
-/// The rejection of a request that rivals kept from its keys: until its deadline, or, with [`OnLoss::Return`], until it gave up.
+/// The rejection of a request that rivals kept from its keys: until its deadline, or, with [`OnConflict::ReturnToCaller`], until it
+/// gave up.
 pub fn contention_error() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }

@@ -1,17 +1,19 @@
 //! Direct rounds (rule 5 of docs/protocol.md): if this node wrote the key's last chosen record, its next round skips the Prepare and
 //! starts with the Accept.
 //!
+//! A ballot is, from its high bits to its low ones, a time, the proposer's slot and a counter. `Ballot::adjacent` raises only the counter,
+//! so no other node can issue a ballot between the two:
+//!
 //! ```text
-//!   ballots of one key   … ──[ others' ]── b ─ b+1 ─ b+2 ─ … ──[ others' ]── …
-//!                                          │    └ nothing can ever be between the two
-//!                                          └ chosen, and issued here
+//!   (time t, slot 1, count 4)    the key's last chosen record, which this node wrote
+//!   (time t, slot 1, count 5)    the direct round
+//!   (time t, slot 2, count 0)    the lowest higher ballot that another node can issue
 //! ```
 //!
-//! The Prepare exists to find records chosen at lower ballots. No other node can issue a ballot between b, this node's chosen record, and
-//! the next ballot of its own, so there is nothing to find. If another node has begun a later round, the Accept is refused as usual. This
-//! needs no state but the row, so it works for every key that this node was the last to write.
+//! A Prepare exists to find records that were chosen between the two, and there can be none. If another node has begun a later round, the
+//! Accept is refused as usual. This needs no state but the row, so it works for every key that this node was the last to write.
 //!
-//! Every ballot shows the kind of its round (`RoundKind`), and some are set aside for transactions. A direct round steps over those.
+//! Some values of the counter are set aside for transactions (`RoundKind`). A direct round skips those.
 
 use std::time::Duration;
 
@@ -45,6 +47,7 @@ impl Proposer {
         if !self.clock.is_own(local_record.ballot) || local_record.ballot <= self.direct_after {
             return None;
         }
+        // The next value of the counter that is for single-key rounds. There is none if the counter is used up.
         let mut successors = std::iter::successors(local_record.ballot.adjacent(), |ballot| ballot.adjacent());
         let ballot = successors.find(|ballot| ballot.kind() == RoundKind::Single)?;
 
@@ -69,8 +72,9 @@ impl Proposer {
     /// How old the ballot of a direct round may be. The limit is much shorter while a replica is unreachable. That replica may take local
     /// writes, and the higher version wins, so a write with an old ballot would lose to a local write that was made before it.
     fn direct_age_max(&self, address: &Address) -> Duration {
-        let all_replicas_reachable = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);
-        if all_replicas_reachable { self.config.direct_age_max } else { self.config.direct_age_max_apart }
+        let (usual_max, max_while_partitioned) = (self.config.direct_age_max, self.config.direct_age_max_apart);
+        let replica_set = self.config.electorate.on(&address.shard);
+        if replica_set.replicas.is_subset(&self.reachable) { usual_max } else { max_while_partitioned }
     }
 
     /// Applies the round's updates to this node's record, and asks for votes on the result. Returns false if the updates would write

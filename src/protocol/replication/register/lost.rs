@@ -3,9 +3,10 @@
 //! The file held chosen records, some with this acceptor's vote. If the acceptor went on voting, a majority that includes it could miss
 //! such a record. Its promises and open votes survive, in memory and in the journal. So it recovers in three steps:
 //!
-//! 1. `lose` durably [refuses](super::refusals) every ballot of the shard. It returns C, the highest ballot at which it may have voted.
+//! 1. `mark_file_lost` durably [refuses](super::refusals) every ballot of the shard. It returns C, the highest ballot at which the acceptor
+//!    may have voted.
 //! 2. A quorum of the other replicas refuses all ballots up to C and settles its open votes. This node then fetches their rows.
-//! 3. `regain` lowers the refusal to C, so the acceptor votes again above C.
+//! 3. `mark_file_restored` lowers the refusal to C, so the acceptor votes again above C.
 
 use std::collections::BTreeSet;
 

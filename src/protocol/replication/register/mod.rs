@@ -24,6 +24,8 @@
 //! * `bundles/` extends acceptor and proposer to transactions over several keys (rule 14), and `gaps/` tracks whether a copy may
 //!   hold only part of one (rule 17).
 //! * `direct.rs` skips the Prepare if this node wrote the key last (rule 5), and `settling.rs` completes open votes (rule 7).
+//! * `refusals.rs` refuses old ballots for garbage collection (rule 10), and `lost.rs` all ballots of a shard whose file is lost (rule 13).
+//! * `versions.rs` issues the versions of local writes (rule 9).
 //! * `packed/` encodes messages and journal entries, `rules.rs` checks invariants at run time, and `model/` has the model checks.
 
 mod acceptor;
@@ -47,6 +49,7 @@ mod round;
 mod rules;
 mod sealed;
 mod settling;
+mod take_all;
 #[cfg(test)]
 mod tests;
 mod timing;

@@ -4,8 +4,11 @@
 //! An update waits in its key's queue until the driver calls `start`. Answers then arrive through `on_message`, and all effects leave
 //! through `take_actions`. A round has these *steps*, each a request to the replicas and the wait for their answers:
 //!
-//! 1. Prepare. The highest record that a majority reports is the *base* (`base.rs`). A round of reads alone tries a Read instead.
-//! 2. Accept. The updates are evaluated on the base, and the resulting record is sent out for votes. Such a record is a *try*.
+//! 1. Prepare. The highest record among a majority's answers is the *base* (`base.rs`). A round of reads alone tries a Read instead.
+//! 2. Accept. The updates are evaluated on the base (`fold`), and the resulting record is sent out for votes. Such a record is a *try*.
+//!
+//! Some rounds have no client, and settle a vote that one replica has left open (`settling.rs`). They need the answer of that *required
+//! replica* in addition to a majority. The *electorate* says which replicas each shard has, and which sets of them are a quorum.
 //!
 //! This file has the steps that succeed. `retry.rs` handles refusals and timeouts, and `timing.rs` decides how long to wait.
 
@@ -15,14 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::acceptor::Acceptor;
-use super::action::{Action, take_all};
-use super::base::{Base, VoteTally, WithoutWrite};
+use super::action::Action;
+use super::base::{Base, VoteTally, NoWritePlan};
 use super::bundles::Transactions;
 use super::contention::{OnLoss, check_quorum};
 use super::message::{Address, Body, Message};
 use super::proposer_config::ProposerConfig;
 use super::record::{Record, Vote};
 use super::round::{KeyQueue, Phase, RecordInVote, Round, RoundStatus, WaitingClients};
+use super::take_all::take_all;
 use super::tries::{Try, TryHistory, TrySearch};
 use super::updates::{OpId, Pending, decisions, fold, min_chosen_ballot};
 use crate::clock::{HybridClock, Now};
@@ -48,7 +52,9 @@ pub struct ProposerCounts {
 #[cfg_attr(test, derive(Clone))]
 pub struct Proposer {
     pub(super) config: ProposerConfig,
+    /// Issues this node's ballots.
     pub(super) clock: HybridClock,
+    /// The keys that have a round or waiting updates.
     pub(super) keys: KeyMap<Address, KeyQueue>,
     /// Only a record whose ballot was issued after this one lets the key's next round skip the Prepare (`direct.rs`).
     pub(super) direct_after: Ballot,
@@ -148,7 +154,7 @@ impl Proposer {
     /// votes of two epochs do not add up. The replicas to ask are set by [`Proposer::set_reachable`].
     pub fn set_electorate(&mut self, now: Now, electorate: impl Into<Electorate>) {
         self.config.electorate = electorate.into();
-        // Drop requests that were prepared with the former voters. Two changes later, they could miss what was chosen since.
+        // Drop the unsent requests of the former voters. After two changes of voters, their majority need not overlap the current one.
         self.actions.retain(|action| !matches!(action, Action::Ask { .. } | Action::AskAll { .. }));
         self.require_prepares();
         self.restart_bundle_rounds(now);
@@ -165,8 +171,8 @@ impl Proposer {
         self.propose_with(address, id, update, deadline, OnLoss::Retry);
     }
 
-    /// Like `propose`. `on_loss` says what becomes of the update if other nodes' rounds keep outbidding its round.
-    pub fn propose_with(&mut self, address: Address, id: OpId, update: Update, deadline: Duration, on_loss: OnLoss) {
+    /// Like `propose`. `on_conflict` says what becomes of the update if other nodes' rounds keep outbidding its round.
+    pub fn propose_with(&mut self, address: Address, id: OpId, update: Update, deadline: Duration, on_conflict: OnLoss) {
         if let Err(why) = self.find_quorum(&address.shard) {
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
@@ -175,7 +181,7 @@ impl Proposer {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        queue.waiting.push_back(Pending { id, update, deadline, settles_vote_of: None, on_loss });
+        queue.waiting.push_back(Pending { id, update, deadline, settles_vote_of: None, on_conflict });
         if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
             self.actions.push(Action::Start(address));
         }
@@ -260,6 +266,7 @@ impl Proposer {
             Body::Promised { ballot, vote } if ballot == round.ballot => {
                 self.on_promise(now, &address, &mut round, voter, vote)
             }
+            // The answer to a Read.
             Body::Held { round: ballot, vote } if ballot == round.ballot => {
                 self.on_read_reply(now, &address, &mut round, voter, vote)
             }
@@ -287,6 +294,7 @@ impl Proposer {
     fn begin_read(&mut self, now: Now, address: &Address, round: &mut Round) {
         round.ballot = self.clock.issue(now.wall);
         round.phase = Phase::Reading(VoteTally::default());
+        // `holds` is the version that this node already has, whose value the replicas need not send.
         let body = Body::Read { round: round.ballot, holds: round.local_version() };
         self.send_request(now, address, round, body);
     }
@@ -330,8 +338,9 @@ impl Proposer {
         let Some(base) = tally.base(&round.electors.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
-        // A read made by `Update::read_above` names the least ballot that the record must have.
+        // A read made by `Update::read_above` names the lowest ballot that the record must have.
         let is_too_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
+        // A Read writes nothing, so it cannot complete a record, raise its ballot or delete an expired value.
         if !base.is_chosen || is_too_old || base.has_expired(round.ballot) {
             self.begin_prepare(now, address, round);
             return RoundStatus::Running;
@@ -360,11 +369,12 @@ impl Proposer {
                 RoundStatus::Ended
             }
             TrySearch::TookEffect(index) => self.complete_own_try(now, address, round, &base, history, index),
+            // The base's lineage does not reach back to the tries.
             TrySearch::Unknown => {
                 self.report_unknown(history.updates().into_iter().map(|pending| pending.id));
                 RoundStatus::Ended
             }
-            TrySearch::Bypassed => self.evaluate_on_base(now, address, round, &base, history),
+            TrySearch::NoneInBase => self.evaluate_on_base(now, address, round, &base, history),
         }
     }
 
@@ -377,8 +387,9 @@ impl Proposer {
         base: &Base,
         history: TryHistory,
     ) -> RoundStatus {
+        // The first try moves the updates out of the round, so a retry takes them from the history.
         let updates = if history.tries.is_empty() { std::mem::take(&mut round.updates) } else { history.updates() };
-        let mut history = history.cleared_if_ruled_out_by(base);
+        let mut history = history.emptied_if_no_try_is_open(base);
         let folded = fold(updates, base, round.ballot, self.config.value_bytes_max);
         let (ballot, outcomes) = (round.ballot, folded.outcomes);
         if let Some((upd, op)) = folded.written {
@@ -388,20 +399,24 @@ impl Proposer {
         }
         // The updates write nothing, but their answers hold only once the base is chosen and no earlier try can take effect.
         let has_open_try = !history.tries.is_empty();
-        match base.without_write(ballot, min_chosen_ballot(&outcomes), has_open_try) {
-            WithoutWrite::AnswerNow => {
+        let min_ballot = min_chosen_ballot(&outcomes);
+        match base.plan_without_write(ballot, min_ballot, has_open_try) {
+            NoWritePlan::AnswerNow => {
                 self.answer_from_chosen(address, base, outcomes);
                 RoundStatus::Ended
             }
-            WithoutWrite::Unknown => {
+            // An earlier try may still take effect, and nothing rules it out.
+            NoWritePlan::Unknown => {
                 self.report_unknown(outcomes.into_iter().map(|(pending, _)| pending.id));
                 RoundStatus::Ended
             }
-            WithoutWrite::AnswerOnceChosen(record) => {
+            // The base is not known to be chosen, or is below `min_ballot`. Have it chosen again at this round's ballot.
+            NoWritePlan::AnswerOnceChosen(record) => {
                 self.send_accept(now, address, round, record, WaitingClients::Answers(outcomes));
                 RoundStatus::Running
             }
-            WithoutWrite::SupersedeTries(record) => {
+            // Have the base chosen again, which rules out the earlier tries. This is a try too, since an earlier one may win instead.
+            NoWritePlan::SupersedeTries(record) => {
                 let index = history.tries.len();
                 history.tries.push(Try { upd: ballot, ballots: vec![ballot], outcomes });
                 self.send_accept(now, address, round, record, WaitingClients::Write(history, index));
@@ -421,8 +436,8 @@ impl Proposer {
         index: usize,
     ) -> RoundStatus {
         let Some(record) = base.reproposed_at(round.ballot) else { return RoundStatus::Ended };
-        if let Some(tried) = history.tries.get_mut(index) {
-            tried.ballots.push(round.ballot);
+        if let Some(attempt) = history.tries.get_mut(index) {
+            attempt.ballots.push(round.ballot);
         }
         self.send_accept(now, address, round, record, WaitingClients::Write(history, index));
         RoundStatus::Running
@@ -445,6 +460,7 @@ impl Proposer {
 
     /// Sends the Accept for `record`. The `waiters` are answered once it is chosen.
     fn send_accept(&mut self, now: Now, address: &Address, round: &mut Round, record: Record, waiters: WaitingClients) {
+        // Only nodes of release 0.1.0 set `next`.
         let body = Body::Accept { record: record.clone(), next: None };
         round.phase =
             Phase::Accepting(RecordInVote { record, votes: BTreeSet::new(), refused: BTreeMap::new(), waiters });

@@ -149,7 +149,7 @@ mod tests {
         let mut acceptor = acceptor(Restored::default());
         let (at, nothing) = (address("a"), Stored::default());
         // Without a refusal, a shard never counts as settled.
-        assert!(!acceptor.is_settled(&at.shard, FLOOR), "it refuses nothing");
+        assert!(!acceptor.is_settled(&at.shard, FLOOR), "a shard without a refusal is not settled");
         let vote = acceptor.on_accept(NOW, &at, record(0x2000, Op::Del), &nothing).unwrap();
         assert!(matches!(open(vote), Body::Accepted { .. }));
         acceptor.refuse_upto(&at.shard, FLOOR);
@@ -170,7 +170,7 @@ mod tests {
         let (at, absent) = (address("a"), Stored { row: None, floor: FLOOR });
         assert!(acceptor.install(NOW, &at, record(0x2000, Op::Del), &absent).is_none());
         // A commit below the floor counts as known, so its record is not fetched.
-        assert_eq!(acceptor.on_commit(&at, Ballot(0x2000), &absent), Learned::Known, "nobody is asked for it");
+        assert_eq!(acceptor.on_commit(&at, Ballot(0x2000), &absent), Learned::Known, "a record below the floor must not be fetched");
         assert!(is_refused(&prepared(&mut acceptor, "a", 0x3000, &absent)));
         let vote = Vote::Absent(FLOOR);
         assert_eq!(

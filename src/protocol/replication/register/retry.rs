@@ -1,6 +1,13 @@
 //! What becomes of a single-key round and its clients if a step is refused, a step times out, or a client's deadline passes. A *step* is
 //! one request to the replicas (Read, Prepare or Accept) and the wait for their answers. `timing.rs` decides how long each wait is.
 //!
+//! A *rival* is another round on the same key, or an unfinished transaction that holds the key with a *write intent*. Rivals have two
+//! consequences besides the retry, both only from the round's second failure on:
+//!
+//! - The driver is told that the key is *contended*, so that it forwards further updates to the key's home. A write intent is settled
+//!   instead.
+//! - Updates that were submitted with `OnConflict::ReturnToCaller` are rejected, so that their caller can forward them.
+//!
 //! One rule holds throughout: a client is rejected only if its update has certainly written nothing. Those updates are in
 //! `Round::updates`, or still in the key's queue. While a write that was sent out may take effect, giving up is reported as a timeout.
 
@@ -21,7 +28,7 @@ use crate::types::ShardId;
 #[derive(Clone, Copy)]
 struct RefusalCauses {
     /// Every refusal is due to another round on the key.
-    all_rivals: bool,
+    all_due_to_rivals: bool,
     /// Every refusal says that the ballot is too far ahead of that replica's clock.
     all_clock_ahead: bool,
     /// A replica has an unfinished transaction's write intent on the key.
@@ -31,8 +38,9 @@ struct RefusalCauses {
 impl RefusalCauses {
     fn of(refusals: &BTreeMap<usize, Refusal>) -> Self {
         Self {
-            all_rivals: refusals.values().all(|why| why.is_due_to_rival()),
+            all_due_to_rivals: refusals.values().all(|why| why.is_due_to_rival()),
             all_clock_ahead: refusals.values().all(|why| *why == Refusal::ClockAhead),
+            // `Bundled` is the refusal for a key that has a write intent.
             any_write_intent: refusals.values().any(|why| *why == Refusal::Bundled),
         }
     }
@@ -48,6 +56,7 @@ impl Proposer {
         voter: usize,
         why: Refusal,
     ) -> RoundStatus {
+        // A round that settles another replica's open vote needs that replica's answer, so its refusal ends that part of the round.
         if voter != self.config.me && round.stop_settling_vote_of(voter) == RoundStatus::Ended {
             return RoundStatus::Ended;
         }
@@ -65,7 +74,7 @@ impl Proposer {
     /// Abandons a step that too many replicas have refused, rejects the updates that are not to be retried, and backs off.
     fn on_step_failed(&mut self, now: Now, address: &Address, round: &mut Round, causes: RefusalCauses) -> RoundStatus {
         self.counts.refused += 1;
-        round.was_outbid = causes.all_rivals;
+        round.was_outbid = causes.all_due_to_rivals;
         if causes.any_write_intent {
             self.settle_intent_if_overdue(now, address, round);
         } else if !causes.all_clock_ahead && round.is_key_contended() {
@@ -75,6 +84,7 @@ impl Proposer {
         if self.reject_non_retrying(round) == RoundStatus::Ended {
             return RoundStatus::Ended;
         }
+        // Clocks that disagree for a moment are worth a few retries. After those, the clients get an error that names the cause.
         if causes.all_clock_ahead && round.has_waited_for_clocks() {
             let why = Decision::Reject(Rejection::Refused(REFUSED_AS_AHEAD.to_owned()));
             self.actions.extend(round.updates.drain(..).map(|pending| Action::Decide(pending.id, why.clone())));
@@ -86,7 +96,7 @@ impl Proposer {
         RoundStatus::Running
     }
 
-    /// Call after abandoning a step. If rivals keep outbidding the round, rejects the updates that have `OnLoss::Return`.
+    /// Call after abandoning a step. If rivals keep outbidding the round, rejects the updates that have `OnConflict::ReturnToCaller`.
     fn reject_non_retrying(&mut self, round: &mut Round) -> RoundStatus {
         if !round.keeps_being_outbid() {
             return RoundStatus::Running;
@@ -137,13 +147,7 @@ impl Proposer {
 
     /// Ends the key's updates whose deadline has passed: as a timeout if their write may take effect, and otherwise as a rejection.
     fn end_expired_updates(&mut self, now: Now, address: &Address) {
-        let rejection = Decision::Reject(match self.keys.get(address).and_then(|queue| queue.round.as_ref()) {
-            Some(round) if round.was_outbid => contention_error(),
-            round => {
-                let was_refused = round.is_some_and(|round| matches!(round.phase, Phase::BackingOff));
-                self.deadline_rejection(&address.shard, was_refused)
-            }
-        });
+        let rejection = Decision::Reject(self.why_update_expired(address));
         let Some(queue) = self.keys.get_mut(address) else { return };
         let late = queue.waiting.iter().filter(|pending| pending.deadline <= now.monotonic);
         let mut unwritten: Vec<OpId> = late.map(|pending| pending.id).collect();
@@ -162,6 +166,16 @@ impl Proposer {
             queue.round = None;
             self.on_round_ended(address);
         }
+    }
+
+    /// The rejection for an update of this key whose deadline has passed before it wrote anything.
+    fn why_update_expired(&self, address: &Address) -> Rejection {
+        let round = self.keys.get(address).and_then(|queue| queue.round.as_ref());
+        if round.is_some_and(|round| round.was_outbid) {
+            return contention_error();
+        }
+        let was_refused = round.is_some_and(|round| matches!(round.phase, Phase::BackingOff));
+        self.deadline_rejection(&address.shard, was_refused)
     }
 
     /// The rejection for a client whose deadline has passed although no rival outbid its round. Either too few replicas are reachable,

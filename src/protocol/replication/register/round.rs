@@ -155,10 +155,10 @@ impl Round {
         }
     }
 
-    /// Removes the updates that go [back to their callers](OnLoss::Return) instead of being retried, and returns their ids. An update
-    /// stays if one of its tries took effect, or still may.
+    /// Removes the updates that go [back to their callers](OnConflict::ReturnToCaller) instead of being retried, and returns their ids.
+    /// An update stays if one of its tries took effect, or still may.
     pub(super) fn remove_non_retrying(&mut self) -> Vec<OpId> {
-        let is_non_retrying = |pending: &Pending| pending.on_loss == OnLoss::Return;
+        let is_non_retrying = |pending: &Pending| pending.on_conflict == OnLoss::Return;
         let mut ids = match &mut self.earlier_tries {
             Some(history) if history.took_effect.is_none() && !history.has_open_try() => {
                 history.remove_updates(is_non_retrying)

@@ -1,6 +1,8 @@
-//! Background rounds without a client, which find out whether an open vote was chosen and complete it if necessary (rule 7 of
-//! docs/protocol.md). An *open* vote is a record that a replica has accepted without learning the outcome. Such a round is queued as a
-//! read whose `settles_vote_of` names that replica, which the quorum then has to include.
+//! Background rounds without a client, which *settle* an open vote: they find out whether it was chosen, and complete it if necessary
+//! (rule 7 of docs/protocol.md). An *open* vote is a record that a replica has accepted without learning the outcome.
+//!
+//! Such a round is queued as a read. Its `settles_vote_of` is the slot of the replica with the vote, which the quorum then has to include.
+//! Nothing is queued if the key is in use or no quorum is reachable. The vote then stays open, and the driver asks again later.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ impl Proposer {
     /// Finds out what became of a record that this node accepted and never heard of again. No client waits for
     /// the result. If the record was chosen, or has to be completed, it is returned as [`Action::Chosen`].
     pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
-        if self.find_quorum(&address.shard).is_err() || self.keys.contains_key(&address) {
+        if self.find_quorum(&address.shard).is_err() || self.has_updates_for(&address) {
             return;
         }
         let queue = self.keys.entry(address.clone()).or_default();
@@ -27,14 +29,15 @@ impl Proposer {
             update: Update::read(),
             deadline,
             settles_vote_of: Some(self.config.me),
-            on_loss: OnLoss::Retry,
+            on_conflict: OnLoss::Retry,
         });
         self.actions.push(Action::Start(address));
     }
 
-    /// Like `settle`, for the vote at `ballot` of another replica, `voter`. That replica cannot run the round itself, because its ballots
-    /// are too far ahead of the other nodes' clocks. The quorum includes it, so the vote is completed if it may have been chosen.
-    /// Otherwise the key's record is chosen once more, above the vote.
+    /// Like `settle`, for the vote at `ballot` of the replica in the slot `voter`, which cannot run the round itself. Ballots are
+    /// timestamps, and acceptors refuse those that lie far in the future. That replica's ballots do, as happens after its clock was ahead.
+    ///
+    /// The vote is completed if it may have been chosen. Otherwise the key's record is chosen once more, above the vote.
     pub fn settle_for(
         &mut self,
         now: Now,
@@ -47,23 +50,28 @@ impl Proposer {
         if ballot.kind() != RoundKind::Single {
             return self.settle_bundle_of(now, voter, address, deadline);
         }
-        let is_free = !self.keys.contains_key(&address) && !self.transactions.is_busy(&address);
+        let is_free = !self.has_updates_for(&address) && !self.transactions.is_busy(&address);
         if is_free && self.find_quorum(&address.shard).is_ok() {
-            let (update, settles) = (Update::read_above(ballot), Some(voter));
-            let pending = Pending { id, update, deadline, settles_vote_of: settles, on_loss: OnLoss::Retry };
+            let update = Update::read_above(ballot);
+            let pending = Pending { id, update, deadline, settles_vote_of: Some(voter), on_conflict: OnLoss::Retry };
             self.keys.entry(address.clone()).or_default().waiting.push_back(pending);
             self.actions.push(Action::Start(address));
         }
     }
+
+    /// Whether updates of the key are queued, or are in a running round.
+    fn has_updates_for(&self, address: &Address) -> bool {
+        self.keys.contains_key(address)
+    }
 }
 
 impl Round {
-    /// Handles a refusal by another replica. If the round was to settle that replica's vote, it gives that up: either the vote is no longer
-    /// open or the replica will ask again, and clients that joined the round must not wait.
+    /// Removes the read that was to settle the vote of `voter`, because that replica has refused the round. Either the vote is no longer
+    /// open, or the replica will ask again. Clients that joined the round then no longer have to wait for that replica's answer.
     pub(super) fn stop_settling_vote_of(&mut self, voter: usize) -> RoundStatus {
         let count_before = self.updates.len();
         self.updates.retain(|pending| pending.settles_vote_of != Some(voter));
-        let has_removed_last_client = self.updates.len() < count_before && self.is_idle();
-        if has_removed_last_client { RoundStatus::Ended } else { RoundStatus::Running }
+        let has_removed_last_update = self.updates.len() < count_before && self.is_idle();
+        if has_removed_last_update { RoundStatus::Ended } else { RoundStatus::Running }
     }
 }

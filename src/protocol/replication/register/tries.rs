@@ -1,11 +1,16 @@
 //! Keeps an update from taking effect twice when its round is retried (rule 4 of docs/protocol.md).
 //!
-//! A *try* is one evaluation of a round's updates, sent out for votes as a record. A try that got too few votes may still take effect,
-//! because another proposer may find it on some replica and build on it. So a retry first searches the new base for its earlier tries.
-//!
-//! - The *base* is the highest record that a majority reports.
+//! - A *try* is one evaluation of a round's updates, sent out for votes as a record.
+//! - The *base* of a round is the highest record among a majority's answers.
 //! - A record's *lineage* lists the latest ballots that it was built on.
-//! - A base *bypasses* a try if it was not built on that try.
+//! - A record *bypasses* a try if it was not built on that try.
+//!
+//! A try that got too few votes may still take effect, because another proposer may find it on some replica and build on it. So a retry
+//! first searches its new base for the earlier tries:
+//!
+//! - If the base includes a try, the updates are not evaluated again. Unless the base is known to be chosen, it is sent out again under the
+//!   new ballot. That is how one try comes to have several ballots.
+//! - If the base bypasses all tries, the updates are evaluated again, which makes a new try.
 
 use super::base::Base;
 use super::record::Descent;
@@ -24,9 +29,10 @@ pub(super) struct Try {
     pub(super) outcomes: Vec<(Pending, Outcome)>,
 }
 
-/// All tries of the same updates, oldest first. A try that a majority bypassed is kept until a later record is chosen:
-/// if a minority accepted it, another proposer may still find it and build on it. At most one try takes effect, because
-/// each is built on a base that bypasses the earlier ones.
+/// All tries of the same updates, oldest first. At most one takes effect, because each is built on a base that bypasses the earlier ones.
+///
+/// A try that the current base bypasses is kept until a later record is chosen. Until then another proposer may still find it on a
+/// minority of the replicas, and build on it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TryHistory {
     pub(super) tries: Vec<Try>,
@@ -39,9 +45,9 @@ pub(super) struct TryHistory {
 pub(super) enum TrySearch {
     /// The base is the try with this index, or builds on it. Once the base is chosen, so is the try.
     TookEffect(usize),
-    /// The base includes no try, so only the write that is now built on it will count.
-    Bypassed,
-    /// The lineage is too short to tell.
+    /// The base includes no try, so it is safe to evaluate the updates again.
+    NoneInBase,
+    /// The base's lineage does not reach back far enough to tell.
     Unknown,
 }
 
@@ -51,21 +57,22 @@ impl TryHistory {
         if let Some(index) = self.took_effect {
             return TrySearch::TookEffect(index);
         }
-        let mut result = TrySearch::Bypassed;
-        for (index, tried) in self.tries.iter().enumerate() {
-            // If the try's version is one of its ballots, no other try can have written that version. The version of a local write
-            // proves nothing, because it is the same in every round.
-            let version_is_own_ballot = tried.ballots.contains(&tried.upd);
-            if version_is_own_ballot && base.record.as_ref().is_some_and(|(upd, _)| *upd == tried.upd) {
+        let mut result = TrySearch::NoneInBase;
+        for (index, attempt) in self.tries.iter().enumerate() {
+            // A try usually writes its own ballot as the version, and the version then identifies the try. A local write is the
+            // exception: it keeps its version across retries.
+            let version_identifies_try = attempt.ballots.contains(&attempt.upd);
+            let base_has_version = base.record.as_ref().is_some_and(|(upd, _)| *upd == attempt.upd);
+            if version_identifies_try && base_has_version {
                 return TrySearch::TookEffect(index);
             }
-            for ballot in tried.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
-                let descent = match base.record {
+            for ballot in attempt.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
+                let ancestry = match base.record {
                     Some(_) => base.lineage.descent(base.ballot, *ballot),
                     // The key is absent as of a GC floor. The try may have been chosen, deleted and garbage-collected since.
                     None => Descent::Unknown,
                 };
-                match descent {
+                match ancestry {
                     Descent::Descends => return TrySearch::TookEffect(index),
                     Descent::Unknown => result = TrySearch::Unknown,
                     Descent::Bypassed => {}
@@ -84,13 +91,13 @@ impl TryHistory {
         let is_bypassed = |ballot: Ballot| {
             ballot <= chosen.ballot && chosen.lineage.descent(chosen.ballot, ballot) == Descent::Bypassed
         };
-        for tried in &mut self.tries {
-            tried.ballots.retain(|ballot| !is_bypassed(*ballot));
+        for attempt in &mut self.tries {
+            attempt.ballots.retain(|ballot| !is_bypassed(*ballot));
         }
     }
 
     /// The history to keep after seeing this base: an empty one if no try can take effect any more.
-    pub(super) fn cleared_if_ruled_out_by(mut self, base: &Base) -> Self {
+    pub(super) fn emptied_if_no_try_is_open(mut self, base: &Base) -> Self {
         if base.is_chosen {
             self.on_chosen(base);
         }
@@ -99,12 +106,12 @@ impl TryHistory {
 
     /// Whether a try may still take effect.
     pub(super) fn has_open_try(&self) -> bool {
-        self.tries.iter().any(|tried| !tried.ballots.is_empty())
+        self.tries.iter().any(|attempt| !attempt.ballots.is_empty())
     }
 
     /// The updates, with the outcomes of the last try. Every try has the same updates.
     pub(super) fn clients(&self) -> &[(Pending, Outcome)] {
-        self.tries.last().map(|tried| tried.outcomes.as_slice()).unwrap_or_default()
+        self.tries.last().map(|attempt| attempt.outcomes.as_slice()).unwrap_or_default()
     }
 
     /// The updates themselves, to be evaluated again.
@@ -121,8 +128,8 @@ impl TryHistory {
     pub(super) fn remove_updates(&mut self, should_remove: impl Fn(&Pending) -> bool) -> Vec<OpId> {
         let removed =
             self.updates().into_iter().filter(|pending| should_remove(pending)).map(|pending| pending.id).collect();
-        for tried in &mut self.tries {
-            tried.outcomes.retain(|(pending, _)| !should_remove(pending));
+        for attempt in &mut self.tries {
+            attempt.outcomes.retain(|(pending, _)| !should_remove(pending));
         }
         removed
     }
@@ -150,7 +157,7 @@ mod tests {
         };
         // The try wrote version 5, that of a local write, under ballot 30. Only a 30 in the base's lineage shows that it took effect. In
         // the last case the version is the try's own ballot, which is proof enough.
-        assert_eq!(history(5, 30).search(&base(5, &[20, 0])), TrySearch::Bypassed, "written by round 20");
+        assert_eq!(history(5, 30).search(&base(5, &[20, 0])), TrySearch::NoneInBase, "round 20 wrote that version, not the try");
         assert_eq!(history(5, 30).search(&base(5, &[30, 0])), TrySearch::TookEffect(0));
         assert_eq!(history(5, 30).search(&base(5, &[])), TrySearch::Unknown);
         assert_eq!(
@@ -172,12 +179,12 @@ mod tests {
         // A try at ballot 30 first sees a record chosen at 40 with this lineage. It is searched for much later, at ballot 900, whose
         // lineage no longer reaches back to it. Returns the result, and whether the try still has a ballot that was not bypassed.
         let search_later = |lineage: &[i64]| {
-            let tried = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
-            let mut history = TryHistory { tries: vec![tried], took_effect: None };
+            let attempt = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
+            let mut history = TryHistory { tries: vec![attempt], took_effect: None };
             history.on_chosen(&chosen(40, lineage));
             (history.search(&chosen(900, &[800, 700])), history.has_open_try())
         };
-        assert_eq!(search_later(&[20, 0]), (TrySearch::Bypassed, false));
+        assert_eq!(search_later(&[20, 0]), (TrySearch::NoneInBase, false));
         assert_eq!(search_later(&[30, 20]), (TrySearch::TookEffect(0), true));
         assert_eq!(search_later(&[]), (TrySearch::Unknown, true), "a row without its lineage tells nothing");
     }

@@ -22,7 +22,8 @@ pub(super) struct Pending {
     pub(super) deadline: Duration,
     /// Set if there is no client. The update is a read that settles an open vote of the replica in this slot (`settling.rs`).
     pub(super) settles_vote_of: Option<usize>,
-    pub(super) on_loss: OnLoss,
+    /// What becomes of the update if other nodes' rounds keep outbidding its round.
+    pub(super) on_conflict: OnLoss,
 }
 
 /// Updates with their outcomes, as evaluated one after the other on one base.

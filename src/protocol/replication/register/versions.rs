@@ -1,7 +1,12 @@
-//! Versions for local writes (rule 9 of docs/protocol.md), and access to the proposer's clock. Local writes take their versions from the
-//! same clock as rounds, so the two never share a number, and whatever this node proposes afterwards is newer.
+//! The proposer's methods that give access to its ballot clock.
 //!
 //! That clock is a hybrid one: a ballot is a timestamp that follows the wall clock, but stays above the ballots that came before it.
+//! Local writes (rule 9 of docs/protocol.md) take their versions from the same clock as rounds. So the two never share a number, and
+//! whatever this node proposes afterwards is newer.
+//!
+//! The *horizon* is the time that the ballots of a majority of the voters have reached (`cluster/horizon.rs`). If the cluster's clocks
+//! were once too fast and have been set back, the horizon lies in the future. A ballot is *plausible* unless it is far ahead of both the
+//! wall clock and the horizon.
 
 use std::time::Duration;
 
@@ -24,15 +29,13 @@ impl Proposer {
         self.clock.reached()
     }
 
-    /// Sets the *horizon*, which the driver derives from the ballots that the voters report (`cluster/horizon.rs`). It is ahead of the wall
-    /// clock if the cluster's clocks once were. It only decides which ballots are plausible: the proposer follows a ballot that is near the
-    /// wall clock or near the horizon, and ignores one that is far ahead of both.
+    /// Sets the horizon. The clock advances to another node's ballot only if that ballot is plausible.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.clock.set_horizon(horizon);
     }
 
-    /// How far this proposer's ballots are ahead of both the wall clock and the horizon, if that is more than the tolerated skew. Other
-    /// nodes then refuse its next ballot.
+    /// `None` while this proposer's own ballots are plausible. Otherwise, how far they are ahead of both the wall clock and the horizon.
+    /// Other nodes then refuse its next ballot.
     #[must_use]
     pub fn overshoot(&self, now: Now) -> Option<Duration> {
         self.clock.overshoot(now.wall)

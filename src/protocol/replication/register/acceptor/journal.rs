@@ -4,10 +4,10 @@
 
 use super::{Acceptor, Entry};
 use crate::clock::Now;
-use crate::replication::register::action::take_all;
 use crate::replication::register::message::Address;
 use crate::replication::register::record::LocalWrite;
 use crate::replication::register::sealed::{Durable, Lsn, Sealed};
+use crate::replication::register::take_all::take_all;
 
 impl Acceptor {
     /// Bytes of values that wait for the journal's next batch. Every version of a key counts.
@@ -22,7 +22,7 @@ impl Acceptor {
     }
 
     /// Whether there are entries that the journal has to write now. An entry that only says that a record is chosen does not count: it is
-    /// written with the next batch, or after [`Acceptor::hasten`]. If a restart loses it, the node asks the other replicas.
+    /// written with the next batch, or after [`Acceptor::request_flush`]. If a restart loses it, the node asks the other replicas.
     #[must_use]
     pub fn has_entries(&self) -> bool {
         self.needs_flush

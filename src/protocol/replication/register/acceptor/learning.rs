@@ -1,8 +1,12 @@
 //! How an acceptor takes in a chosen record. It learns either that its own vote is chosen (`on_commit`), or the record in full
-//! (`install`). Both yield a `Commit`, which is `Sealed` until the record is in the journal, and which the driver then applies to the
-//! shard. Until that is done (`on_applied`), the record is *pending*: the acceptor keeps it in memory.
+//! (`install`). Both yield a `Commit`, which is `Sealed` until the record is in the journal. The driver then applies the commit to the
+//! shard, and calls `on_applied`.
 //!
-//! `stored` is what the shard holds of the key. Rule numbers refer to docs/protocol.md.
+//! - A record is *pending* while it is accepted or chosen here, and is not yet a row. The acceptor keeps one such record for each key.
+//! - A *write intent* is an unfinished transaction's hold on a key.
+//! - `stored` is what the shard holds of the key. `stored.ballot()` is the ballot of the key's row, or the GC floor if there is no row.
+//!
+//! Rule numbers refer to docs/protocol.md.
 
 use super::{Acceptor, Commit, Entry, Learned, PendingVote};
 use crate::clock::Now;
@@ -34,19 +38,22 @@ impl Acceptor {
         Learned::Commit(commit)
     }
 
-    /// Stores a record that is known to be chosen, whatever was promised (rule 8). The record is dropped if the key's
-    /// tombstone has been garbage-collected since. This never counts as a vote.
+    /// Stores a record that is known to be chosen, whatever was promised (rule 8). This never counts as a vote. Returns `None` if this
+    /// node already has that record or a newer chosen one.
     pub fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> Option<Sealed<Commit>> {
         let pending = self.pending_vote(address);
         let is_already_learned =
             pending.is_some_and(|pending| pending.chosen && pending.record.ballot >= record.ballot);
-        if is_already_learned || stored.ballot() >= record.ballot {
+        // For a key without a row, this compares with the GC floor, so a key whose tombstone was collected does not come back.
+        let is_outdated = stored.ballot() >= record.ballot;
+        if is_already_learned || is_outdated {
             return None;
         }
         let own_vote = pending.map(|pending| (pending.record.ballot, pending.lsn));
         let lsn = self.append(Entry::Chosen(address.clone(), record.clone()));
-        // A later vote stays pending. The chosen record is committed in either case.
-        if own_vote.is_none_or(|(ballot, _)| ballot <= record.ballot) {
+        // The chosen record becomes the key's pending record, unless a later vote has that place. It is committed in either case.
+        let has_later_vote = own_vote.is_some_and(|(ballot, _)| ballot > record.ballot);
+        if !has_later_vote {
             // If this acceptor voted for the record, it is on disk as soon as that vote is.
             let record_lsn = match own_vote {
                 Some((ballot, vote_lsn)) if ballot == record.ballot => vote_lsn,
@@ -65,14 +72,14 @@ impl Acceptor {
         self.on_stored(address, record.ballot);
     }
 
-    /// Learns that the shard holds a record as new as `ballot`, and drops the older state of the key. After a restart,
-    /// this is what removes a pending record whose commit reached the shard file but not the journal.
+    /// Learns that the shard holds a record as new as `ballot`. Drops the key's write intent, pending record and promise, each unless it is
+    /// newer. After a restart, this is what removes a pending record whose commit reached the shard file but not the journal.
     pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
         self.remove_intent_up_to(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
         if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
             let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.weight());
-            self.pending -= 1;
+            self.pending_record_count -= 1;
             self.pending_bytes = self.pending_bytes.saturating_sub(freed_bytes);
         }
         if state.pending.is_none() && state.promised <= ballot {

@@ -1,13 +1,25 @@
 //! The Paxos acceptor: the part of a node that promises ballots and votes for records (rules 1-3, 5 and 8 of docs/protocol.md). This file
 //! has its state and its journal entries.
 //!
-//! - `voting.rs` answers Prepare, Accept and Read, and `learning.rs` takes in chosen records.
-//! - `journal.rs` hands entries to the journal. An answer is *sealed* until the journal is durable up to a position (an `Lsn`).
-//! - `ceiling.rs` keeps the *ceiling* on disk at or above every ballot that the node has used. Promises are kept in memory only. A restart
-//!   sets the *promise floor* to the ceiling, and refuses every ballot up to it, so a forgotten promise is still honoured.
+//! Terms:
 //!
-//! A record is *pending* from its vote until it is applied to its shard. A vote is *open* while it is not known to be chosen. A parameter
-//! named `stored` is what the shard holds of the key.
+//! - A record is *pending* while it is accepted or chosen here, and is not yet a row of its shard.
+//! - A vote is *open* while its record is pending and not known to be chosen.
+//! - The *ceiling* is a ballot on disk, at or above every ballot that the node has used. Promises are kept in memory only. A restart sets
+//!   the *promise floor* to the ceiling, and refuses every ballot up to it, so a forgotten promise is still honoured.
+//! - A ballot is also a timestamp, and one far in the future is refused. The *horizon* is the lowest ballot that is at or above the
+//!   ceilings of a majority of the voters. Ballots near it are admitted too, so that a cluster whose clocks were set back can go on.
+//! - A parameter named `stored` is what the shard holds of the key.
+//!
+//! | file | what it does |
+//! | --- | --- |
+//! | `voting.rs` | answers Prepare, Accept and Read |
+//! | `learning.rs` | takes in chosen records |
+//! | `promises.rs`, `ceiling.rs` | bound the promises in memory, and keep the ceiling |
+//! | `ahead.rs` | answers Prepares on a node whose promise floor is in the future |
+//! | `journal.rs` | hands entries to the journal, and holds answers back until the journal is durable up to a position (an `Lsn`) |
+//! | `open.rs` | lists and drops pending records |
+//! | `lineages.rs` | caches the lineages of committed records |
 
 mod ahead;
 mod ceiling;
@@ -36,11 +48,11 @@ use lineages::Lineages;
 /// The settings of an acceptor.
 #[derive(Debug, Clone)]
 pub struct AcceptorConfig {
-    /// How far ahead of the clock the durable ceiling is set.
+    /// The margin by which the durable ceiling is set ahead of the clock.
     pub ceiling_lead: Duration,
-    /// A ballot is refused if it is more than this ahead of both the clock and the *horizon*, how far the voters' ballots have advanced.
+    /// A ballot is refused if it is more than this ahead of both the clock and the horizon.
     pub max_skew: Duration,
-    /// How many promises are kept for keys without a pending record. Beyond that, the older half is dropped and the floor is raised.
+    /// How many promises are kept for keys without a pending record. Beyond that, the older half is dropped and the promise floor rises.
     pub promises_max: usize,
     /// How many lineages of committed records are cached, so that a retry can learn whether its earlier try took effect.
     pub lineages_max: usize,
@@ -68,7 +80,7 @@ pub enum Entry {
     /// The record of this ballot, journalled before, is chosen.
     #[serde(rename = "c")]
     Committed(Address, Ballot),
-    /// No ballot above this was promised, granted, issued or accepted.
+    /// This node has issued, promised and accepted no ballot above this one.
     #[serde(rename = "l")]
     Ceiling(Ballot),
     /// A local write (rule 9). It is kept until its version or a higher one is chosen.
@@ -80,10 +92,10 @@ pub enum Entry {
     /// The vote with this ballot no longer counts, because other replicas decide on its key now.
     #[serde(rename = "d")]
     Dropped(Address, Ballot),
-    /// A vote for several keys at once.
+    /// A vote for a bundle: the records of one transaction.
     #[serde(rename = "ba")]
     Bundled(Bundle),
-    /// The bundle with this id is chosen.
+    /// The note that the bundle with this id is chosen.
     #[serde(rename = "bn")]
     Noted(ShardId, Ballot),
     /// A majority has noted that the bundle is chosen. Its records are now the current records of their keys.
@@ -102,11 +114,11 @@ pub struct Commit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Learned {
-    /// It is applied, or on its way, or superseded here.
+    /// There is nothing to do: the record is applied, about to be applied, or superseded here.
     Known,
-    /// It may be applied once its vote here is on disk.
+    /// The record may be applied once its vote here is on disk.
     Commit(Sealed<Commit>),
-    /// The record is not here: it must be pulled.
+    /// This node does not have the record, and has to fetch it from a peer.
     Missing,
 }
 
@@ -115,7 +127,7 @@ pub enum Learned {
 pub struct Restored {
     /// The highest durable ceiling.
     pub ceiling: Ballot,
-    /// Records not known to be chosen.
+    /// The open votes: records that were accepted, and are not known to be chosen.
     pub pending: Vec<(Address, Record)>,
     /// For each of these shards, the ballot up to which everything is refused.
     pub refused: HashMap<ShardId, Ballot>,
@@ -150,9 +162,9 @@ pub struct Acceptor {
     config: AcceptorConfig,
     /// The promise floor: every ballot up to it is refused, for all keys. It is not a shard's GC floor, which is `Stored::floor`.
     pub(super) floor: Ballot,
-    /// How far the voters' ballots have advanced; see `cluster/horizon.rs`.
+    /// The horizon, which the driver derives from the voters' ceilings (`cluster/horizon.rs`).
     horizon: Ballot,
-    /// The clock may turn out to be far ahead of the cluster's.
+    /// This node's clock may turn out to be far ahead of the cluster's.
     is_time_in_doubt: bool,
     /// The highest ceiling that is on disk.
     pub(super) ceiling: Ballot,
@@ -165,12 +177,12 @@ pub struct Acceptor {
     pub(super) bundles: Bundles,
     pub(super) lineages: Lineages,
     /// How many of `keys` have a pending record.
-    pending: usize,
+    pending_record_count: usize,
     pending_bytes: usize,
-    /// No open vote was cast before this time of the monotonic clock. `set_pending` lowers it, and `stale` makes it exact again.
+    /// No open vote was cast before this time of the monotonic clock. This lower bound lets `stale_votes` (`open.rs`) skip most scans.
     oldest_open: Duration,
     /// Until when the limit on promises is raised, after a round over very many keys (`promises.rs`).
-    wide_until: Option<Duration>,
+    promise_limit_raised_until: Option<Duration>,
     /// The journal position of the last entry.
     appended: Lsn,
     /// The journal position up to which entries are on disk.
@@ -199,10 +211,10 @@ impl Acceptor {
             refused: restored.refused,
             bundles: Bundles::restored(restored.bundles),
             lineages,
-            pending: restored.pending.len(),
+            pending_record_count: restored.pending.len(),
             pending_bytes: restored.pending.iter().map(|(_, record)| record.op.weight()).sum(),
             oldest_open: Duration::ZERO,
-            wide_until: None,
+            promise_limit_raised_until: None,
             appended: Lsn(0),
             durable: Lsn(0),
             entries: Vec::new(),
@@ -216,7 +228,7 @@ impl Acceptor {
         acceptor
     }
 
-    /// Everything at or below this is refused: promises made up to there may have been forgotten.
+    /// The promise floor. Every ballot up to it is refused, because promises up to there may have been forgotten.
     #[must_use]
     pub fn floor(&self) -> Ballot {
         self.floor
@@ -228,12 +240,13 @@ impl Acceptor {
         self.ceiling
     }
 
-    /// Sets how far the voters' ballots have advanced. Ballots near that horizon are admitted, whatever the clock says.
+    /// Sets the horizon. Ballots near it are admitted, whatever the clock says.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.horizon = horizon;
     }
 
-    /// While the time is in doubt, the ceiling follows the ballots at hand and not the clock (rule 11).
+    /// Says whether this node's clock may be far ahead of the cluster's. While it may, a ballot that needs a higher ceiling gets one
+    /// just above itself, and not one that is derived from the clock (rule 11).
     pub fn set_time_in_doubt(&mut self, is_in_doubt: bool) {
         self.is_time_in_doubt = is_in_doubt;
     }
@@ -244,10 +257,10 @@ impl Acceptor {
         self.pending_bytes
     }
 
-    /// How many records are accepted and not yet applied.
+    /// The number of pending records plus the number of unsettled bundles.
     #[must_use]
     pub fn pending(&self) -> usize {
-        self.pending + self.bundle_count()
+        self.pending_record_count + self.bundle_count()
     }
 
     /// Checks an outgoing message of this node. The error says which rule it breaks.
@@ -259,7 +272,7 @@ impl Acceptor {
         })
     }
 
-    /// Like [`Acceptor::check_leaving`], for a message about several keys.
+    /// Like [`Acceptor::check_outgoing`], for a message about several keys.
     pub fn check_bundle_leaving(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
         let (ballot, ceiling) = (message.ballot(), self.ceiling);
         if message.is_binding() && ballot > ceiling {
@@ -271,7 +284,7 @@ impl Acceptor {
     /// Frees the memory that a burst of writes took, some time after the burst. Called by the driver's timer for housekeeping.
     pub fn on_slow_tick(&mut self, now: Now) {
         self.lineages.expire(now.monotonic);
-        self.wide_until.take_if(|until| *until <= now.monotonic);
+        self.promise_limit_raised_until.take_if(|until| *until <= now.monotonic);
         self.keys.shrink_to(self.keys.len() * 2);
     }
 
@@ -308,7 +321,7 @@ impl Acceptor {
         if let Some(replaced) = state.pending.replace(pending) {
             self.pending_bytes = self.pending_bytes.saturating_sub(replaced.record.op.weight());
         } else {
-            self.pending += 1;
+            self.pending_record_count += 1;
         }
     }
 }

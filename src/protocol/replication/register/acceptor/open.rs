@@ -21,7 +21,7 @@ impl Acceptor {
         let mut dropped = self.drop_bundles(&is_replica_of);
         for (address, state) in &mut self.keys {
             let Some(pending) = state.pending.take_if(|pending| is_obsolete(address, pending)) else { continue };
-            self.pending -= 1;
+            self.pending_record_count -= 1;
             self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.weight());
             dropped.push((address.clone(), pending.record.ballot));
         }

@@ -1,8 +1,8 @@
 //! The acceptor's promises, which are kept in memory only. If there are too many, the older ones are dropped, and the *promise floor* is
 //! raised to cover them: every ballot up to it is refused, for all keys (rule 2 of docs/protocol.md).
 //!
-//! A key is *pending* while it has an accepted record that is not committed yet. Its promise is never dropped, and does not count
-//! toward the limit.
+//! A key may have a *pending* record: one that is accepted or chosen here, and is not yet a row. The promise of such a key is never
+//! dropped, and does not count toward the limit.
 
 use std::time::Duration;
 
@@ -13,15 +13,18 @@ use crate::replication::register::message::Address;
 use crate::replication::register::rules::BrokenRule;
 use crate::types::Ballot;
 
-/// The factor by which the limit on promises grows after a wide round (one over very many keys), and for how long. A few such rounds would
-/// exceed the usual limit, and would keep raising the floor above each other's ballots.
-const WIDE_LIMIT_FACTOR: usize = 4;
-const WIDE_LIMIT_DURATION: Duration = Duration::from_secs(60);
+/// A round over more keys than this raises the limit on promises for a while. A few such rounds would exceed the usual limit, and would
+/// keep raising the floor above each other's ballots.
+const MANY_KEYS: usize = NARROW_KEYS_MAX;
+/// The factor by which such a round raises the limit.
+const RAISED_LIMIT_FACTOR: usize = 4;
+/// How long the limit stays raised. `on_slow_tick` lowers it again.
+const RAISED_LIMIT_DURATION: Duration = Duration::from_secs(60);
 
 impl Acceptor {
     pub(super) fn promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
-        self.note_promise(address, ballot)?;
-        self.bound_promises();
+        self.record_promise(address, ballot)?;
+        self.enforce_promise_limit();
         Ok(())
     }
 
@@ -32,16 +35,16 @@ impl Acceptor {
         addresses: &[Address],
         ballot: Ballot,
     ) -> Result<(), BrokenRule> {
-        if addresses.len() > NARROW_KEYS_MAX {
-            self.wide_until = Some(now.monotonic + WIDE_LIMIT_DURATION);
+        if addresses.len() > MANY_KEYS {
+            self.promise_limit_raised_until = Some(now.monotonic + RAISED_LIMIT_DURATION);
         }
-        addresses.iter().try_for_each(|address| self.note_promise(address, ballot))?;
-        self.bound_promises();
+        addresses.iter().try_for_each(|address| self.record_promise(address, ballot))?;
+        self.enforce_promise_limit();
         Ok(())
     }
 
     /// Records one promise, without enforcing the limit. A ballot at or below the promise floor breaks the rule.
-    fn note_promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
+    fn record_promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
         if ballot <= self.floor {
             return Err(BrokenRule::BelowFloor { address: address.clone(), ballot, floor: self.floor });
         }
@@ -50,22 +53,27 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Drops the older half of the promises if there are too many.
-    fn bound_promises(&mut self) {
+    /// The most promises to keep. The raised limit also allows for the keys that unfinished transactions hold (their write intents).
+    fn promise_limit(&self) -> usize {
         let usual = self.config.promises_max;
-        // After a wide round the limit is higher, and also allows for the keys of unsettled bundles.
-        let capacity = self
-            .wide_until
-            .map_or(usual, |_| usual.saturating_mul(WIDE_LIMIT_FACTOR).saturating_add(self.bundles.intent_count()));
-        if self.keys.len() - self.pending > capacity {
-            // The median of the promises that can be dropped. With very many pending votes, the median of all keys might drop
-            // nothing, and every call would scan all keys again.
-            let idle = self.keys.values().filter(|state| state.pending.is_none());
-            let mut promised: Vec<Ballot> = idle.map(|state| state.promised).collect();
-            let half = promised.len() / 2;
-            let (_, upto, _) = promised.select_nth_unstable(half);
-            self.forget_promises(*upto);
+        if self.promise_limit_raised_until.is_none() {
+            return usual;
         }
+        usual.saturating_mul(RAISED_LIMIT_FACTOR).saturating_add(self.bundles.intent_count())
+    }
+
+    /// Drops the older half of the promises if there are too many.
+    fn enforce_promise_limit(&mut self) {
+        let droppable_count = self.keys.len() - self.pending_record_count;
+        if droppable_count <= self.promise_limit() {
+            return;
+        }
+        // Take the median of the droppable promises only, so that half of them go however many records are pending.
+        let droppable = self.keys.values().filter(|state| state.pending.is_none());
+        let mut ballots: Vec<Ballot> = droppable.map(|state| state.promised).collect();
+        let middle = ballots.len() / 2;
+        let (_, median, _) = ballots.select_nth_unstable(middle);
+        self.forget_promises(*median);
     }
 
     /// Drops promises and raises the floor to cover them, so that they are still honoured.

@@ -3,8 +3,15 @@
 //! - Each answer is `Sealed`: it may be sent only once the journal is durable up to a given position, an `Lsn`.
 //! - `stored` is what the shard holds of the key. A record that was voted for, and is not there yet, is *pending*.
 //! - `proposer_version` is the version of the key that the proposer already has. The answer leaves out the value of that version.
-//! - A *write intent* is an unfinished transaction's hold on a key. It blocks single-key rounds.
-//! - `refused_upto` is the ballot up to which all rounds are refused, because of a restart or a garbage collection (`refusals.rs`).
+//! - A *write intent* is an unfinished transaction's hold on a key. Single-key rounds on that key get `Refusal::Bundled`.
+//! - A ballot is also a timestamp. One that is too far ahead of this node's clock gets `Refusal::ClockAhead`.
+//!
+//! A ballot that is too low gets `Refusal::Outbid`. Besides the key's own promise and records, it has to exceed two bounds:
+//!
+//! - `refused_in_shard` holds for one shard. It is the shard's GC floor, or the floor that a garbage collection is about to set.
+//! - The *promise floor* holds for all shards. It stands in for promises that the node has forgotten, as in a restart.
+//!
+//! `refused_upto` is the higher of the two.
 
 use super::{Acceptor, Entry, PendingVote};
 use crate::clock::Now;
@@ -34,8 +41,10 @@ impl Acceptor {
         let to_beat = self.ballot_to_beat(address, stored);
         if ballot > to_beat || self.is_repeated_prepare(address, ballot, stored) {
             self.promise(address, ballot)?;
-        } else if !self.may_answer_below_floor(now, ballot, std::iter::once((address, stored))) {
-            // The ballot is too low, and the one exception, for a node whose clock was far ahead, does not apply (`ahead.rs`).
+        } else if self.may_answer_below_floor(now, ballot, std::iter::once((address, stored))) {
+            // Only a promise floor in the future is in the way (`ahead.rs`). That floor already refuses every lower ballot, which is all
+            // that a promise would do. So the acceptor answers without recording one.
+        } else {
             return Ok(refuse(ballot, Refusal::Outbid, to_beat));
         }
         let (vote, vote_lsn) = self.current_vote(address, proposer_version, stored);
@@ -124,7 +133,7 @@ impl Acceptor {
         Ok(is_committed.then(|| Sealed::new(self.ensure_ceiling(record.ballot, now), accepted)))
     }
 
-    /// Handles a Read. The answer is the acceptor's record of the key, sealed until that record is on disk (rule 6).
+    /// Handles a Read. The answer, `Body::Held`, is the acceptor's record of the key, sealed until that record is on disk (rule 6).
     pub fn on_read(
         &self,
         address: &Address,
@@ -167,6 +176,7 @@ impl Acceptor {
                 (Vote::of_record(&pending.record, pending.chosen, proposer_version), pending.lsn)
             }
             (_, Some(row)) => (Vote::of_row(row, self.lineages.of(address, row.ballot), proposer_version), Lsn(0)),
+            // The key is absent as of the shard's GC floor.
             (_, None) => (Vote::Absent(stored.floor), Lsn(0)),
         }
     }

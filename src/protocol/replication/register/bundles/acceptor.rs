@@ -1,8 +1,11 @@
 //! The acceptor's answers in a round over several keys: Read, Prepare, Accept and Learn (rule 14 of docs/protocol.md). It promises or
 //! accepts all keys, or none. `settling.rs` has the last step, which turns the records into rows.
 //!
-//! - A *bundle* is the records of one transaction. It is *settled* once a majority has noted that it is chosen.
+//! - A *bundle* is the records of one transaction. An acceptor *notes* it by writing to its journal that the bundle is chosen. The bundle
+//!   is *settled* once a majority has noted it.
 //! - Until then it has a *write intent* on each of its keys, which blocks single-key rounds.
+//! - A request is refused as `Outbid` if its ballot is too low, and as `Bundled` if a write intent is in the way. A ballot is also a
+//!   timestamp, and one far in the future is refused as `ClockAhead`.
 //! - Each answer is `Sealed`: it may be sent only once the journal is durable up to a given position, an `Lsn`.
 //! - `stored` is what the shard holds of each key, in the order of the keys.
 
@@ -18,9 +21,12 @@ use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId};
 
+/// A request about several keys does not say which versions its proposer already has, so every vote includes its value.
+const NO_PROPOSER_VERSION: Option<Ballot> = None;
+
 /// The ballots that can block a bundle. Each field is the maximum over all keys of the bundle.
 #[derive(Debug, Default)]
-struct Barriers {
+struct BlockingBallots {
     /// Accepted for a single key, or in another bundle.
     accepted: Ballot,
     promised: Ballot,
@@ -30,10 +36,21 @@ struct Barriers {
     has_chosen_intent: bool,
 }
 
-impl Barriers {
+impl BlockingBallots {
     /// The ballot that a retry must exceed.
     fn highest(&self) -> Ballot {
         self.accepted.max(self.promised).max(self.floor)
+    }
+
+    /// An Accept's ballot may equal the promise, which is then the round's own. It must exceed everything else.
+    fn allows_accept(&self, ballot: Ballot) -> bool {
+        ballot >= self.promised && ballot > self.accepted && ballot > self.floor
+    }
+
+    /// A Learn requires only that no later round has begun on the keys. A restart forgets promises, so any ballot up to the floor may
+    /// have been overtaken by one.
+    fn allows_learn(&self, ballot: Ballot) -> bool {
+        ballot >= self.promised && ballot >= self.accepted && ballot > self.floor
     }
 }
 
@@ -51,8 +68,8 @@ impl Acceptor {
     }
 
     /// Collects the ballots that could block this bundle. Intents of the bundle itself, from an earlier round, do not count.
-    fn barriers(&self, bundle: &Bundle, stored: &[Stored]) -> Barriers {
-        let mut barriers = Barriers::default();
+    fn blocking_ballots(&self, bundle: &Bundle, stored: &[Stored]) -> BlockingBallots {
+        let mut blocking = BlockingBallots::default();
         for (key, stored) in bundle.keys().zip(stored) {
             let address = address(&bundle.shard, key);
             let other_bundle =
@@ -60,15 +77,15 @@ impl Acceptor {
             let other_intent = other_bundle.map_or(Ballot::ZERO, |unsettled| unsettled.bundle.ballot);
             let promised = self.keys.get(&address).map_or(Ballot::ZERO, |state| state.promised);
             let accepted = self.single_key_vote_ballot(&address).max(stored.ballot()).max(other_intent);
-            barriers.accepted = barriers.accepted.max(accepted);
-            barriers.promised = barriers.promised.max(promised);
-            barriers.floor = barriers.floor.max(self.refused_upto(&address, stored));
-            barriers.has_chosen_intent |= other_bundle.is_some_and(|unsettled| unsettled.is_known_chosen());
+            blocking.accepted = blocking.accepted.max(accepted);
+            blocking.promised = blocking.promised.max(promised);
+            blocking.floor = blocking.floor.max(self.refused_upto(&address, stored));
+            blocking.has_chosen_intent |= other_bundle.is_some_and(|unsettled| unsettled.is_known_chosen());
         }
-        barriers
+        blocking
     }
 
-    /// Reports what these keys hold, once all of it is on disk.
+    /// Handles a Read. The answer, `Held`, reports what these keys hold, once all of it is on disk.
     pub fn on_read_all(&self, shard: &ShardId, round: Ballot, keys: &[Key], stored: &[Stored]) -> Sealed<BundleBody> {
         let (mut votes, mut answer_lsn) = (Vec::with_capacity(keys.len()), Lsn(0));
         for (key, stored) in keys.iter().zip(stored) {
@@ -76,14 +93,14 @@ impl Acceptor {
             if self.has_write_intent(&address, stored) {
                 return refuse(round, Refusal::Bundled, Ballot::ZERO);
             }
-            let (vote, vote_lsn) = self.current_vote(&address, None, stored);
+            let (vote, vote_lsn) = self.current_vote(&address, NO_PROPOSER_VERSION, stored);
             votes.push(vote);
             answer_lsn = answer_lsn.max(vote_lsn);
         }
         Sealed::new(answer_lsn, BundleBody::Held { round, votes })
     }
 
-    /// Promises all of these keys, or none.
+    /// Handles a Prepare: promises all of these keys, or none.
     pub fn on_prepare_all(
         &mut self,
         now: Now,
@@ -105,15 +122,17 @@ impl Acceptor {
         let to_beat = per_key.max().unwrap_or_default();
         if ballot > to_beat {
             self.promise_all(now, &addresses, ballot)?;
-        } else if !self.may_answer_below_floor(now, ballot, addresses.iter().zip(stored)) {
-            // The ballot is too low, and the one exception, for a node whose clock was far ahead, does not apply (`acceptor/ahead.rs`).
+        } else if self.may_answer_below_floor(now, ballot, addresses.iter().zip(stored)) {
+            // Only a promise floor in the future is in the way (`acceptor/ahead.rs`). That floor already refuses every lower ballot, which
+            // is all that a promise would do. So the acceptor answers without recording one.
+        } else {
             return Ok(refuse(ballot, Refusal::Outbid, to_beat));
         }
         // The answer waits until the ceiling, which makes the promise survive a restart, and all that the answer reports are on disk.
         let mut answer_lsn = self.ensure_ceiling(ballot, now);
         let (mut votes, mut bundles, mut reported_ids) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
         for (address, stored) in addresses.iter().zip(stored) {
-            let (vote, vote_lsn) = self.current_vote(address, None, stored);
+            let (vote, vote_lsn) = self.current_vote(address, NO_PROPOSER_VERSION, stored);
             votes.push(vote);
             answer_lsn = answer_lsn.max(vote_lsn);
             if let Some(unsettled) = self.bundles.with_intent_on(address) {
@@ -126,7 +145,7 @@ impl Acceptor {
         Ok(Sealed::new(answer_lsn, BundleBody::Promised { ballot, votes, bundles }))
     }
 
-    /// Votes for the whole bundle, or for none of it.
+    /// Handles an Accept: votes for the whole bundle, or for none of it.
     pub fn on_accept_all(
         &mut self,
         now: Now,
@@ -145,14 +164,13 @@ impl Acceptor {
             }
             return Ok(Sealed::new(existing.lsn.max(self.ensure_ceiling(ballot, now)), BundleBody::Accepted(ballot)));
         }
-        let barriers = self.barriers(&bundle, stored);
-        if barriers.has_chosen_intent {
+        let blocking = self.blocking_ballots(&bundle, stored);
+        if blocking.has_chosen_intent {
             // Accepting would replace the intent of a chosen bundle. That bundle could then be lost, since a bare majority may hold it.
             return Ok(refuse(ballot, Refusal::Bundled, ballot));
         }
-        // The ballot may equal the promise, which is then this round's own. It must exceed everything else.
-        if ballot <= barriers.accepted.max(barriers.floor) || ballot < barriers.promised {
-            return Ok(refuse(ballot, Refusal::Outbid, barriers.highest()));
+        if !blocking.allows_accept(ballot) {
+            return Ok(refuse(ballot, Refusal::Outbid, blocking.highest()));
         }
         let lsn = self.journal_bundle(now, &bundle, existing.and_then(|existing| existing.chosen_lsn))?;
         Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
@@ -162,10 +180,9 @@ impl Acceptor {
     /// may have been told that the bundle is not known to be chosen.
     pub fn on_learn(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> Result<Sealed<BundleBody>, BrokenRule> {
         let (shard, id, ballot) = (bundle.shard.clone(), bundle.id, bundle.ballot);
-        let barriers = self.barriers(bundle, stored);
-        // A restart forgets promises, so any ballot up to `barriers.floor` may have been promised.
-        if ballot < barriers.highest() || ballot <= barriers.floor {
-            return Ok(refuse(ballot, Refusal::Outbid, barriers.highest()));
+        let blocking = self.blocking_ballots(bundle, stored);
+        if !blocking.allows_learn(ballot) {
+            return Ok(refuse(ballot, Refusal::Outbid, blocking.highest()));
         }
         // A replica that missed the Accept journals the bundle now. The answer waits until both the bundle and the note are durable.
         let existing = self.bundles.by_id.get(&(shard.clone(), id)).filter(|existing| existing.bundle.ballot == ballot);

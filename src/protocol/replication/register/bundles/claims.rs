@@ -30,7 +30,7 @@ struct Claim {
 }
 
 impl Claim {
-    fn has_any(&self, shard: &ShardId, keys: &[Key]) -> bool {
+    fn overlaps(&self, shard: &ShardId, keys: &[Key]) -> bool {
         let (few, many) = if keys.len() < self.keys.len() { (keys, &*self.keys) } else { (&*self.keys, keys) };
         self.shard == *shard && few.iter().any(|key| many.binary_search(key).is_ok())
     }
@@ -49,7 +49,7 @@ impl Claims {
     /// proposer's *slot*, the node's number in the cluster. If two nodes claim a key, the lower slot wins on every acceptor.
     pub fn should_refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
         let outranks = |held: &Ballot| ballot.kind() == RoundKind::Claim && ballot.slot() <= held.slot();
-        self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
+        self.held.iter().any(|(held, claim)| !outranks(held) && claim.overlaps(shard, keys))
     }
 
     /// Whether this node should delay its own claim. Otherwise the lowest slot would interrupt every large round of the other nodes.
@@ -59,17 +59,18 @@ impl Claims {
 
     /// The rounds that claim one of these keys, and whose next step is not overdue.
     pub fn active_on(&self, now: Duration, shard: &ShardId, keys: &[Key]) -> impl Iterator<Item = Ballot> {
-        let active = self.held.iter().filter(move |(_, claim)| now < claim.active_until && claim.has_any(shard, keys));
+        let active = self.held.iter().filter(move |(_, claim)| now < claim.active_until && claim.overlaps(shard, keys));
         active.map(|(held, _)| *held)
     }
 
-    /// Takes or renews a claim after the acceptor has agreed to a step of the round `ballot` that carries this many bytes.
+    /// Takes or renews the claim of the round `ballot`, after a step that carries this many bytes. The driver calls this for a Prepare
+    /// that was promised or merely outbid, and for every step of a round that already holds its claim.
     pub fn on_step(&mut self, now: Duration, shard: &ShardId, keys: Vec<Key>, ballot: Ballot, bytes: usize) {
         if ballot.kind() != RoundKind::Claim || self.released.contains(&ballot) {
             return;
         }
-        // The acceptor has agreed to this round, so its claim replaces all earlier ones that share a key with it.
-        self.held.retain(|_, claim| !claim.has_any(shard, &keys));
+        // The claim replaces all earlier ones that share a key with it.
+        self.held.retain(|_, claim| !claim.overlaps(shard, &keys));
         if self.held.len() < CLAIMS_MAX {
             let (active_until, expires_at) = (
                 now + transfer_time(bytes) + processing_time(keys.len(), bytes) + ACTIVE_FOR,

@@ -18,7 +18,7 @@ use crate::types::Key;
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
 /// From this size on, the timeout of a step grows with its size.
 pub(super) const HEAVY_BYTES: usize = 1 << 20;
-/// The lowest throughput that a step is expected to have.
+/// The throughput that a step's first timeout assumes.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 /// The throughput of the slowest link on which a heavy bundle must still be able to complete.
 const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;

@@ -14,7 +14,10 @@
 //!
 //! From the Accept until it is settled, a bundle leaves a *write intent* on each of its keys. The acceptor keeps the key's previous
 //! record beneath the intent, so a bundle that never gets a majority needs no undo. A proposer that finds an intent completes or
-//! supersedes that bundle, whether or not the bundle's own proposer is alive. There are no locks and no coordinator.
+//! supersedes that bundle, whether or not the bundle's own proposer is alive. There is no coordinator, and safety needs no locks.
+//!
+//! A round with very many keys or bytes is slow, so faster rounds would keep outbidding it. Such a round *claims* its keys: for a limited
+//! time the acceptors refuse other rounds on them (`claims.rs`). Claims only serve progress.
 //!
 //! This file defines the bundle and its messages. The acceptor's side begins in `acceptor.rs`, and the proposer's in `proposer.rs`.
 
@@ -49,7 +52,7 @@ use crate::types::{Ballot, Key, ShardId};
 
 /// The most keys that one round prepares: those of its transaction, plus those of the bundles whose intents it finds.
 pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
-/// The most keys in a round that nodes before protocol level 4 can read. A round with more is *wide*.
+/// The most keys in a round that nodes before protocol level 4 can read.
 pub const NARROW_KEYS_MAX: usize = 1_024;
 
 fn address(shard: &ShardId, key: &Key) -> Address {
@@ -108,7 +111,7 @@ impl Bundle {
         self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
     }
 
-    /// The estimated cost of handling the bundle, in bytes.
+    /// An estimate of the work that the bundle causes, expressed in bytes: its payload, plus a fixed amount for each key.
     pub fn cost(&self) -> usize {
         self.weight() + self.records.len() * KEY_COST_BYTES
     }
@@ -125,7 +128,7 @@ pub enum BundleBody {
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// Answers a read with the state of all keys at one moment. None of them has a write intent.
+    /// Answers a `Read` with the state of all keys at one moment. None of them has a write intent.
     Held {
         round: Ballot,
         /// What the acceptor holds of each.
@@ -153,13 +156,14 @@ pub enum BundleBody {
     Accept(Bundle),
     /// The vote: the bundle is on the acceptor's disk.
     Accepted(Ballot),
-    /// Asks the acceptor to note durably that the bundle is chosen. From protocol level 4 on, a bundle of 8 KiB or more is sent without
-    /// its records, which its voters already have.
+    /// Asks the acceptor to note on disk that the bundle is chosen.
+    ///
+    /// From protocol level 4 on, the sender's driver leaves out the records of a bundle of 8 KiB or more. The receiver's driver puts them
+    /// back from its own vote, before it handles the message (`quorum/core/bundles.rs`).
     Learn(Bundle),
-    /// The acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
+    /// Answers a `Learn`: the acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
     Noted(Ballot),
-    /// Refuses one of the requests above. If the round's own proposer sends it, it releases the round's *claim*: the
-    /// reservation of its keys on the acceptors (`claims.rs`).
+    /// From an acceptor: refuses one of the requests above. From the round's own proposer: releases the round's claim.
     Refused {
         /// The round that was refused.
         ballot: Ballot,
@@ -171,6 +175,13 @@ pub enum BundleBody {
     Settled(Ballot),
     /// A settled bundle in full, for a node that may not have it.
     Chosen(Bundle),
+}
+
+impl BundleBody {
+    /// The message with which a proposer releases the claim of its round at `ballot`.
+    fn release_claim(ballot: Ballot) -> Self {
+        Self::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid }
+    }
 }
 
 /// One message about several keys of a shard.
@@ -185,13 +196,13 @@ pub struct BundleMessage {
 
 impl BundleMessage {
     /// Whether the message is valid only between nodes in the same epoch, as requests for votes and their answers are. See
-    /// [`Body::is_of_epoch`](super::Body::is_of_epoch).
+    /// [`Body::requires_same_epoch`](super::Body::requires_same_epoch).
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
         !matches!(self.body, BundleBody::Settled(_) | BundleBody::Chosen(_))
     }
 
-    /// Whether the message is well-formed. A correct replica never sends one that is not.
+    /// Whether every bundle in the message is well-formed, and belongs to the message's shard.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         match &self.body {
@@ -203,7 +214,7 @@ impl BundleMessage {
         }
     }
 
-    /// Whether the message issues, promises or accepts a ballot, which a restart must not forget.
+    /// Whether the message issues, promises or accepts a ballot. A restart must not forget that, so the ceiling has to cover the ballot.
     pub(super) fn is_binding(&self) -> bool {
         !matches!(self.body, BundleBody::Read { .. } | BundleBody::Held { .. } | BundleBody::Refused { .. })
             && self.is_of_epoch()
@@ -219,7 +230,8 @@ impl BundleMessage {
         }
     }
 
-    /// Like `weight`, but at least `KEY_COST_BYTES` for each key. So a message about many short keys counts as expensive to handle.
+    /// An estimate of the work of handling the message, expressed in bytes. The driver uses it to tell whether that will take long.
+    /// It is the `transfer_cost`, but at least `KEY_COST_BYTES` for each key, since many short keys are expensive too.
     pub fn cost(&self) -> usize {
         let keys = match &self.body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
@@ -245,12 +257,12 @@ impl BundleMessage {
         }
     }
 
-    /// The estimated cost of sending and handling the message, in bytes. Its size on the wire is smaller.
+    /// The bytes that the message counts as in send queues and timeouts. This is an estimate, and its size on the wire is smaller.
     #[must_use]
     pub fn weight(&self) -> usize {
         // A flat estimate for the message's fixed fields, and for a vote that carries no operation.
         const FIXED_BYTES: usize = 64;
-        let vote = |vote: &Vote| match vote {
+        let vote_cost = |vote: &Vote| match vote {
             Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),
             _ => FIXED_BYTES,
         };
@@ -259,9 +271,9 @@ impl BundleMessage {
                 BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => {
                     keys.iter().map(|key| key.as_str().len()).sum()
                 }
-                BundleBody::Held { votes, .. } => votes.iter().map(vote).sum(),
+                BundleBody::Held { votes, .. } => votes.iter().map(vote_cost).sum(),
                 BundleBody::Promised { votes, bundles, .. } => {
-                    votes.iter().map(vote).sum::<usize>()
+                    votes.iter().map(vote_cost).sum::<usize>()
                         + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
                 }
                 BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),

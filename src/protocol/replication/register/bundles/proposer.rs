@@ -1,9 +1,12 @@
-//! The proposer's steps in a round over several keys (rule 14 of docs/protocol.md). A round runs a client's transaction, or settles a
-//! *bundle*, the records of one transaction, that was left unfinished. A read-only transaction tries a plain Read first. Otherwise:
+//! The proposer's steps in a round over several keys (rule 14 of docs/protocol.md). A round does one *job*: it runs a client's transaction,
+//! or it settles a *bundle*, the records of one transaction, that was left unfinished.
 //!
-//! 1. Prepare: a majority promises, and reports each key's record (its *base*) and any unsettled bundle on it.
-//! 2. Accept: it votes for such a bundle, if that may be chosen, or else for a *try*: one evaluation of the transaction on the bases.
-//! 3. Learn: it notes on disk that the bundle is chosen. The bundle is then *settled*, and its records become rows.
+//! A read-only transaction tries a plain Read first, which is answered by `Held`. Otherwise a round has three steps:
+//!
+//! 1. Prepare: a majority promises, and reports each key's record (its *base*) and any unsettled bundle that has a *write intent* on it.
+//! 2. Accept: the majority votes for such a bundle, if that may be chosen. If there is none, it votes for a *try*: one evaluation of the
+//!    transaction on the bases.
+//! 3. Learn: the majority notes on disk that the bundle is chosen, and answers `Noted`. The bundle is then *settled*, and becomes rows.
 //!
 //! A handler takes the round out of `transactions.running`, and puts it back unless it has ended. This file has the steps that succeed.
 //! `scheduling.rs` begins and ends rounds, `retry.rs` handles refusals and timeouts, and `timing.rs` decides how long to wait.
@@ -94,6 +97,7 @@ impl Proposer {
         }
         let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
         self.extend_step_for_large_answer(now, &mut round, message.weight());
+        // A round that settles the write intent of one particular replica needs that replica's promise, in addition to a majority.
         let required_replica = round.required_replica();
         match (message.body, &mut round.phase) {
             (BundleBody::Held { votes, .. }, BundlePhase::Reading(replies)) => {
@@ -142,8 +146,8 @@ impl Proposer {
                 // The deletion of an expired value has to be written (rule 15 of docs/protocol.md).
                 return self.begin_bundle_prepare(now, round);
             }
-            let transacted = self.evaluate(&round, &bases, ballot);
-            return self.answer_without_vote(now, &round, &bases, transacted);
+            let outcome = self.evaluate(&round, &bases, ballot);
+            return self.answer_without_vote(now, &round, &bases, outcome);
         }
         // No agreement yet. Wait for the remaining answers. With all of them in, read again, and in the end fall back to a Prepare.
         let have_all_answered =
@@ -171,11 +175,13 @@ impl Proposer {
                     round.keys = all_keys.into_iter().collect();
                     self.begin_bundle_prepare(now, round);
                 } else if self.may_yield(&round, &latest) {
+                    // Too many keys for one round. The job waits while another one deals with the latest bundle alone.
                     self.yield_to(now, round, &latest);
                 } else {
                     self.back_off_bundle(now, ballot, round);
                 }
             }
+            // No replica has sent a value that is needed.
             None => self.back_off_bundle(now, ballot, round),
         }
     }
@@ -190,13 +196,15 @@ impl Proposer {
         base_state: BaseState,
     ) {
         let bases = self.adopt_base_state(&round, base_state);
-        if let Some(transacted) = tries::proven_answer(&round.tries, &bases) {
-            return self.answer_without_vote(now, &round, &bases, transacted);
+        // If the bases prove that an earlier try took effect, the client's answer does not depend on the bundle that was found.
+        if let Some(outcome) = tries::proven_answer(&round.tries, &bases) {
+            return self.answer_without_vote(now, &round, &bases, outcome);
         }
+        // Forget the tries that can no longer take effect. The bundle may be one of those that remain.
         tries::drop_superseded(&mut round.tries, &bases);
-        let own_try = round.tries.iter().position(|tried| tried.is_bundle(found));
-        if let Some(tried) = own_try.and_then(|index| round.tries.get_mut(index)) {
-            tried.ballots.push(ballot);
+        let own_try = round.tries.iter().position(|attempt| attempt.is_bundle(found));
+        if let Some(attempt) = own_try.and_then(|index| round.tries.get_mut(index)) {
+            attempt.ballots.push(ballot);
         }
         self.send_bundle_accept(now, ballot, round, found.reproposed_at(ballot), own_try);
     }
@@ -213,39 +221,32 @@ impl Proposer {
 
     /// No bundle is in the way. Evaluates the transaction on what its keys hold, and asks for votes on the result if need be.
     fn run_transaction(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, base_state: BaseState) {
-        let (are_bases_final, are_bases_of_one_moment) = (base_state.is_certain, base_state.is_snapshot);
+        let certainty = BaseCertainty { are_final: base_state.is_certain, are_of_one_moment: base_state.is_snapshot };
         let bases = self.adopt_base_state(&round, base_state);
         let earlier_tries = tries::search(&round.tries, &bases);
-        let (transacted, writes) = match earlier_tries {
+        let (outcome, writes) = match earlier_tries {
             // An earlier try may or may not have taken effect, so evaluating again could apply the transaction twice.
             TrySearch::Unknown => return self.end_job(now, &round, Some(Decision::Timeout)),
             // An earlier try took effect, so its writes are already there.
             TrySearch::TookEffect(index) => match round.tries.get(index) {
-                Some(tried) => (tried.transacted.clone(), BTreeMap::new()),
+                Some(attempt) => (attempt.transacted.clone(), BTreeMap::new()),
                 None => return,
             },
-            TrySearch::Bypassed => {
-                let transacted = self.evaluate(&round, &bases, ballot);
-                let writes = round.job.transaction.writes(&transacted).map(|(key, op)| (key.clone(), op)).collect();
-                (transacted, writes)
+            // No try has taken effect, so the transaction is evaluated anew.
+            TrySearch::NoneInBase => {
+                let outcome = self.evaluate(&round, &bases, ballot);
+                let writes = round.job.transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
+                (outcome, writes)
             }
         };
         let took_effect = matches!(earlier_tries, TrySearch::TookEffect(_));
-        let has_client = matches!(round.job.purpose, Purpose::Client(_));
-
-        // A new answer must reflect the keys at one moment. The answer of a try that took effect already does.
-        let is_answer_valid = are_bases_final && (are_bases_of_one_moment || took_effect || !has_client);
-        let has_open_try = !round.tries.is_empty() && !took_effect;
-        let must_supersede_intents =
-            round.job.clears_bundle.is_some_and(|bundle_ballot| bases.values().any(|base| base.ballot < bundle_ballot));
-        let must_delete_expired = bases.values().any(|base| base.has_expired(ballot));
-        if writes.is_empty() && is_answer_valid && !has_open_try && !must_supersede_intents && !must_delete_expired {
-            return self.answer_without_vote(now, &round, &bases, transacted);
+        if writes.is_empty() && !needs_vote_without_writes(&round, ballot, &bases, certainty, took_effect) {
+            return self.answer_without_vote(now, &round, &bases, outcome);
         }
 
         let records = new_records(ballot, bases, writes);
         let bundle = Bundle { shard: round.job.shard.clone(), id: ballot, ballot, records };
-        if bundle.weight() > BUNDLE_BYTES_MAX && has_client {
+        if bundle.weight() > BUNDLE_BYTES_MAX && round.job.has_client() {
             // A rejection says that nothing was written, which is certain only if no try was sent.
             let decision = if round.tries.is_empty() {
                 Decision::Reject(too_large_error(bundle.weight()))
@@ -255,7 +256,7 @@ impl Proposer {
             return self.end_job(now, &round, Some(decision));
         }
         let own_try = round.tries.len();
-        round.tries.push(BundleTry { ballots: vec![ballot], transacted, took_effect: None });
+        round.tries.push(BundleTry { ballots: vec![ballot], transacted: outcome, took_effect: None });
         self.send_bundle_accept(now, ballot, round, bundle, Some(own_try));
     }
 
@@ -270,13 +271,13 @@ impl Proposer {
         now: Now,
         round: &BundleRound,
         bases: &BTreeMap<Key, Base>,
-        transacted: Transacted,
+        outcome: Transacted,
     ) {
         for (key, base) in bases {
             let no_single_key_clients = Vec::new();
             self.answer_from_chosen(&address(&round.job.shard, key), base, no_single_key_clients);
         }
-        self.end_job(now, round, Some(Decision::Accept(transacted)));
+        self.end_job(now, round, Some(Decision::Accept(outcome)));
     }
 
     /// A majority has noted that the bundle is chosen.
@@ -287,7 +288,7 @@ impl Proposer {
         let own_try = voting.own_try.and_then(|index| round.tries.get(index));
         let is_own_bundle = own_try.is_some();
         let client_answer = match round.job.purpose {
-            Purpose::Client(id) => own_try.map(|tried| (id, tried.transacted.clone())),
+            Purpose::Client(id) => own_try.map(|attempt| (id, attempt.transacted.clone())),
             Purpose::Settle { .. } => None,
         };
         self.actions.push(Action::Settled { bundle: voting.bundle, noted: voting.agreed, ended: client_answer });
@@ -311,6 +312,46 @@ impl Proposer {
         self.end_job(now, &round, None);
         Some(answer)
     }
+}
+
+/// What the promises have shown about a round's bases.
+#[derive(Clone, Copy)]
+struct BaseCertainty {
+    /// All bases are chosen, and no key has a write intent that another proposer might still complete.
+    are_final: bool,
+    /// The keys held these bases together, at one moment.
+    are_of_one_moment: bool,
+}
+
+/// Whether a round that has nothing to write must still have a bundle chosen at `ballot`. `took_effect` says that one of the round's
+/// earlier tries did.
+fn needs_vote_without_writes(
+    round: &BundleRound,
+    ballot: Ballot,
+    bases: &BTreeMap<Key, Base>,
+    certainty: BaseCertainty,
+    took_effect: bool,
+) -> bool {
+    // The answer would rest on records that may yet be replaced.
+    if !certainty.are_final {
+        return true;
+    }
+    // A client's answer must reflect the keys at one moment. The answer of a try that took effect already does.
+    if round.job.has_client() && !took_effect && !certainty.are_of_one_moment {
+        return true;
+    }
+    // An earlier try could still take effect, until a newer bundle rules it out.
+    if !took_effect && !round.tries.is_empty() {
+        return true;
+    }
+    // The job is to remove another bundle's write intents, which takes a record above that bundle on each key.
+    if let Some(bundle_ballot) = round.job.clears_bundle
+        && bases.values().any(|base| base.ballot < bundle_ballot)
+    {
+        return true;
+    }
+    // The deletion of an expired value has to be written.
+    bases.values().any(|base| base.has_expired(ballot))
 }
 
 /// The records of a new bundle at `ballot`: one for every key in `bases`. A key that was only read keeps its value and version, so that

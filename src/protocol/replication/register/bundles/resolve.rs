@@ -1,11 +1,13 @@
 //! Interprets a majority's answers to a Read (`snapshot`) or a Prepare (`resolve`) of several keys. It finds what each key holds, and
 //! whether an unsettled bundle has to be completed before the proposer may evaluate its transaction (rule 14 of docs/protocol.md).
 //!
-//! - A *bundle* is the records of one transaction. It is *settled* once a majority has noted that it is chosen, and nothing is built on its
-//!   records before that.
+//! - A *bundle* is the records of one transaction. Its `id` is the ballot of its first round, and its `ballot` that of its latest round.
+//! - A replica *notes* a bundle by recording on disk that the bundle is chosen. The bundle is *settled* once a majority has noted it, and
+//!   nothing is built on its records before that.
 //! - A replica that has accepted a bundle, and does not know it to be settled, has a *write intent* on each of its keys.
-//! - A replica reports each key's own record, and separately the bundles with intents on the keys.
-//! - A key's *base* is the highest own record that the majority reports.
+//! - A key's *own record* is its row or its single-key vote, regardless of any intent. A replica reports the own records, and separately
+//!   the bundles with intents on the keys.
+//! - A key's *base* is the highest own record among the majority's answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +125,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
         newest_intents: highest_ballot_by_key(reports.iter().map(|report| report.bundle)),
     };
 
-    // Only the bundles that may be chosen need all their keys prepared. A superseded one stays so, whatever its other keys hold.
+    // Only the bundles that may be chosen need all their keys prepared. One newer record rules a bundle out, whatever its other keys hold.
     let open_bundles = || reports.iter().map(|report| report.bundle).filter(|bundle| view.may_be_chosen(bundle));
     let is_fully_prepared = |bundle: &Bundle| bundle.keys().all(|key| bases.contains_key(key));
     if let Some(latest) = open_bundles().find(|bundle| !is_fully_prepared(bundle)) {
@@ -188,7 +190,14 @@ fn merge_reports(promises: &BTreeMap<usize, Promise>) -> Vec<BundleReport<'_>> {
     reports
 }
 
-/// What has become of a bundle whose intent some replica still has.
+/// What has become of a bundle whose intent some replica still has. The first row that matches applies:
+///
+/// | the majority reports | state |
+/// | --- | --- |
+/// | some base is older than the bundle, and none of its keys has anything newer | `Open` |
+/// | a replica has noted the bundle | `Settled` |
+/// | some base is older than the bundle, or some key has no row | `Orphaned` |
+/// | every base is at least as new as the bundle | `Overwritten` |
 enum BundleState {
     /// It may be chosen, so it has to be completed.
     Open,
@@ -210,18 +219,18 @@ struct MajorityView<'a> {
 
 impl MajorityView<'_> {
     /// Whether the bundle is newer than the base of at least one of its keys.
-    fn is_above_a_base(&self, bundle: &Bundle) -> bool {
+    fn is_newer_than_some_base(&self, bundle: &Bundle) -> bool {
         bundle.keys().any(|key| self.bases.get(key).is_some_and(|base| base.ballot < bundle.ballot))
     }
 
     /// Whether one of the bundle's keys has a newer record or a newer intent.
-    fn is_superseded(&self, bundle: &Bundle) -> bool {
+    fn has_newer_on_some_key(&self, bundle: &Bundle) -> bool {
         let newest = |key: &Key| self.newest_intents.get(key).copied().max(self.bases.get(key).map(|base| base.ballot));
         bundle.keys().any(|key| newest(key) > Some(bundle.ballot))
     }
 
     fn may_be_chosen(&self, bundle: &Bundle) -> bool {
-        self.is_above_a_base(bundle) && !self.is_superseded(bundle)
+        self.is_newer_than_some_base(bundle) && !self.has_newer_on_some_key(bundle)
     }
 
     fn classify(&self, report: &BundleReport<'_>) -> BundleState {
@@ -229,15 +238,17 @@ impl MajorityView<'_> {
         if self.may_be_chosen(bundle) {
             return BundleState::Open;
         }
-        // From here on, the bundle's records are rows already, or something newer came after it. Neither happens to a chosen bundle before
-        // it is settled. So a bundle that is noted as chosen is settled.
+        // The bundle's records are rows already, or one of its keys has something newer. For a chosen bundle, both can happen only after
+        // it is settled. So if a replica has noted it as chosen, it is settled.
         if report.is_noted_chosen {
             return BundleState::Settled;
         }
-        // No replica here has noted it. If it was settled, a majority noted it, so one of these replicas did, and has since turned it into
-        // rows, which the bases include. If it was not, it never will be chosen, because a majority has promised a newer round.
+        // None of these replicas still reports a note. The bundle's records can be ignored in both possible cases:
+        // - It was settled. Then one of these replicas had a note, and has since turned the bundle into rows, which the bases include.
+        // - It was not settled. Then it will never be chosen, because a majority has promised a newer round.
+        // What remains is to find out how its intents can be removed.
         let is_absent = |key: &Key| self.bases.get(key).is_some_and(|base| base.record.is_none());
-        if self.is_above_a_base(bundle) || bundle.keys().any(is_absent) {
+        if self.is_newer_than_some_base(bundle) || bundle.keys().any(is_absent) {
             // Some key has no row that would replace the intent: its row is older, or was a deletion that has been garbage-collected.
             BundleState::Orphaned
         } else {

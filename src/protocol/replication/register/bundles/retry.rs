@@ -3,8 +3,11 @@
 //! - A *step* is one request to the replicas (Read, Prepare, Accept or Learn) and the wait for their answers.
 //! - A *try* is one evaluation of the transaction that was sent out for votes. A rejection tells the client that nothing was written. So
 //!   while a try may take effect, giving up is reported as a timeout.
+//! - A *rival* is another round on one of the keys. It *outbids* this round with a higher ballot.
 //! - A round is *heavy* if its messages have 1 MiB or more.
-//! - A *claim* is a long round's reservation of its keys on the acceptors, which then refuse other rounds (`claims.rs`).
+//! - A *claim* reserves a round's keys on the acceptors, which then refuse rivals (`claims.rs`). Two kinds of rounds make one: those of
+//!   large transactions, and heavy ones that only settle a bundle.
+//! - A round that settles the write intent of one particular replica needs the answer of that *required replica*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ use crate::store::transaction::{Transacted, Transaction};
 use crate::types::{Ballot, RoundKind};
 
 impl Proposer {
-    /// Counts a refusal by the replica `voter`. `above` is the ballot that a retry must exceed.
+    /// Counts a refusal by the replica `voter`. A retry needs a ballot above `ballot_to_exceed`.
     pub(super) fn on_bundle_refused(
         &mut self,
         now: Now,
@@ -29,7 +32,7 @@ impl Proposer {
         mut round: BundleRound,
         voter: usize,
         why: Refusal,
-        above: Ballot,
+        ballot_to_exceed: Ballot,
     ) {
         round.refused.insert(voter);
         if matches!(round.phase, BundlePhase::Reading(_)) {
@@ -43,34 +46,34 @@ impl Proposer {
         // A round that needs this replica must not wait for the others while its claim blocks other rounds.
         let blocks_others_in_vain = is_required_replica && round.claim.is_some();
         if !round.may_succeed() || blocks_others_in_vain {
-            return self.on_bundle_step_failed(now, ballot, round, why, above);
+            return self.on_bundle_step_failed(now, ballot, round, why, ballot_to_exceed);
         }
         self.shorten_bundle_wait_after_refusal(now, &mut round, why);
         self.transactions.running.insert(ballot, round);
     }
 
     /// The current step cannot succeed. The round prepares again at once, ends, or backs off.
-    fn on_bundle_step_failed(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
+    fn on_bundle_step_failed(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, ballot_to_exceed: Ballot) {
         let is_first_claim = round.claim.is_some() && round.previous_claim.is_none();
         if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
-            // On a busy key a long Prepare is always outbid by the time it arrives. Its claim still keeps other rounds away, so prepare
-            // again at once, without giving the claim up.
+            // A large Prepare is slow, so on a busy key it is always outbid by the time it arrives. Its claim still keeps rivals away, so
+            // prepare again at once, without giving the claim up.
             round.previous_claim = round.claim.take();
             return self.send_bundle_prepare(now, round);
         }
         round.was_outbid = why.is_due_to_rival();
         if !round.was_outbid {
-            // A claim helps only against rivals, and another node may do better. A round that only settles a bundle claims its keys while
-            // it is heavy, so resetting its size makes it stop.
-            round.message_bytes = 0;
+            // No rival caused the failure, so a claim would not help, and would block other nodes that might succeed.
+            round.stop_claiming_to_settle();
             return self.back_off_bundle(now, ballot, round);
         }
-        // A replica that has just restarted also answers `Outbid`, with a ballot that is ahead of the clock. So a first failure proves a
-        // rival only if the winning ballot is that of a transaction, and is not in the future.
-        let is_rival_ballot = above.kind() == RoundKind::Bundle && above.nanos() <= now.wall;
+        // A replica that has just restarted also answers `Outbid`, although there is no rival. The ballot that it names is ahead of the
+        // clock. So a first failure proves a rival only if that ballot is a transaction's, and is not in the future.
+        let is_rival_ballot = ballot_to_exceed.kind() == RoundKind::Bundle && ballot_to_exceed.nanos() <= now.wall;
         let has_rival = round.retries > 0 || is_rival_ballot;
-        let has_open_try = round.tries.iter().any(|tried| tried.took_effect != Some(false));
-        if has_rival && round.job.on_loss == OnLoss::Return && !has_open_try {
+        let has_open_try = round.tries.iter().any(|attempt| attempt.may_take_effect());
+        // The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
+        if has_rival && round.job.on_conflict == OnLoss::Return && !has_open_try {
             return self.end_job(now, &round, Some(Decision::Reject(contention_error())));
         }
         self.back_off_bundle(now, ballot, round);
@@ -135,8 +138,10 @@ impl Proposer {
         })
     }
 
-    /// Answers the client of a round that has to give up. A round with a heavy bundle then continues once more without its client, because
-    /// a new round would have no more time than this one had.
+    /// Answers the client of a round that has to give up, and usually ends the round.
+    ///
+    /// A round with a heavy bundle instead goes on without its client, and gets one longer deadline. Otherwise a bundle that takes longer
+    /// than a deadline would never be completed, because every new round would run out of time too.
     fn end_or_prolong(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
         let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
         let has_heavy_bundle = round.settles_heavy_bundle() || (round.is_heavy() && is_voting);

@@ -2,8 +2,10 @@
 //!
 //! - A round's *job* is a client's transaction, or else the settling of a transaction that was left unfinished.
 //! - A *bundle* is the records of one transaction. Until it is settled, it has a *write intent* on each of its keys.
-//! - A *step* (`BundlePhase`) is one request to the replicas, and the wait for their answers.
+//! - A *step* is one request to the replicas, and the wait for their answers. A round's *phase* is its current step, or a back-off.
 //! - A *try* is one evaluation of the transaction, sent out for votes as a bundle (`tries.rs`).
+//! - A *transaction* is *large* if it has over 128 keys or 4 MiB. This is known from the start.
+//! - A *round* is *heavy* once one of its messages has 1 MiB or more, which may be due to another transaction's bundle that it has found.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -35,7 +37,7 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) busy: HashSet<Address>,
     /// A moving average of how long a majority takes to promise.
     pub(super) step_time: StepTime,
-    /// For model checks, which have few keys: no round takes on other bundles' keys beyond this many.
+    /// Overrides `keys_max_for`, so that model checks reach that limit with few keys.
     #[cfg(test)]
     pub(super) width_max: Option<usize>,
 }
@@ -65,19 +67,20 @@ impl Transactions {
             return;
         }
         let has_key = |round: &&mut BundleRound| round.job.shard == address.shard && round.job.has_key(&address.key);
-        for tried in self.running.values_mut().filter(has_key).flat_map(|round| &mut round.tries) {
-            tried.on_chosen(&Base::chosen(record));
+        for attempt in self.running.values_mut().filter(has_key).flat_map(|round| &mut round.tries) {
+            attempt.on_chosen(&Base::chosen(record));
         }
     }
 
-    /// How many keys a round may prepare after it has found another bundle with `found_keys` keys. Nodes before protocol level 4 can read
-    /// only `NARROW_KEYS_MAX`. A large transaction or bundle exists only from that level on, so it allows the higher limit.
+    /// How many keys a round may prepare after it has found another bundle with `found_keys` keys.
     pub(super) fn keys_max_for(&self, job: &RoundJob, found_keys: usize) -> usize {
         #[cfg(test)]
-        if let Some(width) = self.width_max {
-            return width;
+        if let Some(keys_max) = self.width_max {
+            return keys_max;
         }
-        if job.is_large || found_keys > SMALL_KEYS_MAX { BUNDLE_KEYS_MAX } else { NARROW_KEYS_MAX }
+        // Large transactions exist only from protocol level 4 on. Seeing one proves that no node is left that needs the lower limit.
+        let is_found_bundle_large = found_keys > SMALL_KEYS_MAX;
+        if job.is_large || is_found_bundle_large { BUNDLE_KEYS_MAX } else { NARROW_KEYS_MAX }
     }
 
     /// Whether an answer of this round is still of use.
@@ -103,10 +106,11 @@ pub(super) struct RoundJob {
     /// The transaction has over 128 keys or 4 MiB.
     pub(super) is_large: bool,
     /// Whether a round that a rival outbids retries, or returns to its caller, which can forward the work to a home.
-    pub(super) on_loss: OnLoss,
-    /// The ballot of a bundle whose intents this job has to get rid of. The replicas that answer this round may not be the ones that have
-    /// those intents, and then there is nothing to complete. So the round writes the keys again if any has a record below this ballot. The
-    /// newer records supersede the intents, wherever they are.
+    pub(super) on_conflict: OnLoss,
+    /// Set if the job's purpose is to remove the write intents of the bundle with this ballot.
+    ///
+    /// Completing that bundle would remove them, but the majority that answers this round may not report it. So unless every key already
+    /// has a record at or above this ballot, the round writes the keys again. A newer record removes an intent on any replica.
     pub(super) clears_bundle: Option<Ballot>,
     /// While the job waits: the index in `keys` of the key that blocked it last.
     pub(super) blocked_at: usize,
@@ -122,7 +126,7 @@ impl RoundJob {
             deadline,
             keys,
             is_large,
-            on_loss: OnLoss::Retry,
+            on_conflict: OnLoss::Retry,
             clears_bundle: None,
             blocked_at: 0,
         }
@@ -137,6 +141,10 @@ impl RoundJob {
     ) -> Self {
         let deadline = deadline + processing_time_of_keys(keys.len());
         Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { required_replica }, deadline)
+    }
+
+    pub(super) fn has_client(&self) -> bool {
+        matches!(self.purpose, Purpose::Client(_))
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = Address> {
@@ -184,13 +192,13 @@ pub(super) struct BundleRound {
     pub(super) step_deadline: Duration,
     /// How many steps got too few answers in time.
     pub(super) timeouts: u32,
-    /// The size of the round's largest message so far, sent or received.
+    /// The estimated size of the round's largest message so far, sent or received. Many keys count as bytes too (`keys_as_bytes`).
     pub(super) message_bytes: usize,
     /// The ballot under which the round has *claimed* its keys, so that acceptors refuse other rounds on them: see `claims.rs`.
     pub(super) claim: Option<Ballot>,
     /// The previous claim, whose Prepare was outbid. It keeps other rounds away until the next Prepare arrives.
     pub(super) previous_claim: Option<Ballot>,
-    /// The round has continued past its first deadline.
+    /// The round has already had its deadline extended, which happens at most once.
     pub(super) is_prolonged: bool,
 }
 
@@ -286,6 +294,11 @@ impl BundleRound {
         self.settles_heavy_bundle() || self.job.is_large
     }
 
+    /// Keeps a round that only settles a bundle from claiming its keys again. It claims them while it is heavy, so this resets its size.
+    pub(super) fn stop_claiming_to_settle(&mut self) {
+        self.message_bytes = 0;
+    }
+
     /// What handling the round's keys costs in each step, counted as bytes. No message of the round counts as less.
     pub(super) fn key_cost(&self) -> usize {
         self.keys.len() * KEY_COST_BYTES
@@ -301,16 +314,17 @@ impl BundleRound {
         self.electors.quorums.is_met(may_agree)
     }
 
-    /// The round's client and its answer, if `settled` is one of its tries, which another node has completed while this round backs off.
+    /// Lets a round that is backing off end early, if another node has completed one of its tries as the bundle `settled`. Returns the
+    /// round's client and its answer.
     ///
-    /// Only for `OnLoss::Return`, whose caller can forward further work to a home. Otherwise an early answer would start this node's next
-    /// round at once, and that would outbid the other node.
+    /// This applies only to `OnConflict::ReturnToCaller`, whose caller can forward further work to a home. For other jobs an early answer
+    /// would start this node's next round at once, and that would outbid the other node.
     pub(super) fn answer_if_own_try(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
         let Purpose::Client(id) = self.job.purpose else { return None };
-        if self.job.on_loss != OnLoss::Return || !self.is_backing_off() {
+        if self.job.on_conflict != OnLoss::Return || !self.is_backing_off() {
             return None;
         }
-        let own_try = self.tries.iter().find(|tried| tried.is_bundle(settled))?;
+        let own_try = self.tries.iter().find(|attempt| attempt.is_bundle(settled))?;
         Some((id, own_try.transacted.clone()))
     }
 }

@@ -2,12 +2,16 @@
 //! settling of a *bundle* (the records of one transaction) that was left unfinished, and still has *write intents* on its keys.
 //!
 //! A running job marks its keys as `busy`. Later transactions and single-key updates on those keys wait until it ends.
+//!
+//! A round prepares the keys of its job, and also those of the unfinished bundles that it finds on them. If that makes too many keys, the
+//! round *yields*: its job goes back to the queue, and a *clearing* job runs first. That job takes only the keys of one bundle, and removes
+//! the bundle's intents, by completing it or by writing newer records.
 
 use std::time::Duration;
 
 use super::round::{BundlePhase, BundleRound, Purpose, RoundJob, Transactions};
 use super::timing::claim_releases;
-use super::waiting::Reserved;
+use super::waiting::BlockedKeys;
 use super::{Bundle, address};
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -30,7 +34,7 @@ impl Proposer {
         self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
     }
 
-    /// Like `transact`. `on_loss` says what becomes of the transaction if another node's round outbids it.
+    /// Like `transact`. `on_conflict` says what becomes of the transaction if another node's round outbids it.
     pub fn transact_with(
         &mut self,
         now: Now,
@@ -38,7 +42,7 @@ impl Proposer {
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnLoss,
     ) {
         if let Err(why) = self.find_quorum(&shard) {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
@@ -47,9 +51,10 @@ impl Proposer {
             let why = Rejection::Busy(format!("{WAITING_MAX} transactions wait for others on the same keys"));
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
-        // A large transaction always retries. Its long first Prepare is often outbid, but reserves the keys for the second (`claims.rs`).
+        // A large transaction always retries. Its slow first Prepare is often outbid, but makes the acceptors refuse other rounds on its
+        // keys (a *claim*, see `claims.rs`), so that the second succeeds.
         let mut job = RoundJob::new(shard, transaction, Purpose::Client(id), deadline);
-        job.on_loss = if job.is_large { OnLoss::Retry } else { on_loss };
+        job.on_conflict = if job.is_large { OnLoss::Retry } else { on_conflict };
         self.transactions.waiting.push_back(job);
         self.begin_waiting(now);
     }
@@ -100,13 +105,13 @@ impl Proposer {
     /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
     fn begin_waiting(&mut self, now: Now) {
         // The keys of the jobs that have to go on waiting. Later jobs must not overtake them.
-        let mut reserved = Reserved::default();
+        let mut blocked_keys = BlockedKeys::default();
         let mut position = 0;
         loop {
             let Transactions { waiting, busy, .. } = &mut self.transactions;
             let Some(job) = waiting.get_mut(position) else { break };
-            if reserved.blocks(job, busy) {
-                reserved.add(job);
+            if blocked_keys.blocks(job, busy) {
+                blocked_keys.add(job);
                 position += 1;
             } else if let Some(job) = self.transactions.waiting.remove(position) {
                 self.begin_job(now, job);
@@ -125,26 +130,15 @@ impl Proposer {
         }
     }
 
-    /// Whether the round may make way for a job that only clears away this bundle. See `yield_to`.
-    pub(super) fn may_yield(&self, round: &BundleRound, bundle: &Bundle) -> bool {
-        // A round that has sent records out for votes has to stay, to find out what becomes of them.
-        let can_start_over = round.tries.is_empty();
-        // A round that is itself clearing a bundle backs off once first. If different majorities report two bundles, it would otherwise
-        // alternate between them without a pause.
-        let must_back_off_first = round.job.clears_bundle.is_some() && round.retries == 0;
-        let is_free = |key: &Key| round.job.has_key(key) || !self.is_bundling(&round.job.shard, key);
-        can_start_over && !must_back_off_first && bundle.keys().all(is_free)
-    }
-
-    /// The bundles that block this round have too many keys for one Prepare. So the round's job goes back to the queue, while another job
-    /// clears away the `latest` of them, using only that bundle's keys.
+    /// Ends the round, and starts a job that clears `latest`, the newest of the bundles whose keys did not fit into the round.
     pub(super) fn yield_to(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
-        let mut clearing =
-            RoundJob::settling(&latest.shard, latest.keys().cloned().collect(), None, round.job.deadline);
+        let (keys, required_replica) = (latest.keys().cloned().collect(), None);
+        let mut clearing = RoundJob::settling(&latest.shard, keys, required_replica, round.job.deadline);
         clearing.clears_bundle = Some(latest.ballot);
         if round.job.clears_bundle.is_some() {
-            // This round was only clearing a bundle too. The new job replaces it and inherits its deadline, so that they do not pile up.
+            // This job was only clearing a bundle too, so the new job replaces it. Take back the time that `RoundJob::settling` has added
+            // for the keys, or a chain of such jobs would extend the deadline again and again.
             clearing.deadline = round.job.deadline;
             self.begin_settling(now, clearing);
         } else {
@@ -152,6 +146,17 @@ impl Proposer {
             self.transactions.waiting.push_front(round.job);
         }
         self.begin_waiting(now);
+    }
+
+    /// Whether the round may yield to a job that clears this bundle.
+    pub(super) fn may_yield(&self, round: &BundleRound, bundle: &Bundle) -> bool {
+        // A round that has sent a bundle out for votes (a *try*) has to stay, to find out what becomes of it.
+        let has_sent_bundle = !round.tries.is_empty();
+        // A round that is itself clearing a bundle backs off once first. If different majorities report two bundles, it would otherwise
+        // alternate between them without a pause.
+        let must_back_off_first = round.job.clears_bundle.is_some() && round.retries == 0;
+        let is_free = |key: &Key| round.job.has_key(key) || !self.is_bundling(&round.job.shard, key);
+        !has_sent_bundle && !must_back_off_first && bundle.keys().all(is_free)
     }
 
     /// Ends the round, and starts whatever waits for its keys. Its client, if it has one, gets the `decision`, if there is one.

@@ -1,8 +1,11 @@
 //! An acceptor's unsettled bundles: how they are settled, which turns their records into rows, and queries about them (rule 14 of
 //! docs/protocol.md).
 //!
-//! A *bundle* is the records of one transaction. It is *settled* once a majority has noted that it is chosen. Until this node learns that,
-//! the bundle has a *write intent* on each of its keys here. `stored` is what the shard holds of each key, in the order of the keys.
+//! - A *bundle* is the records of one transaction.
+//! - A *note* is the journal entry that a bundle is chosen (`Entry::Noted`). The bundle is *settled* once a majority has that note.
+//! - Until this node learns that it is settled, the bundle has a *write intent* on each of its keys here.
+//! - A record is *pending* while it is accepted or chosen here, and is not yet a row.
+//! - `stored` is what the shard holds of each key, in the order of the keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId, Value};
 
 impl Acceptor {
-    /// The bundle with this id, if it is still lying here unsettled.
+    /// The bundle with this id, if it is still unsettled here.
     #[must_use]
     pub fn lying(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
         self.bundles.by_id.get(&(shard.clone(), id)).map(|unsettled| &unsettled.bundle)
@@ -31,16 +34,17 @@ impl Acceptor {
         single.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
     }
 
-    /// Given a chosen record of this key at `ballot`, the bundle that it proves to be settled: the one with an intent on the key, if that
-    /// is known to be chosen and is not above `ballot`. The record is then part of that bundle, or was built on it. A bundle's records are
-    /// announced, or built on, only once it is settled.
+    /// The bundle with an intent on this key, if a chosen record of the key at `ballot` proves that bundle to be settled.
+    ///
+    /// A bundle's records are announced, or built on, only once it is settled. If the bundle is known to be chosen, a chosen record at or
+    /// above its ballot is part of it or was built on it, and so is that proof.
     #[must_use]
     pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         let unsettled = self.bundles.with_intent_on(address)?;
         (unsettled.is_known_chosen() && unsettled.bundle.ballot <= ballot).then_some(&unsettled.bundle)
     }
 
-    /// `known_beneath` for all keys of a chosen bundle: the other bundles that it was built on, each once, in ballot order.
+    /// The unsettled bundles that a chosen bundle was built on, and so proves to be settled. Each is listed once, in ballot order.
     pub fn chosen_predecessors(&self, chosen: &Bundle) -> Vec<Bundle> {
         let proven_settled =
             chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
@@ -49,8 +53,10 @@ impl Acceptor {
         others.into_values().cloned().collect()
     }
 
-    /// Learns that a majority has noted the bundle. Its records become the current records of their keys, and must all become
-    /// visible at once. Returns `None` if the shard has them already, or if they already wait for the journal.
+    /// Learns that the bundle is settled. Its records become the current records of their keys, and must all become visible at once.
+    ///
+    /// Returns `None` if there is nothing to do: this node has no unsettled copy of the bundle's round to close in the journal, and each
+    /// key has the record or a newer one, as a row or about to be applied.
     pub fn settle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) -> Option<Sealed<Vec<Commit>>> {
         let id = bundle.id;
         // Prefer this node's own copy, which is in the journal already, unless it is from an earlier round.
@@ -74,8 +80,10 @@ impl Acceptor {
         let mut commits = Vec::with_capacity(new_records.len());
         for (key, record) in new_records {
             let address = Address { shard: bundle.shard.clone(), key };
-            // A later vote stays pending. Reads do not see it, so the bundle's record must still be committed.
-            if self.single_key_vote_ballot(&address) < record.ballot {
+            // The record becomes the key's pending record, unless one that is no older has that place. It is committed in either case,
+            // because reads do not see pending votes.
+            let has_later_vote = self.single_key_vote_ballot(&address) >= record.ballot;
+            if !has_later_vote {
                 self.set_pending(
                     &address,
                     PendingVote { record: record.clone(), lsn, chosen: true, since: now.monotonic },

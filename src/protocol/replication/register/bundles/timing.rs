@@ -3,8 +3,9 @@
 //!
 //! - A *step* is one request to the replicas (Read, Prepare, Accept or Learn) and the wait for their answers.
 //! - A *try* is one evaluation of the transaction that was sent out for votes.
-//! - A round is *heavy* if its messages have 1 MiB or more.
-//! - A *claim* is a long round's reservation of its keys on the acceptors, which keeps rivals from outbidding it (`claims.rs`).
+//! - A round is *heavy* if its messages have 1 MiB or more. Each key takes time too, and counts as a fixed number of bytes.
+//! - A *claim* reserves the keys of a slow round on the acceptors, so that other rounds cannot outbid it (`claims.rs`). If the claiming
+//!   Prepare is outbid and sent again, the round has two claims for a while: the previous and the current one.
 
 use std::time::Duration;
 
@@ -18,11 +19,14 @@ use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
+/// A round over more keys than this gives up the keys of other transactions when it backs off.
+const MANY_KEYS: usize = NARROW_KEYS_MAX;
+
 /// The time allowed for transferring a step's bytes doubles with each timeout, this many times at most.
 const TRANSFER_DOUBLINGS_MAX: u32 = 6;
 
-/// A round over very many keys backs off longer: by up to the transfer time of its keys, divided by this. That is about how long each
-/// retry keeps the driver busy.
+/// A round over very many keys backs off longer, by about as long as each of its retries keeps the driver busy. That time is estimated as
+/// the transfer time of its keys, divided by this.
 const KEY_BACK_OFF_DIVISOR: u32 = 8;
 
 /// A heavy round may go on after its deadline for this many times the transfer time of its largest message on the slowest link.
@@ -86,9 +90,9 @@ impl Proposer {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(&mut round);
         let wait = self.random_back_off(&round);
-        if round.keys.len() > NARROW_KEYS_MAX {
-            // The round may have taken on the keys of another transaction, in order to complete it. Many other rounds may have done the
-            // same, and one of them may succeed during the wait. So many keys are costly, so the next Prepare has only the round's own.
+        if round.keys.len() > MANY_KEYS {
+            // The round may have added the keys of another transaction, in order to complete it. A Prepare over that many keys is costly,
+            // and another round may complete that transaction during the wait. So the next Prepare has only the job's own keys.
             round.keys = round.job.keys.to_vec();
         }
         round.retries += 1;
@@ -99,10 +103,11 @@ impl Proposer {
     /// A back-off: a fixed wait plus a random jitter.
     fn random_back_off(&mut self, round: &BundleRound) -> Duration {
         let (step_time, min_jitter) = (self.transactions.step_time, self.config.back_off);
-        let (fixed, jitter_max) = match round.job.on_loss {
+        let (fixed, jitter_max) = match round.job.on_conflict {
             // The transaction goes back to its caller if it keeps being outbid. Nothing was sent out for votes yet, so wait only briefly.
             OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, min_jitter),
-            // It can go back only once the winning round has completed or superseded its try, so wait as long as a transaction takes.
+            // A try was sent, so the transaction cannot be rejected until the try's outcome is known. The round that outbid this one will
+            // complete the try or rule it out, so wait about as long as that round takes.
             OnLoss::Return => (step_time.transaction_time(), step_time.transaction_time().max(min_jitter)),
             OnLoss::Retry => (Duration::ZERO, step_time.back_off_max(min_jitter, round.retries)),
         };
@@ -125,10 +130,10 @@ impl BundleRound {
     }
 }
 
-/// The messages that release the round's claims, if it has any. Acceptors take a `Refused` from a round's own proposer as that release.
+/// The messages that release the round's claims, if it has any.
 pub(super) fn claim_releases(round: &BundleRound) -> impl Iterator<Item = Action> {
     round.previous_claim.into_iter().chain(round.claim).map(|ballot| {
-        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        let body = BundleBody::release_claim(ballot);
         Action::AskAll { ballot, message: BundleMessage { shard: round.job.shard.clone(), body } }
     })
 }

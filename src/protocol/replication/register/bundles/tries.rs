@@ -31,6 +31,11 @@ impl BundleTry {
         self.ballots.first() == Some(&bundle.id)
     }
 
+    /// Whether the try took effect or still may: no chosen record has ruled it out.
+    pub(super) fn may_take_effect(&self) -> bool {
+        self.took_effect != Some(false)
+    }
+
     /// Notes what a chosen record of one of the try's keys proves about it.
     pub(super) fn on_chosen(&mut self, chosen: &Base) {
         if self.descent(chosen) == Descent::Descends {
@@ -73,9 +78,9 @@ impl BundleTry {
 /// Searches the bases of the transaction's keys for its tries. A try takes effect on all of its keys or on none, so one key would be
 /// enough. All are checked, because some lineages may no longer reach back far enough.
 pub(super) fn search(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> TrySearch {
-    let mut result = TrySearch::Bypassed;
-    for (index, tried) in tries.iter().enumerate() {
-        let descents: Vec<_> = bases.values().map(|base| tried.descent(base)).collect();
+    let mut result = TrySearch::NoneInBase;
+    for (index, attempt) in tries.iter().enumerate() {
+        let descents: Vec<_> = bases.values().map(|base| attempt.descent(base)).collect();
         if descents.contains(&Descent::Descends) {
             return TrySearch::TookEffect(index);
         }
@@ -83,7 +88,7 @@ pub(super) fn search(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> TrySea
             continue;
         }
         // No lineage reaches back to the try, so use what an earlier chosen record showed, if anything.
-        match tried.took_effect {
+        match attempt.took_effect {
             Some(true) => return TrySearch::TookEffect(index),
             Some(false) => {}
             None => result = TrySearch::Unknown,
@@ -97,11 +102,11 @@ pub(super) fn proven_answer(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) ->
     if !bases.values().all(|base| base.is_chosen) {
         return None;
     }
-    let took_effect = |tried: &&BundleTry| bases.values().any(|base| tried.descent(base) == Descent::Descends);
-    tries.iter().find(took_effect).map(|tried| tried.transacted.clone())
+    let took_effect = |attempt: &&BundleTry| bases.values().any(|base| attempt.descent(base) == Descent::Descends);
+    tries.iter().find(took_effect).map(|attempt| attempt.transacted.clone())
 }
 
 /// Drops the tries that a chosen base rules out. This is done at once, before further writes push them out of the lineages.
 pub(super) fn drop_superseded(tries: &mut Vec<BundleTry>, bases: &BTreeMap<Key, Base>) {
-    tries.retain(|tried| !bases.values().any(|base| base.is_chosen && tried.is_superseded_by(base)));
+    tries.retain(|attempt| !bases.values().any(|base| base.is_chosen && attempt.is_superseded_by(base)));
 }

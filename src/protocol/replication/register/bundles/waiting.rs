@@ -1,4 +1,4 @@
-//! The keys that waiting transactions reserve, so that later transactions do not overtake them. The set is rebuilt whenever any
+//! The keys that waiting transactions block, so that later transactions do not overtake them. The set is rebuilt whenever any
 //! transaction begins or ends, so a large waiting transaction must cost no more than a small one.
 
 use std::collections::HashSet;
@@ -11,30 +11,30 @@ use crate::types::{Key, ShardId};
 
 /// The keys of the transactions that are ahead in the queue, and still have to wait.
 #[derive(Default)]
-pub(super) struct Reserved {
+pub(super) struct BlockedKeys {
     /// The keys of small transactions, copied one by one. An `Address` is a shard and a key.
-    of_small: HashSet<Address>,
+    small_transaction_keys: HashSet<Address>,
     /// The sorted key list of each large transaction, shared instead of copied.
-    of_large: Vec<(ShardId, Arc<[Key]>)>,
+    large_transaction_keys: Vec<(ShardId, Arc<[Key]>)>,
 }
 
-impl Reserved {
+impl BlockedKeys {
     pub(super) fn add(&mut self, waiting: &RoundJob) {
         if waiting.is_large {
-            self.of_large.push((waiting.shard.clone(), Arc::clone(&waiting.keys)));
+            self.large_transaction_keys.push((waiting.shard.clone(), Arc::clone(&waiting.keys)));
         } else {
-            self.of_small.extend(waiting.addresses());
+            self.small_transaction_keys.extend(waiting.addresses());
         }
     }
 
-    /// Whether `job` has to wait, because one of its keys is reserved, or is `busy` in a running transaction. The search starts at
+    /// Whether `job` has to wait, because one of its keys is in this set, or is `busy` in a running transaction. The search starts at
     /// `job.blocked_at`, the index of the key that blocked it last time, and wraps around.
     pub(super) fn blocks(&self, job: &mut RoundJob, busy: &HashSet<Address>) -> bool {
         let is_taken = |key: &Key| {
             let address = address(&job.shard, key);
             busy.contains(&address)
-                || self.of_small.contains(&address)
-                || self.of_large.iter().any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
+                || self.small_transaction_keys.contains(&address)
+                || self.large_transaction_keys.iter().any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
         };
         let mut indices = (job.blocked_at..job.keys.len()).chain(0..job.blocked_at);
         let blocked_at = indices.find(|index| job.keys.get(*index).is_some_and(is_taken));

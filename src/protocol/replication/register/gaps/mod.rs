@@ -21,7 +21,7 @@ use super::sealed::Lsn;
 use crate::store::Stored;
 use crate::types::{Ballot, RoundKind, ShardId};
 
-/// The most bundles that a gap lists. Beyond that, the gap counts as unknown.
+/// The most bundles that a set of gaps lists. Beyond that, any bundle counts as affected.
 const LISTED_BUNDLES_MAX: usize = 4_096;
 
 /// A set of gaps: the bundles of which a copy may hold only a part.
@@ -34,28 +34,28 @@ pub struct Gap {
 }
 
 impl Gap {
-    /// A gap that may concern any bundle.
+    /// Gaps that may concern any bundle.
     pub fn unknown() -> Self {
         Self { bundle_ballots: BTreeSet::new(), has_unknown: true }
     }
 
-    /// The gap that a chosen record leaves if it replaces the local row, `stored`. `complete_rounds` has the ballots of the bundles whose
+    /// The gaps that a chosen record leaves if it replaces the local row, `stored`. `complete_rounds` has the ballots of the bundles whose
     /// records all arrive together with it. Those leave no gap.
     pub fn left_by(record: &Record, stored: &Stored, complete_rounds: &[Ballot]) -> Self {
-        let mut gap = Self::default();
+        let mut gaps = Self::default();
         if stored.row.as_ref().is_some_and(|row| row.upd == record.upd) {
             // The row has this version already: it was chosen again, or only read.
-            return gap;
+            return gaps;
         }
         // The copy has all that was chosen up to its GC floor (rule 10 of docs/protocol.md).
         let local_ballot = stored.ballot().max(stored.floor);
         // Walk back from the record to the local row. Each bundle on the way was skipped here, so its other keys may lack it.
         for ballot in record.history() {
             if ballot <= local_ballot {
-                return gap;
+                return gaps;
             }
             if ballot.kind() != RoundKind::Single && !complete_rounds.contains(&ballot) {
-                gap.bundle_ballots.insert(ballot);
+                gaps.bundle_ballots.insert(ballot);
             }
         }
         // The lineage ended before it reached the local row.
@@ -93,8 +93,8 @@ impl GapTracker {
         self.before_fetch.has_unknown || self.after_fetch.has_unknown
     }
 
-    pub fn open(&mut self, gap: Gap) {
-        self.after_fetch.add(gap);
+    pub fn open(&mut self, gaps: Gap) {
+        self.after_fetch.add(gaps);
     }
 
     /// Closes the gaps of the rounds with these ballots: all their records, or later ones, are in the copy.
@@ -141,13 +141,15 @@ impl Entry {
 }
 
 impl Acceptor {
-    /// The GC floor that this replica is about to set, if the record's lineage ends with it.
+    /// The GC floor that this replica is about to set, if the record's lineage ends with that floor. The caller then uses it in place of
+    /// `stored.floor` in `GapSet::left_by`, which would otherwise report a gap that does not exist.
     ///
-    /// A record that was built on an absent key ends its lineage with the GC floor of a replica. So some replica has already set this
-    /// floor, which it does only once all replicas have everything up to it (rule 10 of docs/protocol.md). The record then skips nothing
-    /// up to the floor.
+    /// There is no gap, for this reason (rule 10 of docs/protocol.md):
+    ///
+    /// 1. A record that was built on an absent key ends its lineage with the GC floor that some replica reported.
+    /// 2. A replica sets a GC floor only once all replicas, this one included, have every row up to it.
     pub fn pending_floor_in_lineage(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
-        // Before a replica sets a floor, it refuses all ballots up to it.
+        // Before a replica sets a floor, it refuses all ballots up to it. So `refused` has the floors that are about to be set.
         let pending_floor = self.refused.get(shard).copied()?;
         (record.lineage.0.last() == Some(&pending_floor)).then_some(pending_floor)
     }

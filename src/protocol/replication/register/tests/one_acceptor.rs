@@ -3,6 +3,7 @@
 //! - An answer is `Sealed`. It opens only with a `Durable`, which shows that its journal entries are synced.
 //! - The *ceiling* is a ballot on disk, above which the node has promised and accepted nothing.
 //! - A record's *lineage* lists the ballots that it was built on.
+//! - The `None` in calls of `on_prepare` says that the proposer has no version of the key yet.
 
 use super::*;
 
@@ -17,9 +18,20 @@ fn record(ballot: Ballot) -> Record {
     Record { ballot, upd: ballot, op: Op::Put(Value::from("v")), lineage: Lineage::on(earlier, &Lineage::default()) }
 }
 
+/// The acceptor's vote for the record of this ballot. Only nodes of release 0.1.0 set `granted`, which concerns a further ballot.
+fn vote_for(ballot: Ballot) -> Body {
+    Body::Accepted { ballot, granted: false }
+}
+
+/// The proof that all of the acceptor's new journal entries are synced. The acceptor is not told yet.
+fn write_journal(acceptor: &mut Acceptor) -> Durable {
+    let (_entries, last_position) = acceptor.take_entries();
+    Durable::synced(last_position)
+}
+
 /// Treats all of the acceptor's new journal entries as synced.
 fn sync(acceptor: &mut Acceptor) -> Durable {
-    let durable = Durable::synced(acceptor.take_entries().1);
+    let durable = write_journal(acceptor);
     acceptor.on_durable(durable);
     durable
 }
@@ -33,11 +45,11 @@ fn an_accept_that_arrives_after_its_row_is_no_conflict() {
     let installed = acceptor
         .install(NOW, &address(), row.clone(), &Stored::default())
         .expect("the record is not known yet, so it is installed");
-    let late = acceptor
+    let late_answer = acceptor
         .on_accept(NOW, &address(), record(FIRST), &Stored::default())
-        .expect("the same record without its lineage is no conflict");
-    let durable = Durable::synced(acceptor.take_entries().1);
-    assert_eq!(late.open(durable), Ok(Body::Accepted { ballot: FIRST, granted: false }));
+        .expect("an Accept that differs from the installed row only by its lineage is no conflict");
+    let durable = write_journal(&mut acceptor);
+    assert_eq!(late_answer.open(durable), Ok(vote_for(FIRST)));
     // The other order: the row arrives again after the Accept, and changes nothing.
     assert!(acceptor.install(NOW, &address(), row, &Stored::default()).is_none());
     let other = Record { op: Op::Del, ..record(FIRST) };
@@ -55,17 +67,18 @@ fn no_message_is_sent_that_a_crash_would_take_back() {
     let (mut acceptor, _) = new_node();
     let ballot = FIRST;
     let message = |body| Message { address: address(), body };
-    let accepted = message(Body::Accepted { ballot, granted: false });
+    let accepted = message(vote_for(ballot));
     let promised = acceptor.on_prepare(NOW, &address(), ballot, None, &Stored::default()).unwrap();
-    let leaving =
+    // This node's own requests as a proposer. Their optional fields do not matter here.
+    let requests =
         [message(Body::Prepare { ballot, holds: None }), message(Body::Accept { record: record(FIRST), next: None })];
-    for message in leaving.iter().chain([&accepted]) {
+    for message in requests.iter().chain([&accepted]) {
         let broken = acceptor.check_leaving(message).unwrap_err();
         assert_eq!(broken, BrokenRule::AboveCeiling { ballot, ceiling: Ballot::ZERO });
     }
     let durable = sync(&mut acceptor);
     assert_eq!(acceptor.check_leaving(&message(promised.open(durable).unwrap())), Ok(()));
-    assert!(leaving.iter().all(|message| acceptor.check_leaving(message).is_ok()));
+    assert!(requests.iter().all(|message| acceptor.check_leaving(message).is_ok()));
 
     let sealed = acceptor.on_accept(NOW, &address(), record(FIRST), &Stored::default()).unwrap();
     assert_eq!(acceptor.check_leaving(&accepted), Err(BrokenRule::NotDurable { address: address(), ballot }));
@@ -78,14 +91,14 @@ fn no_message_is_sent_that_a_crash_would_take_back() {
 #[test]
 fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
     let (mut acceptor, _) = new_node();
-    let far = NOW.wall + Duration::from_secs(2).as_nanos() as i64;
+    let two_seconds_ahead = NOW.wall + Duration::from_secs(2).as_nanos() as i64;
     let promised = acceptor.on_prepare(NOW, &address(), FIRST, None, &Stored::default()).unwrap();
-    let first = Durable::synced(acceptor.take_entries().1);
-    let higher = acceptor.on_prepare(NOW, &address(), Ballot(far), None, &Stored::default()).unwrap();
-    acceptor.on_durable(first);
-    assert!(acceptor.ceiling() >= FIRST && acceptor.ceiling() < Ballot(far));
-    assert_eq!(acceptor.check_leaving(&Message { address: address(), body: promised.open(first).unwrap() }), Ok(()));
-    assert!(higher.open(first).is_err());
+    let first_sync = write_journal(&mut acceptor);
+    let higher_promised = acceptor.on_prepare(NOW, &address(), Ballot(two_seconds_ahead), None, &Stored::default()).unwrap();
+    acceptor.on_durable(first_sync);
+    assert!(acceptor.ceiling() >= FIRST && acceptor.ceiling() < Ballot(two_seconds_ahead));
+    assert_eq!(acceptor.check_leaving(&Message { address: address(), body: promised.open(first_sync).unwrap() }), Ok(()));
+    assert!(higher_promised.open(first_sync).is_err());
 }
 
 /// A new voter must keep the promises that an old voter may have made, so it raises its promise floor. It then refuses every ballot up to
@@ -113,7 +126,7 @@ fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     let (mut acceptor, _) = new_node();
     let _ = acceptor.on_accept(NOW, &address(), record(FIRST), &Stored::default()).unwrap();
     let _ = acceptor.take_entries();
-    // The closure says whether this node still replicates the shard. `let_go` returns the votes that it dropped.
+    // The closure says whether this node still replicates the shard. The call returns the votes that it dropped.
     assert!(acceptor.let_go(|_| true).is_empty());
     assert_eq!(acceptor.let_go(|_| false), [(address(), FIRST)]);
     assert_eq!((acceptor.pending(), acceptor.pending_bytes(), acceptor.kept_entries()), (0, 0, Vec::new()));

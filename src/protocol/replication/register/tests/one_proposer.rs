@@ -1,15 +1,35 @@
 //! Regression tests that drive one proposer by hand. It is that of node 0 among three voters. The tests make up the replicas' answers, and
 //! check the actions that the proposer returns. `at(ms)` is the time, in milliseconds since the start.
+//!
+//! `Action::Ask` sends a request about one key to the replicas, and `Action::Decide` answers a client. `AskAll` and `Transacted` do the
+//! same for a transaction.
 
 use super::*;
 use crate::store::transaction::Transaction;
+
+/// Starts the round of the key's waiting updates, as the driver does after an `Action::Start`. The node has no record of the key, so the
+/// round cannot skip its Prepare.
+fn start_with_prepare(proposer: &mut Proposer, now: Now) {
+    let (local_record, ballot_without_prepare) = (None, None);
+    proposer.begin_round(now, &address(), local_record, ballot_without_prepare);
+}
+
+/// The promise of a replica that has no record of the key.
+fn promise_without_record(ballot: Ballot) -> Message {
+    let gc_floor = Ballot::ZERO;
+    Message { address: address(), body: Body::Promised { ballot, vote: Vote::Absent(gc_floor) } }
+}
+
+/// The refusal of a replica that wants a higher ballot than this one.
+fn outbid(ballot: Ballot) -> Message {
+    Message { address: address(), body: Body::Refused { ballot, above: ballot, why: Refusal::Outbid } }
+}
 
 /// Begins a round for an increment whose client waits `ms` milliseconds.
 fn begin_increment(proposer: &mut Proposer, ms: u64) {
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(ms).monotonic);
     proposer.take_actions();
-    // The node has no record of the key, and no ballot for a direct round, so the round begins with a Prepare.
-    proposer.begin_round(at(0), &address(), None, None);
+    start_with_prepare(proposer, at(0));
 }
 
 /// Regression: a key whose round never began, because its shard file could not be opened, stayed queued for ever. Its
@@ -29,7 +49,7 @@ fn a_round_that_could_not_begin_is_begun_again() {
         "after the first request has expired, the second must start a round"
     );
 
-    // If the start is reported as failed (`not_begun`), both waiting requests are rejected, and the next one asks for a round again.
+    // If the start is reported as failed, both waiting requests are rejected, and the next one asks for a round again.
     let why = Rejection::Busy("no file".to_owned());
     proposer.propose(address(), OpId(3), Update::read(), at(90).monotonic);
     proposer.not_begun(&address(), &why);
@@ -54,8 +74,8 @@ fn a_change_of_voters_drops_the_requests_that_are_not_yet_sent() {
 
     // The same for a transaction.
     let (_, mut proposer) = new_node();
-    let then = ["k", "l"].map(|name| (Key::parse(name).unwrap(), Change::Add(1))).to_vec();
-    let transaction = Transaction { then, ..Transaction::default() };
+    let increments = ["k", "l"].map(|name| (Key::parse(name).unwrap(), Change::Add(1))).to_vec();
+    let transaction = Transaction { then: increments, ..Transaction::default() };
     proposer.transact(at(0), address().shard, OpId(1), transaction, at(1000).monotonic);
     proposer.set_electorate(at(1), Quorums::majority_of(0..3));
     assert_eq!(proposer.take_actions(), []);
@@ -73,12 +93,12 @@ fn an_answer_that_comes_late_counts() {
     let (_, mut proposer) = new_node();
     begin_increment(&mut proposer, 60_000);
     let [Action::Ask { ballot, .. }] = proposer.take_actions()[..] else { panic!("expected one request") };
-    let promise = || Message { address: address(), body: Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) } };
-    proposer.on_message(at(100), 0, promise());
+    proposer.on_message(at(100), 0, promise_without_record(ballot));
     proposer.on_tick(at(500));
-    let again = proposer.take_actions();
-    assert!(matches!(again[..], [Action::Ask { ballot: again, .. }] if again == ballot), "{again:?}");
-    proposer.on_message(at(900), 2, promise());
+    let actions = proposer.take_actions();
+    let repeats_ballot = matches!(actions[..], [Action::Ask { ballot: repeated, .. }] if repeated == ballot);
+    assert!(repeats_ballot, "after the timeout, the Prepare must be repeated with the same ballot: {actions:?}");
+    proposer.on_message(at(900), 2, promise_without_record(ballot));
     let actions = proposer.take_actions();
     assert!(matches!(&actions[..], [Action::Ask { message, .. }] if matches!(message.body, Body::Accept { .. })));
 }
@@ -114,8 +134,7 @@ fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
         // Replica 2 becomes reachable after the Prepare was sent: for the first time, or again after a disconnection.
         proposer.set_reachable([0, 1].into());
         proposer.set_reachable([0, 1, 2].into());
-        let body = Body::Refused { ballot, above: ballot, why: Refusal::Outbid };
-        proposer.on_message(at(1), 1, Message { address: address(), body });
+        proposer.on_message(at(1), 1, outbid(ballot));
         proposer.on_tick(at(10));
         let actions = proposer.take_actions();
         assert!(matches!(&actions[..], [Action::Ask { ballot: next, .. }] if *next > ballot), "{actions:?}");
@@ -129,7 +148,7 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
     let (_, mut proposer) = new_node();
     let mut now = Now { wall: 1_000_000_000_000, monotonic: Duration::ZERO };
     proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), Duration::from_secs(60));
-    proposer.begin_round(now, &address(), None, None);
+    start_with_prepare(&mut proposer, now);
     let mut refused = 0;
     // Both peers refuse every ballot as too far ahead of their clocks, until the proposer gives up.
     let decided = loop {
@@ -154,7 +173,8 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
         proposer.on_tick(now);
     };
     assert!(matches!(decided, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")));
-    assert!(refused > 5 && refused < 20, "{refused} tries");
+    // A loose range around `CLOCK_AHEAD_RETRIES_MAX` in `timing.rs`, which is 9.
+    assert!(refused > 5 && refused < 20, "expected about ten refused Prepares, got {refused}");
 }
 
 /// Proposes a write that goes back to its caller if rivals keep outbidding it. Replica 0 refuses every Prepare as outbid, the
@@ -162,18 +182,17 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
 fn decisions_while_outbid(promising_replicas: &[usize]) -> Vec<Decision> {
     let (mut acceptor, mut proposer) = new_node();
     proposer.propose_with(address(), OpId(1), Update::put("v".into()), Duration::from_secs(9), OnLoss::Return);
-    proposer.start(at(0), &address(), &mut acceptor, &Stored::default(), Ballot::ZERO);
+    let no_local_write = Ballot::ZERO;
+    proposer.start(at(0), &address(), &mut acceptor, &Stored::default(), no_local_write);
     let mut decisions = Vec::new();
     for ms in (0..200).step_by(2) {
         proposer.on_tick(at(ms));
         for action in proposer.take_actions() {
             match action {
                 Action::Ask { ballot, .. } => {
-                    let body = Body::Refused { ballot, above: ballot, why: Refusal::Outbid };
-                    proposer.on_message(at(ms), 0, Message { address: address(), body });
+                    proposer.on_message(at(ms), 0, outbid(ballot));
                     for voter in promising_replicas {
-                        let body = Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) };
-                        proposer.on_message(at(ms), *voter, Message { address: address(), body });
+                        proposer.on_message(at(ms), *voter, promise_without_record(ballot));
                     }
                 }
                 Action::Decide(_, decision) => decisions.push(decision),
