@@ -1,23 +1,27 @@
 //! Agreement on one key and on several, and how replicas come to hold the same rows.
 //!
 //! ```text
-//!   register    Paxos for one key, and for the keys of a transaction
-//!   replicator  the trait that a write goes through
-//!   journal     the state that a journal's entries add up to
-//!   wire        the messages between drivers
-//!   repair      which rows to fetch from a peer
-//!   outbox      local writes that have yet to be proposed to a quorum
-//!   collection  garbage collection: which tombstones may be removed
-//!   scrub       which replica is right if rows differ that should be equal
+//!   register      Paxos for one key, and for the keys of a transaction
+//!   replicator    the trait that a write goes through
+//!   journal       the state that a journal's entries add up to
+//!   wire          the messages between drivers
+//!   repair        which rows to fetch from a peer
+//!   outbox        local writes that have yet to be proposed to a quorum
+//!   tombstone_gc  garbage collection: which tombstones may be removed
+//!   scrub         which replica is right if rows differ that should be equal
 //! ```
 
-pub mod collection;
 pub mod journal;
 pub mod outbox;
 pub mod register;
 pub mod repair;
 mod replicator;
 pub mod scrub;
+pub mod tombstone_gc;
 pub mod wire;
 
 pub use replicator::{Decision, Proposal, Replicator};
+
+// An alias for the name that this module had in an earlier release.
+#[doc(hidden)]
+pub use self::tombstone_gc as collection;

@@ -237,7 +237,7 @@ impl Outbox {
         true
     }
 
-    /// The oldest writes that are due, as many as may be proposed now. Each is to be followed by [`Outbox::propose`].
+    /// The oldest writes that are due, as many as may be proposed now. Each is to be followed by [`Outbox::on_proposed`].
     #[must_use]
     pub fn next(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
         let free_slots = DRAINED_AT_ONCE.saturating_sub(self.in_flight.len());

@@ -1,12 +1,12 @@
-//! The decisions of a scrub, the check that reads a shard's rows and compares them with the other replicas': which replica is right if rows
-//! differ that should be equal, and which digests to verify. A replica's *GC floor* is the ballot up to which it has removed tombstones.
+//! The decisions of a *scrub*, the check that finds rows which the disk or another program has corrupted. It decides which replica is
+//! right if rows differ that should be equal (`judge`), and which shards' digests to verify (`Suspects`).
 //!
-//! A row that the disk or another program has corrupted is no newer than the other replicas' rows, so comparing versions finds
-//! nothing, or nothing that may be fetched. Replicas therefore exchange fingerprints of their rows, values included, and a
-//! majority of all replicas that agrees is right. Healthy replicas cannot contradict each other: a version stands for one value, and each
-//! replica had every row up to its GC floor. So that majority holds what was chosen, unless all its files were corrupted in the same way.
+//! Ordinary repair compares versions and fetches the newer rows. That does not find a corrupted value, which still has its old version.
+//! So in a scrub the replicas exchange *fingerprints* of their rows, which cover the values too.
 //!
-//! Differences that are caused by writes in flight, such as a newer row or one above the floor, are left to the comparison of versions.
+//! If a majority of all replicas agrees on a row, that row is right, unless all their files were corrupted in the same way. That is because
+//! healthy replicas cannot contradict each other: a version stands for one value, and each replica has had every row up to its GC floor.
+//! Replicas may still differ because of writes in flight. Such differences are left to ordinary repair.
 //!
 //! Pure. `quorum/scrub/` sends the requests and makes the repairs.
 
@@ -27,7 +27,7 @@ pub const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(10 * 60);
 pub struct ReplicaReport {
     /// Its GC floor.
     pub floor: Ballot,
-    /// Its row: the version (`upd`) and the fingerprint (`print`), which a tombstone lacks. `None` if it has no row.
+    /// The version and fingerprint of its row. `None` if it has no row.
     pub seen: Option<Seen>,
 }
 
@@ -56,45 +56,47 @@ pub fn judge(
     replicas: usize,
     is_replica: bool,
 ) -> Verdict {
-    // Only a contradiction needs a verdict. This node's row is then right if a majority shares it, and wrong if one shares another.
-    let conflicts = |report: &&ReplicaReport| rows_conflict(floor, mine, **report);
-    if !others.iter().any(|report| conflicts(&report)) {
+    let conflicting = || others.iter().filter(|report| rows_conflict(floor, mine, **report));
+    if conflicting().next().is_none() {
         return Verdict::Stays;
     }
-    // How many of the others hold exactly this, under the same GC floor.
-    let holds =
-        |seen: Option<Seen>| others.iter().filter(|report| report.seen == seen && report.floor == floor).count();
-    let enough = majority(replicas);
-    if holds(mine) + usize::from(is_replica) >= enough {
+    // How many of the others hold exactly this row, under the same GC floor.
+    let count_holding =
+        |row: Option<Seen>| others.iter().filter(|report| report.seen == row && report.floor == floor).count();
+    let (own_vote, enough) = (usize::from(is_replica), majority(replicas));
+    if count_holding(mine) + own_vote >= enough {
         return Verdict::Stays;
     }
-    let winner = others.iter().filter(conflicts).find(|report| holds(report.seen) >= enough);
-    match winner {
-        Some(report) => Verdict::Mend(report.seen),
-        // Some replica has not answered, and may yet make a majority.
-        None if others.len() + usize::from(is_replica) < replicas => Verdict::Stays,
-        // A replica has another GC floor. The lower floor will be raised to match.
-        None if others.iter().any(|report| report.floor != floor) => Verdict::Stays,
-        // Newer versions will be fetched too. A key that is being written may have a different version on each replica.
-        None if others.iter().filter(conflicts).all(|report| is_newer(report.seen, mine)) => Verdict::Stays,
-        None => Verdict::Unclear,
+    // A majority has another row. If that is merely newer, the store applies the repair only if ordinary repair cannot fetch the row.
+    if let Some(winner) = conflicting().find(|report| count_holding(report.seen) >= enough) {
+        return Verdict::Mend(winner.seen);
     }
+
+    // No row has a majority. That is no sign of corruption in three cases.
+    // A replica that has not answered may yet complete a majority.
+    let is_answer_missing = others.len() + own_vote < replicas;
+    // The lower GC floor will be raised to match.
+    let do_floors_differ = others.iter().any(|report| report.floor != floor);
+    // A key that is being written may have a different version on each replica.
+    let are_others_newer = conflicting().all(|report| is_newer(report.seen, mine));
+    if is_answer_missing || do_floors_differ || are_others_newer { Verdict::Stays } else { Verdict::Unclear }
 }
 
-/// Whether two replicas contradict each other, or differ in a way that comparing versions may not repair.
-fn rows_conflict(floor: Ballot, mine: Option<Seen>, ReplicaReport { floor: theirs, seen }: ReplicaReport) -> bool {
-    match (mine, seen) {
+/// Whether this node's row and another replica's contradict each other, or differ in a way that ordinary repair may not fix.
+fn rows_conflict(floor: Ballot, mine: Option<Seen>, report: ReplicaReport) -> bool {
+    match (mine, report.seen) {
         (None, None) => false,
-        (Some(mine), Some(seen)) if mine.upd == seen.upd => mine.print != seen.print,
-        // Comparing versions fetches the newer row, unless a higher ballot here blocks it. The store checks that.
-        (Some(mine), Some(seen)) => mine.upd < seen.upd,
-        // Up to a GC floor that both share, each has every chosen row, so one cannot merely be behind.
-        (Some(one), None) | (None, Some(one)) => theirs == floor && one.upd <= floor,
+        // One version stands for one value, so the fingerprints must be equal.
+        (Some(mine), Some(theirs)) if mine.upd == theirs.upd => mine.print != theirs.print,
+        // A newer row on the other replica counts as a conflict, because a corrupted, higher ballot here could keep it from being fetched.
+        (Some(mine), Some(theirs)) => mine.upd < theirs.upd,
+        // Only one has a row. Up to a GC floor that both share, each has every chosen row, so the other cannot merely be behind.
+        (Some(row), None) | (None, Some(row)) => report.floor == floor && row.upd <= floor,
     }
 }
 
-fn is_newer(seen: Option<Seen>, than: Option<Seen>) -> bool {
-    seen.zip(than).is_some_and(|(seen, than)| seen.upd > than.upd)
+fn is_newer(row: Option<Seen>, than: Option<Seen>) -> bool {
+    row.zip(than).is_some_and(|(row, than)| row.upd > than.upd)
 }
 
 /// Shards in which comparisons found a difference that they did not remove, as happens if a digest is wrong.
@@ -143,11 +145,11 @@ mod tests {
     const FLOOR: Ballot = Ballot(100);
 
     fn live(upd: i64, value: &'static str) -> Option<Seen> {
-        let print = Fingerprint::of("k", Ballot(upd), &Value::from(value));
-        Some(Seen { upd: Ballot(upd), print: Some(print) })
+        let fingerprint = Fingerprint::of("k", Ballot(upd), &Value::from(value));
+        Some(Seen { upd: Ballot(upd), print: Some(fingerprint) })
     }
 
-    fn dead(upd: i64) -> Option<Seen> {
+    fn tombstone(upd: i64) -> Option<Seen> {
         Some(Seen { upd: Ballot(upd), print: None })
     }
 
@@ -164,25 +166,25 @@ mod tests {
     fn two_against_one_are_right_and_one_against_one_is_not() {
         let (good, bad) = (live(200, "good"), live(200, "bad"));
         assert_eq!(of_three(bad, [good, good]), Verdict::Mend(good));
-        assert_eq!(of_three(good, [bad, good]), Verdict::Stays, "that node mends its own");
+        assert_eq!(of_three(good, [bad, good]), Verdict::Stays, "the replica with the bad row repairs its own");
         assert_eq!(of_three(bad, [good, live(200, "worse")]), Verdict::Unclear);
         assert_eq!(judge(FLOOR, bad, &[report(good)], 2, true), Verdict::Unclear);
-        assert_eq!(judge(FLOOR, bad, &[report(good)], 3, true), Verdict::Stays, "the third may yet tell");
+        assert_eq!(judge(FLOOR, bad, &[report(good)], 3, true), Verdict::Stays, "no verdict while the third replica has not answered");
         // A node that holds a copy without being a replica also follows the majority. So does a row that was corrupted into a tombstone.
-        assert_eq!(judge(FLOOR, bad, &[report(good), report(good)], 3, false), Verdict::Mend(good), "a copy");
-        assert_eq!(of_three(dead(200), [good, good]), Verdict::Mend(good), "a row made a deletion");
+        assert_eq!(judge(FLOOR, bad, &[report(good), report(good)], 3, false), Verdict::Mend(good), "a copy follows the majority");
+        assert_eq!(of_three(tombstone(200), [good, good]), Verdict::Mend(good), "a false tombstone is repaired");
     }
 
     #[test]
     fn below_the_floor_absence_counts() {
         let old = live(50, "v");
-        assert_eq!(of_three(None, [old, old]), Verdict::Mend(old), "deleted behind our back");
-        assert_eq!(of_three(old, [None, None]), Verdict::Mend(None), "added behind our back");
+        assert_eq!(of_three(None, [old, old]), Verdict::Mend(old), "a row that vanished from the file is restored");
+        assert_eq!(of_three(old, [None, None]), Verdict::Mend(None), "a row that appeared in the file is removed");
         assert_eq!(of_three(old, [None, old]), Verdict::Stays);
         assert_eq!(judge(FLOOR, old, &[report(None)], 2, true), Verdict::Unclear);
         let behind = ReplicaReport { floor: Ballot(10), seen: None };
         // Replicas with a lower GC floor may merely be behind, so nothing is decided until the floors match.
-        assert_eq!(judge(FLOOR, old, &[behind, behind], 3, true), Verdict::Stays, "floors come first");
+        assert_eq!(judge(FLOOR, old, &[behind, behind], 3, true), Verdict::Stays, "no verdict until the floors match");
     }
 
     #[test]
@@ -192,29 +194,29 @@ mod tests {
         assert_eq!(of_three(new, [None, None]), Verdict::Stays);
         assert_eq!(of_three(None, [new, new]), Verdict::Stays);
         // Three different versions mean that the key is being written. That must not be reported as corruption (`Unclear`).
-        assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "it was reported as corruption");
+        assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "a key that is being written is not corrupted");
         assert_eq!(of_three(new, [old, live(400, "newer")]), Verdict::Stays);
         // A majority has a newer version. The store applies this repair only if comparing versions cannot fetch that row.
         assert_eq!(of_three(old, [new, new]), Verdict::Mend(new));
     }
 
-    fn seen() -> impl Strategy<Value = Option<Seen>> {
-        let print = |n: i64| ["a", "b"].map(|value| live(n, value))[usize::try_from(n).unwrap() % 2];
-        prop_oneof![
-            Just(None),
-            (90..110_i64, any::<bool>()).prop_map(move |(n, is_live)| if is_live || n <= 100 {
-                print(n)
-            } else {
-                dead(n)
-            }),
-            (99..102_i64, any::<bool>()).prop_map(|(n, which)| live(n, if which { "a" } else { "b" })),
-        ]
+    /// A row near the GC floor, or none.
+    fn random_row() -> impl Strategy<Value = Option<Seen>> {
+        // Each version has one value, and tombstones exist only above the floor.
+        let healthy = (FLOOR.0 - 10..FLOOR.0 + 10, any::<bool>()).prop_map(|(version, is_live)| {
+            let value = if version % 2 == 0 { "a" } else { "b" };
+            if is_live || version <= FLOOR.0 { live(version, value) } else { tombstone(version) }
+        });
+        // A few versions with either value, so that replicas contradict each other.
+        let maybe_corrupted = (FLOOR.0 - 1..FLOOR.0 + 2, any::<bool>())
+            .prop_map(|(version, is_a)| live(version, if is_a { "a" } else { "b" }));
+        prop_oneof![Just(None), healthy, maybe_corrupted]
     }
 
     proptest! {
         /// Whatever the replicas hold, a row is only repaired to what a majority of all of them holds, and never to an older version.
         #[test]
-        fn a_row_is_repaired_only_to_what_a_majority_holds(rows in prop::collection::vec(seen(), 1..6)) {
+        fn a_row_is_repaired_only_to_what_a_majority_holds(rows in prop::collection::vec(random_row(), 1..6)) {
             let others: Vec<_> = rows[1..].iter().copied().map(report).collect();
             if let Verdict::Mend(to) = judge(FLOOR, rows[0], &others, rows.len(), true) {
                 let alike = rows.iter().filter(|row| **row == to).count();
@@ -234,12 +236,12 @@ mod tests {
         let shard = |name: &str| ShardId::parse("acme", name).unwrap();
         let at = Duration::from_secs;
         let mut suspects = Suspects::default();
-        assert!(suspects.differ(at(0), vec![shard("a")]).is_empty(), "a peer may be behind");
+        assert!(suspects.differ(at(0), vec![shard("a")]).is_empty(), "the first difference is not enough");
         assert_eq!(suspects.differ(at(2), vec![shard("a"), shard("b")]), [shard("a")]);
         assert_eq!(suspects.differ(at(4), vec![shard("a"), shard("b")]), [shard("b")]);
         // Shard "a" was verified at 2 s, and is exempt for 600 s. After that it again takes two differences.
         assert!(suspects.differ(at(600), vec![shard("a")]).is_empty());
-        assert!(suspects.differ(at(603), vec![shard("a")]).is_empty(), "begins again");
+        assert!(suspects.differ(at(603), vec![shard("a")]).is_empty(), "this is a first difference again");
         assert_eq!(suspects.differ(at(604), vec![shard("a")]), [shard("a")]);
         for n in 0..2 * SUSPECTS_MAX {
             suspects.differ(at(604), vec![shard(&format!("s{n}"))]);

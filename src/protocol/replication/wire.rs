@@ -1,8 +1,19 @@
-//! What travels between replicators: batches of register messages, and the requests by which a node finds and fetches
-//! the rows that it has missed. Other requests serve changes of voters, garbage collection and scrubs.
+//! What travels between the drivers of two nodes, all of it as MessagePack. There are two kinds of traffic:
 //!
-//! All of it is MessagePack. In this file a *floor* is a GC floor, the ballot up to which tombstones are removed. A *slot* is a member's
-//! number, and an epoch is *joint* while a change of voters is under way.
+//! - A `Batch` has Paxos messages.
+//! - A `Request` opens a stream, on which the peer sends the parts of its `Answer`.
+//!
+//! The names of the requests are short, because they are part of the wire format:
+//!
+//! | purpose | requests |
+//! | --- | --- |
+//! | find and fetch missed rows | `Shards`, `Digest`, `Pairs` (keys with their versions), `Rows`, `Settle` |
+//! | change the voters | `Inherited` (promises), `Raised` (ballots), `Scanned` (progress), `Level` (catch up), `Register`, `DiskOf` |
+//! | keep a copy up to date | `Follow`, `Root` |
+//! | garbage-collect tombstones | `Refuse` (old ballots), `Old` (digest of old rows), `Forget` (old tombstones) |
+//! | find corrupted values | `Prints` (fingerprints) |
+//!
+//! In this file a *floor* is a GC floor, the ballot up to which tombstones are removed.
 
 use std::collections::BTreeSet;
 
@@ -45,8 +56,8 @@ impl Batch {
         self.append_to(Vec::with_capacity(estimated_bytes))
     }
 
-    /// Encodes the batch for its receiver to pass on to other observers. The result is two values, one after the other: an empty batch,
-    /// and then this one. A receiver handles the first value as usual, and looks for a second only if the first is empty.
+    /// Encodes the batch for its receiver to pass on to other observers. An empty batch goes first, as the mark for that, and this batch
+    /// follows it. A receiver handles the first value as usual, and looks for a second only if the first is empty.
     pub fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
         let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
         self.append_to(empty.encode(0)?.into())
@@ -108,19 +119,19 @@ pub enum Request {
     Settle(ShardId),
 
     // Changes of voters.
-    /// Asks for the promises that a new voter inherits: the highest ballot that the peer may have promised as the owner of this slot.
+    /// A new voter has to keep the promises of the old voters, so it asks each for the highest ballot that it may have promised.
     /// Answered by [`Answer::Ceiling`] once the peer has installed this joint epoch and has committed everything that it voted for before.
     Inherited {
         epoch: u64,
-        /// The slot whose votes are meant. Its node may have come back with another disk since.
+        /// The old voter's slot. The peer's name is not enough, because it may have come back with another disk, and so another slot.
         slot: usize,
     },
     /// Asks for the keys of this shard whose ballot was raised above their version, because a later round chose the same value again.
     /// Answered by [`Answer::Pairs`] of key and ballot.
     Raised(ShardId),
-    /// Asks which old voters the peer has scanned, that is, compared rows with, in the joint epoch. Answered by [`Answer::Scanned`].
+    /// Asks with which old voters the peer has compared its rows in the joint epoch. Answered by [`Answer::Scanned`].
     Scanned,
-    /// Asks the peer to get level with a majority, that is, to catch up, on the shards that it newly replicates under this configuration.
+    /// Asks the peer to catch up with a majority on the shards that it newly replicates under this configuration.
     /// It then answers [`Answer::Done`]. The value is the cluster's configuration, encoded as it is stored.
     Level(Value),
     /// Asks to register the sender, on this disk, as a member with a slot. [`Answer::Done`] means that the registration is chosen.
@@ -140,7 +151,7 @@ pub enum Request {
     /// Asks for one hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
     Root,
 
-    // Garbage collection of tombstones, in three steps. "The new floor" is `Collection::floor`.
+    // Garbage collection of tombstones, in three steps. "The new floor" is `GcRound::floor`.
     /// Step 1 asks the peer to refuse every ballot up to the new floor from now on. Answered by [`Answer::Refused`] once that is on its
     /// disk and it has no open vote up to there.
     Refuse(Collection),
@@ -151,7 +162,7 @@ pub enum Request {
         /// The highest floor that any replica already has. That replica has dropped the tombstones up to it, so all digests leave them out.
         Ballot,
     ),
-    /// Step 3 tells the peer to set the new floor and to forget the tombstones up to it. Answered by [`Answer::Done`] once that is on its
+    /// Step 3 tells the peer to set the new floor and to drop the tombstones up to it. Answered by [`Answer::Done`] once that is on its
     /// disk.
     Forget(
         Collection,
@@ -255,7 +266,7 @@ pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
     rmp_serde::to_vec_named(message).map(Bytes::from).map_err(Malformed::because)
 }
 
-/// Appends a node's clock reading to an encoded hello or batch, as a second value. Older nodes ignore the extra bytes.
+/// Appends a reading of the node's clock to an encoded handshake message or batch, as a second value. Older nodes ignore it.
 pub fn with_reading(encoded: &[u8], reading: Reading) -> Bytes {
     [encoded, &encode(&reading).unwrap_or_default()].concat().into()
 }
@@ -289,7 +300,8 @@ mod tests {
         let key = || Key::parse("k").unwrap();
         let shard = || ShardId::parse("acme", "a").unwrap();
         let mut digest = Digest::new(Ballot::ZERO);
-        digest.add(7, crate::store::digest::Sum { live: 1, dead: 1 });
+        let (bucket, checksums) = (7, crate::store::digest::Sum { live: 1, dead: 1 });
+        digest.add(bucket, checksums);
         let record = || Record {
             ballot: Ballot(1),
             upd: Ballot(1),
@@ -346,7 +358,8 @@ mod tests {
         let (shard, ballot) = (ShardId::parse("", "s").unwrap(), Ballot(1 << 60));
         let address = Address { shard: shard.clone(), key: Key::parse("k").unwrap() };
         let settled = BundleMessage { shard, body: BundleBody::Settled(ballot) };
-        // Only nodes of 0.1.0 set `granted`. The fast path does not read it, and falls back to serde.
+        // Each case: the number of messages, their `granted` flag, and the bundle messages. That flag says that a further ballot was
+        // promised with the vote. Only nodes of 0.1.0 set it, so the fast decoder leaves such a batch to serde.
         for (count, granted, bundles) in [(0, false, vec![]), (65_536, false, vec![settled]), (1, true, vec![])] {
             let message = Message { address: address.clone(), body: Body::Accepted { ballot, granted } };
             let batch = Batch { epoch: 3, wall: ballot.0, correction: -5, messages: vec![message; count], bundles };

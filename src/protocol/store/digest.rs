@@ -145,7 +145,7 @@ impl Summary {
     }
 
     /// The shard's contribution to the root. An empty shard adds nothing, so one that was merely opened does not count.
-    fn in_root(&self, shard: &ShardId) -> u64 {
+    fn root_contribution(&self, shard: &ShardId) -> u64 {
         if self.sum == Sum::default() {
             return 0;
         }
@@ -159,8 +159,8 @@ fn agree(one: Sum, other: Sum, floors_agree: bool) -> bool {
     one.live == other.live && (one.dead == other.dead || !floors_agree)
 }
 
-/// One hash sum over all shards of a node. It ignores GC floors: nodes with different floors have different roots, which
-/// only causes a comparison that finds nothing.
+/// One hash sum over all shards of a node. It does not allow for GC floors: nodes with different floors may have different
+/// roots, which only causes a comparison that finds nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Root(pub u64);
 
@@ -168,7 +168,7 @@ impl Root {
     /// Replaces a shard's summary `before` with `after`.
     pub fn exchange(&mut self, shard: &ShardId, before: Option<&Summary>, after: Option<&Summary>) {
         if before != after {
-            let adds = |summary: Option<&Summary>| summary.map_or(0, |summary| summary.in_root(shard));
+            let adds = |summary: Option<&Summary>| summary.map_or(0, |summary| summary.root_contribution(shard));
             self.0 = self.0.wrapping_sub(adds(before)).wrapping_add(adds(after));
         }
     }
@@ -176,7 +176,7 @@ impl Root {
 
 impl<'a> FromIterator<(&'a ShardId, &'a Summary)> for Root {
     fn from_iter<I: IntoIterator<Item = (&'a ShardId, &'a Summary)>>(shards: I) -> Self {
-        Self(shards.into_iter().fold(0, |root, (shard, summary)| root.wrapping_add(summary.in_root(shard))))
+        Self(shards.into_iter().fold(0, |root, (shard, summary)| root.wrapping_add(summary.root_contribution(shard))))
     }
 }
 

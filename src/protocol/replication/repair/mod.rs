@@ -9,11 +9,11 @@
 //!
 //! Each node fetches for itself, so two nodes that differ both end up with the newer row of every key.
 //!
-//! A comparison takes several *looks* at the digests. The first look fetches the newer rows. But writes in flight also make buckets differ,
-//! so further looks, a moment apart, recheck the buckets that have differed every time. What remains at the end is what the peer has
-//! missed, and the peer will fetch that.
+//! A comparison takes several *passes* over the digests. The first pass fetches the newer rows. But writes in flight also make buckets
+//! differ, so further passes, a moment apart, recheck the buckets that have differed every time. What remains at the end is what the
+//! peer has missed, and the peer will fetch that.
 //!
-//! `Comparison` tracks the looks of one comparison, and `doubt.rs` decides when to begin one. Both are pure: `quorum/catch_up/rows.rs`
+//! `Comparison` tracks the passes of one comparison, and `doubt.rs` decides when to begin one. Both are pure: `quorum/catch_up/rows.rs`
 //! sends the requests and installs the rows.
 
 mod doubt;
@@ -25,7 +25,7 @@ pub use doubt::{Doubt, Seen};
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Key, ShardId};
 
-/// The most looks in one comparison.
+/// The most passes in one comparison.
 pub const LOOKS_MAX: u32 = 3;
 /// Keys in one request for rows.
 pub const KEYS_PER_REQUEST_MAX: usize = 4096;
@@ -37,22 +37,22 @@ const KEY_OVERHEAD_BYTES: usize = 8;
 /// One comparison of all rows with one peer's.
 #[derive(Debug, Default)]
 pub struct Comparison {
-    /// How many looks have ended.
-    looks: u32,
-    /// The buckets that have differed in every look so far.
+    /// How many passes have ended.
+    passes_done: u32,
+    /// The buckets that have differed in every pass so far.
     always_differing: BTreeMap<ShardId, Buckets>,
-    /// The buckets that differ in this look.
+    /// The buckets that differ in this pass.
     differing_now: BTreeMap<ShardId, Buckets>,
 }
 
-/// What follows a look.
+/// What follows a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// No bucket has differed in every look: the two nodes are in sync.
+    /// No bucket has differed in every pass: the two nodes are in sync.
     Same,
-    /// Take another look in a moment.
+    /// Make another pass in a moment.
     Again,
-    /// Some buckets still differ after the last look. This node has fetched what was newer, so the peer has missed something.
+    /// Some buckets still differ after the last pass. This node has fetched what was newer, so the peer has missed something.
     Different,
 }
 
@@ -74,22 +74,22 @@ impl Comparison {
         shards
     }
 
-    /// The shards to compare in the next look.
+    /// The shards to compare in the next pass.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
         self.always_differing.keys().cloned().collect()
     }
 
-    /// Whether this is the first look, which alone fetches rows. Later writes are announced like every chosen record.
+    /// Whether this is the first pass, which alone fetches rows. Later writes are announced like every chosen record.
     #[must_use]
     pub fn is_first_look(&self) -> bool {
-        self.looks == 0
+        self.passes_done == 0
     }
 
-    /// Compares both sides' digests of `shard`. Returns the buckets that differ now, and have differed in every earlier look.
+    /// Compares both sides' digests of `shard`. Returns the buckets that differ now, and have differed in every earlier pass.
     pub fn buckets(&mut self, shard: &ShardId, mine: &Digest, theirs: &Digest) -> Buckets {
         let mut buckets = mine.differing(theirs);
-        if self.looks > 0 {
+        if self.passes_done > 0 {
             buckets = self.always_differing.get(shard).map_or_else(Buckets::default, |before| buckets.and(before));
         }
         if !buckets.is_empty() {
@@ -108,13 +108,13 @@ impl Comparison {
         }
     }
 
-    /// Ends a look, after all shards were compared and the peer's newer rows were fetched.
+    /// Ends a pass, after all shards were compared and the peer's newer rows were fetched.
     pub fn end_look(&mut self) -> Next {
         self.always_differing = std::mem::take(&mut self.differing_now);
-        self.looks += 1;
+        self.passes_done += 1;
         match self.always_differing.is_empty() {
             true => Next::Same,
-            false if self.looks < LOOKS_MAX => Next::Again,
+            false if self.passes_done < LOOKS_MAX => Next::Again,
             false => Next::Different,
         }
     }

@@ -1,5 +1,10 @@
-//! Tests of comparisons between nodes that keep their rows in memory. `Node::look` plays the part of `quorum/catch_up/rows.rs`, and counts
-//! the bytes that its requests and answers would take. A *look* is one pass over the digests of both nodes.
+//! Tests of comparisons between nodes that keep their rows in memory.
+//!
+//! A comparison makes up to three *passes* over the digests of both nodes, which have one checksum for each *bucket* of keys. The first
+//! pass fetches the peer's newer rows. Writes in flight make buckets differ too, so a bucket counts as different only if it differs in
+//! every pass.
+//!
+//! `Node::run_pass` plays the part of `quorum/catch_up/rows.rs`, and counts the bytes that its requests and answers would take.
 
 use proptest::prelude::*;
 
@@ -62,13 +67,13 @@ impl Node {
         self.shards.keys().map(|shard| (shard.clone(), self.digest(shard).summary())).collect()
     }
 
-    /// Takes one look at these shards. The first look fetches the newer rows from `peer`. Returns the bytes that this takes.
-    fn look(&mut self, peer: &Self, comparison: &mut Comparison, shards: Vec<ShardId>) -> usize {
+    /// Makes one pass over these shards. The first pass fetches the newer rows from `peer`. Returns the bytes that this takes.
+    fn run_pass(&mut self, peer: &Self, comparison: &mut Comparison, shards: Vec<ShardId>) -> usize {
         let mut bytes = 0;
         for shard in shards {
             let peer_digest = peer.digest(&shard);
             let buckets = comparison.buckets(&shard, &self.digest(&shard), &peer_digest);
-            bytes += size(&Request::Digest(shard.clone())) + size(&Answer::Digest(peer_digest));
+            bytes += wire_bytes(&Request::Digest(shard.clone())) + wire_bytes(&Answer::Digest(peer_digest));
             let has_lower_floor = self.floor(&shard) < peer.floor(&shard);
             if comparison.is_first_look() && (!buckets.is_empty() || has_lower_floor) {
                 let peer_shard = peer.shards.get(&shard).cloned().unwrap_or_default();
@@ -85,10 +90,10 @@ impl Node {
     /// A full comparison without concurrent writes. Returns its result, and its cost in bytes without the rows.
     fn compare_counting_bytes(&mut self, peer: &Self) -> (Next, usize) {
         let (mut comparison, peer_summaries) = (Comparison::default(), peer.summaries());
-        let mut bytes = size(&Request::Shards) + size(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
+        let mut bytes = wire_bytes(&Request::Shards) + wire_bytes(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
         let mut shards = Comparison::begin(&self.summaries(), &peer_summaries);
         loop {
-            bytes += self.look(peer, &mut comparison, shards);
+            bytes += self.run_pass(peer, &mut comparison, shards);
             match comparison.end_look() {
                 Next::Again => shards = comparison.shards(),
                 result => return (result, bytes),
@@ -106,9 +111,9 @@ impl MemoryShard {
     fn fetch_newer_rows(&mut self, id: &ShardId, peer: &Self, buckets: &Buckets) -> usize {
         let in_buckets = peer.rows.iter().filter(|(key, _)| buckets.hold(key));
         let peer_versions: Vec<(Key, Ballot)> = in_buckets.map(|(key, row)| (key.clone(), row.upd)).collect();
-        let mut bytes = size(&Request::Pairs(id.clone(), buckets.clone()));
+        let mut bytes = wire_bytes(&Request::Pairs(id.clone(), buckets.clone()));
         for chunk in peer_versions.chunks(PAIRS_PER_ANSWER_MAX) {
-            bytes += size(&Answer::Pairs(chunk.to_vec()));
+            bytes += wire_bytes(&Answer::Pairs(chunk.to_vec()));
         }
         let own_version = |key: &Key| self.rows.get(key).map(|row| row.upd);
         let missed = peer_versions.into_iter().filter(|(key, upd)| is_missed(*upd, own_version(key), self.floor));
@@ -118,7 +123,7 @@ impl MemoryShard {
             for key in &keys {
                 self.rows.insert(key.clone(), peer.rows[key].clone());
             }
-            bytes += size(&Request::Rows(id.clone(), keys));
+            bytes += wire_bytes(&Request::Rows(id.clone(), keys));
         }
         bytes
     }
@@ -135,11 +140,11 @@ impl MemoryShard {
 }
 
 /// The size of the message on the wire.
-fn size(message: &impl serde::Serialize) -> usize {
+fn wire_bytes(message: &impl serde::Serialize) -> usize {
     wire::encode(message).unwrap().len()
 }
 
-/// Finding one differing key in a million transfers far less than a million keys.
+/// Finding one differing key among many transfers only a small part of the keys.
 #[test]
 fn the_cost_of_a_comparison_grows_with_what_differs() {
     find_one_key_among(20_000);
@@ -176,7 +181,7 @@ fn a_peer_that_has_missed_something_is_not_in_sync() {
     assert_eq!(one.compare(&other), Next::Same);
 }
 
-/// Writes between two looks mostly fall into different buckets.
+/// In each pass the peer lacks one write that is still in flight, but a different one each time. So no bucket differs in both passes.
 #[test]
 fn writes_in_flight_do_not_count_as_a_difference() {
     let orders = shard("orders");
@@ -185,39 +190,40 @@ fn writes_in_flight_do_not_count_as_a_difference() {
     one.rows(&orders).insert(keys[0].clone(), row(1, true));
     let mut other = one.clone();
     one.rows(&orders).insert(keys[1].clone(), row(2, true));
-    one.look(&other, &mut comparison, vec![orders.clone()]);
+    one.run_pass(&other, &mut comparison, vec![orders.clone()]);
     assert_eq!(comparison.end_look(), Next::Again);
     other.rows(&orders).insert(keys[1].clone(), row(2, true));
     one.rows(&orders).insert(keys[2].clone(), row(3, true));
     let shards = comparison.shards();
-    one.look(&other, &mut comparison, shards);
+    one.run_pass(&other, &mut comparison, shards);
     assert_eq!(comparison.end_look(), Next::Same);
 }
 
-/// Regression: under load every bucket differed in every look. So peers seemed to lack rows, and all rows were compared again
+/// Regression: under load every bucket differed in every pass. So peers seemed to lack rows, and all rows were compared again
 /// and again.
 #[test]
 fn buckets_that_keep_changing_do_not_count_as_a_difference() {
     let orders = shard("orders");
     let (other, key) = (Node::default(), Key::parse("k").unwrap());
-    // Compares with an empty peer, while this node's only row gets the given version before each look.
-    let compare = |version_in_look: fn(i64) -> i64| {
+    // Compares with an empty peer, while this node's only row gets the given version before each pass.
+    let compare = |version_in_pass: fn(i64) -> i64| {
         let (mut one, mut comparison) = (Node::default(), Comparison::default());
         for n in 1.. {
             let before = one.digest(&orders);
-            one.rows(&orders).insert(key.clone(), row(version_in_look(n), true));
-            one.look(&other, &mut comparison, vec![orders.clone()]);
+            one.rows(&orders).insert(key.clone(), row(version_in_pass(n), true));
+            one.run_pass(&other, &mut comparison, vec![orders.clone()]);
+            // The driver reports which buckets changed locally during a pass.
             if !comparison.is_first_look() {
                 comparison.pass_over(&orders, &before.differing(&one.digest(&orders)));
             }
             match comparison.end_look() {
                 Next::Again => {}
-                ended => return ended,
+                result => return result,
             }
         }
         unreachable!()
     };
-    assert_eq!(compare(|look| look), Next::Same, "a row that changes in every look proves nothing");
+    assert_eq!(compare(|pass| pass), Next::Same, "a row that changes in every pass proves nothing");
     assert_eq!(
         compare(|_| 7),
         Next::Different,
@@ -244,7 +250,9 @@ fn rows_collected_below_the_gc_floor_do_not_come_back() {
     assert_eq!(keys_of(&mut collected_node), ["live", "newer"]);
     assert_eq!((stale_node.compare(&collected_node), collected_node.compare(&stale_node)), (Next::Same, Next::Same));
     assert_eq!(stale_node, collected_node);
-    assert!(!is_missed(Ballot(6), None, Ballot(6)) && is_missed(Ballot(7), None, Ballot(6)));
+    let (no_local_row, floor) = (None, Ballot(6));
+    assert!(!is_missed(Ballot(6), no_local_row, floor), "a row at the floor must not be fetched");
+    assert!(is_missed(Ballot(7), no_local_row, floor), "a row above the floor must be fetched");
 }
 
 fn random_node() -> impl Strategy<Value = Node> {

@@ -1,6 +1,5 @@
-//! Garbage collection of tombstones (rule 10 of docs/protocol.md). It has nothing to do with hashes, lists and other collections of values.
-//! `Schedule` decides which shards are due, and `Agreement` whether the replicas hold the rows that make it safe. Both are pure: the I/O is
-//! in `quorum/garbage/collect.rs`.
+//! Garbage collection of tombstones (rule 10 of docs/protocol.md). `Schedule` decides which shards are due, and `Agreement` whether the
+//! replicas hold the rows that make it safe. Both are pure: the I/O is in `quorum/garbage/collect.rs`.
 //!
 //! A *tombstone* is the row that a deletion leaves. It is kept for at least a *grace* period. Ballots are timestamps, so they show its age.
 //! A shard is due once it has a tombstone older than two grace periods. With G as the ballot of one grace period ago:
@@ -21,12 +20,12 @@ use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Ballot, ShardId};
 
 /// A tombstone is due once it is this many grace periods old.
-const DUE_AFTER_GRACES: u32 = 2;
+const DUE_AFTER_GRACE_PERIODS: u32 = 2;
 /// Ballots count as ahead of the clock beyond this, which is more than small clock skew and the ceiling's margin explain.
 const AHEAD_OF_TIME: Duration = Duration::from_secs(60);
 /// The most samples of the ceiling that are kept.
 const SAMPLES_MAX: usize = 64;
-/// The most *looks* in one collection, after which it gives up. A look is one comparison of the replicas' digests (`Agreement::look`).
+/// How often one collection compares the replicas' digests (`Agreement::compare`) before it gives up.
 pub const LOOKS_MAX: usize = 6;
 /// The most shards whose tombstones are counted at a time. A count reads every tombstone.
 const COUNTED_AT_ONCE_MAX: usize = 64;
@@ -80,30 +79,33 @@ impl Schedule {
             return self.ceiling_samples.clear();
         }
         // Spaced so that half of the samples span the age at which a tombstone is due.
-        let interval = self.grace * DUE_AFTER_GRACES / u32::try_from(SAMPLES_MAX / 2).unwrap_or(u32::MAX);
+        let interval = self.grace * DUE_AFTER_GRACE_PERIODS / u32::try_from(SAMPLES_MAX / 2).unwrap_or(u32::MAX);
         if self.ceiling_samples.back().is_none_or(|latest| latest.age(now) >= interval) {
             self.ceiling_samples.push_back(CeilingSample { taken_at: now.monotonic, ceiling });
         }
-        let age_max = self.grace * (DUE_AFTER_GRACES + 1);
+        let age_max = self.grace * (DUE_AFTER_GRACE_PERIODS + 1);
         let too_old = self.ceiling_samples.iter().take_while(|sample| sample.age(now) > age_max).count();
         let too_many = self.ceiling_samples.len().saturating_sub(SAMPLES_MAX);
         self.ceiling_samples.drain(..too_many.max(too_old));
     }
 
     /// The ballot below which everything is older than this many grace periods.
-    fn ballot_graces_ago(&self, now: Now, graces: u32) -> Ballot {
-        let age = self.grace * graces;
+    fn ballot_grace_periods_ago(&self, now: Now, periods: u32) -> Ballot {
+        let age = self.grace * periods;
         let by_clock = Ballot(now.wall.saturating_sub(nanos(age)));
         let sample = self.ceiling_samples.iter().rev().find(|sample| sample.age(now) >= age);
         by_clock.max(sample.map_or(Ballot::ZERO, |sample| sample.ceiling))
     }
 
     /// Keeps only the shards in `summaries`, which are those that have tombstones. Returns a limited number of them whose tombstones have
-    /// changed since they were last counted, or were never counted. The caller passes each to [`Schedule::count`].
+    /// changed since they were last counted, or were never counted. The caller passes each to [`Schedule::record_count`].
     pub fn keep(&mut self, summaries: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         self.shards.retain(|shard, _| summaries.contains_key(shard));
-        let is_counted = |shard: &ShardId, sum: u64| self.shards.get(shard).is_some_and(|known| known.sum == sum);
-        let uncounted = summaries.iter().filter(|(shard, summary)| !is_counted(shard, summary.sum.dead));
+        let is_counted = |shard: &ShardId, summary: &Summary| {
+            let tombstone_checksum = summary.sum.dead;
+            self.shards.get(shard).is_some_and(|known| known.sum == tombstone_checksum)
+        };
+        let uncounted = summaries.iter().filter(|(shard, summary)| !is_counted(shard, summary));
         uncounted.map(|(shard, _)| shard.clone()).take(COUNTED_AT_ONCE_MAX).collect()
     }
 
@@ -117,15 +119,12 @@ impl Schedule {
     /// The shards that are due, and the GC floor to raise them to.
     #[must_use]
     pub fn due(&self, now: Now) -> (Vec<ShardId>, Ballot) {
-        let due_below = self.ballot_graces_ago(now, DUE_AFTER_GRACES);
+        let due_below = self.ballot_grace_periods_ago(now, DUE_AFTER_GRACE_PERIODS);
         let is_due = |known: &ShardTombstones| {
             known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < due_below)
         };
         let due = self.shards.iter().filter(|(_, known)| is_due(known)).map(|(shard, _)| shard.clone());
-        // The floor must not be the ballot of any round. A record built on a collected key lists the floor among its predecessors, and a
-        // retrying proposer would take its own ballot there as proof that its write took effect. `overwritten` gives the next lower
-        // number that no round can have.
-        let floor = self.ballot_graces_ago(now, 1).overwritten();
+        let floor = unused_ballot_below(self.ballot_grace_periods_ago(now, 1));
         (due.collect(), floor)
     }
 
@@ -151,7 +150,15 @@ impl Schedule {
     }
 }
 
-/// A comparison of the rows up to G on all replicas.
+/// The odd number just below `ballot`. Rounds have only even ballots, and a GC floor must not be the ballot of any round.
+///
+/// The reason: a record that is built on a collected key lists the floor in its lineage. A proposer that is retrying, and finds its own
+/// ballot in that lineage, would conclude that its write took effect.
+fn unused_ballot_below(ballot: Ballot) -> Ballot {
+    ballot.overwritten()
+}
+
+/// A comparison of all replicas' rows up to the new GC floor, G.
 ///
 /// Newer writes replace rows meanwhile, at a different moment on each replica, so under load all buckets hardly ever agree at once. It is
 /// enough that each bucket has agreed once. It was complete then, and stays so: nothing new is chosen up to G, and rows are only replaced
@@ -204,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_is_kept_for_one_to_two_grace_periods() {
+    fn a_shard_is_due_after_two_grace_periods_and_its_floor_is_one_period_old() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
         assert_eq!(schedule.keep(&summaries(&[("a", 1)])), [shard("a")]);
         schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(at(1_000).wall)) });
@@ -259,7 +266,7 @@ mod tests {
 
     /// Rows that are replaced on one replica after another are never all equal at once.
     #[test]
-    fn a_bucket_that_was_equal_in_any_look_counts_as_agreed() {
+    fn a_bucket_that_was_equal_in_any_comparison_counts_as_agreed() {
         assert_ne!(bucket_of("k"), bucket_of("l"));
         let complete = || digest(&[("k", 1), ("l", 2)]);
         let without =
