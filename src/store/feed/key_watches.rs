@@ -1,4 +1,4 @@
-//! The table of *key watches*, with which blocked clients wait for single keys. Each holds a notifier, of type `B`, to wake when its key
+//! The table of *key watches*, with which blocked clients wait for single keys. Each holds a notifier to wake when its key
 //! changes. Unlike a watcher, a key watch has no position among the events and reads none. No I/O and no locking.
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,17 +10,17 @@ use crate::types::{Key, Org, ShardId};
 pub(super) struct KeyWatchId(u64);
 
 #[derive(Debug)]
-pub(super) struct KeyWatches<B> {
-    by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<KeyWatchId, B>>>,
+pub(super) struct KeyWatches<Notifier> {
+    by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<KeyWatchId, Notifier>>>,
     /// The number of key watches of each org that has any.
-    of_orgs: HashMap<Org, usize>,
+    count_by_org: HashMap<Org, usize>,
     len: usize,
     last_id: u64,
 }
 
-impl<B: Clone> KeyWatches<B> {
+impl<Notifier: Clone> KeyWatches<Notifier> {
     pub(super) fn new() -> Self {
-        Self { by_shard: HashMap::new(), of_orgs: HashMap::new(), len: 0, last_id: 0 }
+        Self { by_shard: HashMap::new(), count_by_org: HashMap::new(), len: 0, last_id: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -28,12 +28,12 @@ impl<B: Clone> KeyWatches<B> {
     }
 
     pub(super) fn len_of(&self, org: &Org) -> usize {
-        self.of_orgs.get(org).copied().unwrap_or(0)
+        self.count_by_org.get(org).copied().unwrap_or(0)
     }
 
-    pub(super) fn add(&mut self, shard: &ShardId, key: &Key, notifier: B) -> KeyWatchId {
+    pub(super) fn add(&mut self, shard: &ShardId, key: &Key, notifier: Notifier) -> KeyWatchId {
         (self.len, self.last_id) = (self.len + 1, self.last_id + 1);
-        *self.of_orgs.entry(shard.org.clone()).or_default() += 1;
+        *self.count_by_org.entry(shard.org.clone()).or_default() += 1;
         let id = KeyWatchId(self.last_id);
         self.by_shard.entry(shard.clone()).or_default().entry(key.clone()).or_default().insert(id, notifier);
         id
@@ -44,9 +44,9 @@ impl<B: Clone> KeyWatches<B> {
         let Some(notifiers) = by_key.get_mut(key) else { return };
         if notifiers.remove(&id).is_some() {
             self.len -= 1;
-            match self.of_orgs.get_mut(&shard.org) {
+            match self.count_by_org.get_mut(&shard.org) {
                 Some(count @ 2..) => *count -= 1,
-                _ => drop(self.of_orgs.remove(&shard.org)),
+                _ => drop(self.count_by_org.remove(&shard.org)),
             }
         }
         if notifiers.is_empty() {
@@ -57,16 +57,16 @@ impl<B: Clone> KeyWatches<B> {
         }
     }
 
-    pub(super) fn of_key(&self, shard: &ShardId, key: &Key) -> impl Iterator<Item = B> {
+    pub(super) fn of_key(&self, shard: &ShardId, key: &Key) -> impl Iterator<Item = Notifier> {
         let notifiers = self.by_shard.get(shard).and_then(|by_key| by_key.get(key));
         notifiers.into_iter().flat_map(BTreeMap::values).cloned()
     }
 
-    pub(super) fn of_shard(&self, shard: &ShardId) -> impl Iterator<Item = B> {
+    pub(super) fn of_shard(&self, shard: &ShardId) -> impl Iterator<Item = Notifier> {
         self.by_shard.get(shard).into_iter().flat_map(HashMap::values).flat_map(BTreeMap::values).cloned()
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = B> {
+    pub(super) fn all(&self) -> impl Iterator<Item = Notifier> {
         self.by_shard.keys().flat_map(|shard| self.of_shard(shard))
     }
 }

@@ -2,13 +2,13 @@
 //! position in it. Each watcher has a *notifier* that wakes it.
 //!
 //! ```text
-//!   on_commit ─► overlay (reads see it) ─► Feed::push ─► Ring ─► notifiers of the key's watchers
+//!   on_commit ─► overlay (reads see it) ─► recorder ───► Ring ─► notifiers of the key's watchers
 //!                                                          ▲
 //!   Watch::take, at the watcher's own pace ────────────────┘
 //! ```
 //!
 //! A frame enters the ring under the lock of its shard's overlay, and so does the mark at which a snapshot is taken
-//! ([`Watch::begin_now`]): each change is in the snapshot or comes after it, never in both, never in neither.
+//! ([`Watch::skip_to_latest`]): each change is in the snapshot or comes after it, never in both, never in neither.
 //!
 //! The ring is bounded. A watcher that falls too far behind gets an error and starts over with a snapshot; no events are
 //! kept for it. A shard is recorded from its first watcher on until [`KEPT_FOR`] after its last: a node that nobody watches
@@ -17,7 +17,9 @@
 //! Changes from before a restart are deliberately not kept. Event numbers start at a random value, so that an [`EventId`] of
 //! an earlier process is never taken for a current one.
 
+mod event;
 mod key_watches;
+mod prefix_index;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -32,10 +34,11 @@ use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub(in crate::store) use self::event::Previous;
+pub use self::event::{Cut, Event, Taken};
 use self::key_watches::KeyWatchId;
-pub(in crate::store) use self::ring::Previous;
-use self::ring::{Bounds, Full, Ring, WatcherId};
-pub use self::ring::{Cut, Event, Taken};
+use self::prefix_index::WatcherId;
+use self::ring::{Bounds, Full, Ring};
 use super::error::Error;
 use super::update::Op;
 use super::{Frame, Rejection};
@@ -191,7 +194,7 @@ impl Feed {
         Ok(KeyWatch { feed: Arc::clone(self), shard: shard.clone(), key: key.clone(), id })
     }
 
-    /// Whether [`Feed::push`] needs the key's previous version for this frame.
+    /// Whether [`Feed::recorder`] needs the key's previous version for this frame.
     pub(super) fn needs_previous(&self, frame: &Frame) -> bool {
         self.is_recording.load(Ordering::Acquire) && self.ring.lock().needs_previous(frame)
     }
@@ -208,9 +211,9 @@ impl Feed {
         }
     }
 
-    /// Withholds the shard's events from its watchers from now on if `is_held`, and releases them otherwise.
-    pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
-        let notifiers = self.ring.lock().hold(shard, is_held);
+    /// Withholds the shard's events from its watchers from now on if `is_withheld`, and releases them otherwise.
+    pub(super) fn hold(&self, shard: &ShardId, is_withheld: bool) {
+        let notifiers = self.ring.lock().hold(shard, is_withheld);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
@@ -314,7 +317,7 @@ impl Watch {
         }
     }
 
-    /// Fails if the node is ending all watches. Takes no events. A `Cut` is the reason why a watcher gets no more events.
+    /// Fails if the node is ending all watches. Takes no events.
     pub fn check_open(&self) -> Result<(), Cut> {
         if self.feed.ring.lock().is_closed() { Err(Cut::Stopping) } else { Ok(()) }
     }

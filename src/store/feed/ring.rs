@@ -1,32 +1,27 @@
-//! The feed's ring buffer: the latest changes of the watched shards, and how far each watcher has read. Each shard has a
-//! *channel* of events. A *notifier* is what wakes a watcher. No I/O, clock or locking: `mod.rs` adds those.
+//! The change feed's ring buffer: the latest changes of the watched shards, and how far each watcher has read. It has no I/O, clock or
+//! locking: `mod.rs` adds those.
 //!
-//! ```text
-//!   push ──► order (all shards, oldest first: the order of eviction)
-//!        └─► channel of the shard: [17 put a][19 del b][20 put a]   floor 16: a watcher can resume from 16 or later
-//!                                              ▲ next of a watcher      index: prefix ──► watchers
-//! ```
+//! - An *event* is one change of one key. Events are numbered across all shards, and the oldest is evicted first.
+//! - A *channel* holds the events of one shard.
+//! - A *watcher* reads the events under some key prefixes. It stores the number of its next unread event, or none if it is up to date.
+//!   So changes under other prefixes cost an up-to-date watcher nothing, and their eviction does not affect it.
+//! - A *key watch* reads no events. It is only woken when one key changes.
+//! - A *notifier* wakes a watcher or a key watch. Methods return the notifiers, and the caller does the waking.
 //!
-//! A watcher is only a position in its shard's channel. A watcher that has read all its events has no position: changes
-//! under other prefixes cost it nothing, and cannot overrun it.
-//!
-//! A frame counts as a change if its version is above the key's previous visible version. The channel knows that version
-//! for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If it is unknown, the
-//! channel's history is incomplete, and its watchers start over with a snapshot.
-//!
-//! In the diagram, 17, 19 and 20 are event numbers, which count across all shards. A *key watch* has no position: it only notifies of
-//! changes to one key. Methods return the notifiers, so that the caller does the waking.
+//! A committed write (a *frame*) becomes an event only if its version is above the one that clients saw before. The channel knows that
+//! version for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If the caller does not know it
+//! either, the channel's history is incomplete, and its watchers start over with a snapshot.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use super::event::{Cut, Event, Previous, Taken};
 use super::key_watches::{KeyWatchId, KeyWatches};
+use super::prefix_index::{PrefixIndex, WatcherId};
 use crate::store::Frame;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
-/// What an event costs in memory beside its key and value, roughly, in bytes.
-const EVENT_OVERHEAD_BYTES: usize = 256;
 /// The most events that one read looks at, whether or not they concern the reader.
 const SCAN_EVENTS_MAX: usize = 1_024;
 
@@ -48,60 +43,6 @@ pub(super) struct Bounds {
     pub(super) kept_for: Duration,
 }
 
-/// One change of one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
-    /// This node's count of changes: rises from event to event.
-    pub number: u64,
-    /// Which key.
-    pub key: Key,
-    /// What became of it.
-    pub op: Op,
-    /// Its version from now on.
-    pub upd: Ballot,
-    /// It was deleted after its value had expired.
-    pub has_expired: bool,
-}
-
-impl Event {
-    /// Bytes of its key and value.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.key.as_str().len() + self.op.weight()
-    }
-
-    fn cost(&self) -> usize {
-        EVENT_OVERHEAD_BYTES + self.bytes()
-    }
-}
-
-/// The version of a key that clients saw before a frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Previous {
-    /// The key's ballot and version (zero if it had none), and its value's expiry.
-    Known { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
-    /// The previous version could not be determined.
-    Unknown,
-}
-
-/// Names a watcher.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct WatcherId(u64);
-
-/// Why a watcher is given no further event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Cut {
-    /// Events were evicted before the watcher had read them.
-    #[error("this watcher was overrun: it reads more slowly than its keys change, and what it had not read is gone")]
-    Overrun,
-    /// The history of changes is incomplete.
-    #[error("this node lost track of what changed in the shard")]
-    Lost,
-    /// The node stops.
-    #[error("this node is shutting down")]
-    Stopping,
-}
-
 /// The limit that a new watch would exceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full {
@@ -109,116 +50,80 @@ pub(super) struct Full {
     pub(super) max: usize,
 }
 
-/// Some events, in order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
-    /// At most as many as asked for; empty if nothing concerns the watcher.
-    pub events: Vec<Event>,
-    /// Everything up to this number has been read.
-    pub upto: u64,
-    /// There may be more.
-    pub more: bool,
-}
-
 /// A key's latest event in a channel.
 #[derive(Debug, Clone, Copy)]
-struct Latest {
+struct LatestEvent {
     number: u64,
     ballot: Ballot,
     upd: Ballot,
     expires: Option<Expiry>,
 }
 
+impl LatestEvent {
+    fn as_previous(&self) -> Previous {
+        Previous::Known { ballot: self.ballot, upd: self.upd, expires: self.expires }
+    }
+}
+
 /// The events and watchers of one shard.
 #[derive(Debug, Default)]
 struct Channel {
     events: VecDeque<Event>,
-    latest: HashMap<Key, Latest>,
-    /// Every change after this event number is in `events`. It has nothing to do with the GC floor.
+    latest: HashMap<Key, LatestEvent>,
+    /// Every change after this event number is in `events`, so a watcher can resume from here or later. This is not the GC floor.
     floor: u64,
-    index: Index,
+    index: PrefixIndex,
     /// The number of watchers, including key watches.
     watchers: usize,
     /// Since when nobody watches.
     idle_since: Duration,
 }
 
-/// Finds the watchers to notify of a change: watchers by prefix, and prefixes by their length.
-#[derive(Debug, Default)]
-struct Index(BTreeMap<usize, HashMap<String, Vec<WatcherId>>>);
-
-impl Index {
-    fn add(&mut self, prefix: &str, id: WatcherId) {
-        self.0.entry(prefix.len()).or_default().entry(prefix.to_owned()).or_default().push(id);
-    }
-
-    fn remove(&mut self, prefix: &str, id: WatcherId) {
-        let Some(of_length) = self.0.get_mut(&prefix.len()) else { return };
-        if let Some(ids) = of_length.get_mut(prefix) {
-            if let Some(position) = ids.iter().position(|other| *other == id) {
-                ids.remove(position);
-            }
-            if ids.is_empty() {
-                of_length.remove(prefix);
-            }
-        }
-        if of_length.is_empty() {
-            self.0.remove(&prefix.len());
-        }
-    }
-
-    /// The watchers with a prefix of `key`. It takes one lookup for each prefix length in use.
-    fn of(&self, key: &str) -> impl Iterator<Item = WatcherId> {
-        let heads = self.0.range(..=key.len()).filter_map(|(length, by_prefix)| by_prefix.get(key.get(..*length)?));
-        heads.flatten().copied()
-    }
-}
-
 #[derive(Debug)]
-struct Watcher<B> {
+struct Watcher<Notifier> {
     shard: ShardId,
     prefixes: Vec<String>,
-    /// The watcher's first unread event. `None` if no event that concerns it is left.
-    next: Option<u64>,
-    /// It has missed a change, and must start over with a snapshot.
-    is_lost: bool,
-    notifier: B,
+    /// An event number. `None` if no event that concerns it is left.
+    next_unread: Option<u64>,
+    /// If set, the watcher must start over with a snapshot.
+    has_missed_change: bool,
+    notifier: Notifier,
 }
 
-/// All channels and watchers. `B` is what wakes a watcher.
+/// All channels and watchers.
 #[derive(Debug)]
-pub(super) struct Ring<B> {
+pub(super) struct Ring<Notifier> {
     bounds: Bounds,
-    /// The number of the latest event.
-    last: u64,
+    /// The highest event number used so far.
+    last_number: u64,
     channels: HashMap<ShardId, Channel>,
-    watchers: HashMap<WatcherId, Watcher<B>>,
-    key_watches: KeyWatches<B>,
-    /// Events of these shards after this number are not given out yet: they may be a part of a transaction.
-    held_after: HashMap<ShardId, u64>,
+    watchers: HashMap<WatcherId, Watcher<Notifier>>,
+    key_watches: KeyWatches<Notifier>,
+    /// Events of these shards after this number are not visible to watchers yet: they may be only a part of a transaction.
+    withheld_after: HashMap<ShardId, u64>,
     /// The shard of each event, oldest first. This is the order of eviction.
-    order: VecDeque<ShardId>,
+    eviction_order: VecDeque<ShardId>,
     bytes: usize,
     /// The number of prefixes of all watchers together.
     prefixes: usize,
-    next_watcher: u64,
+    last_watcher_id: u64,
     is_closed: bool,
 }
 
-impl<B: Clone> Ring<B> {
-    /// An empty ring whose event numbers start after `last`.
-    pub(super) fn new(bounds: Bounds, last: u64) -> Self {
+impl<Notifier: Clone> Ring<Notifier> {
+    /// An empty ring whose event numbers start after `last_number`.
+    pub(super) fn new(bounds: Bounds, last_number: u64) -> Self {
         Self {
             bounds,
-            last,
+            last_number,
             channels: HashMap::new(),
             watchers: HashMap::new(),
             key_watches: KeyWatches::new(),
-            held_after: HashMap::new(),
-            order: VecDeque::new(),
+            withheld_after: HashMap::new(),
+            eviction_order: VecDeque::new(),
             bytes: 0,
             prefixes: 0,
-            next_watcher: 0,
+            last_watcher_id: 0,
             is_closed: false,
         }
     }
@@ -253,87 +158,89 @@ impl<B: Clone> Ring<B> {
         self.channels.get(&frame.shard).is_some_and(|channel| !channel.latest.contains_key(&frame.key))
     }
 
-    /// Records a committed frame. Returns the notifiers of the waiting watchers that it concerns.
-    pub(super) fn push(&mut self, frame: &Frame, before: Previous) -> Vec<B> {
+    /// Records a committed frame. `previous` is used only if the channel has no event of the key. Returns the notifiers of the waiting
+    /// watchers that the frame concerns.
+    pub(super) fn push(&mut self, frame: &Frame, previous: Previous) -> Vec<Notifier> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
-        let known = channel.latest.get_mut(&frame.key);
-        let shown = |l: &&mut Latest| Previous::Known { ballot: l.ballot, upd: l.upd, expires: l.expires };
-        let before = known.as_ref().map_or(before, shown);
-        let Previous::Known { ballot, upd, expires } = before else {
+        let latest = channel.latest.get_mut(&frame.key);
+        let seen_by_clients = latest.as_deref().map_or(previous, LatestEvent::as_previous);
+        let Previous::Known { ballot, upd, expires } = seen_by_clients else {
             return self.invalidate_key(&frame.shard, &frame.key);
         };
         if frame.ballot <= ballot || frame.upd <= upd {
             // The frame is older than what clients see, or a later round has chosen the same version again. Neither is a change.
-            if let Some(latest) = known.filter(|_| frame.upd == upd) {
+            if frame.upd == upd
+                && let Some(latest) = latest
+            {
                 latest.ballot = latest.ballot.max(frame.ballot);
             }
             return Vec::new();
         }
-        self.add(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires)
+        self.add_event(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires)
     }
 
     /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
     /// commits of the key.
-    pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<B> {
+    pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<Notifier> {
         let latest = self.channels.get(shard).and_then(|channel| channel.latest.get(key));
         let (ballot, expires) = latest.map_or((Ballot::ZERO, None), |latest| (latest.ballot, latest.expires));
-        self.add(shard, key, op, (ballot, upd), expires)
+        self.add_event(shard, key, op, (ballot, upd), expires)
     }
 
-    /// Adds the event of a key that now has version `upd`, as of `ballot`. The last argument is the expiry of its
-    /// previous value.
-    fn add(
+    /// Adds the event of a key that now has version `upd`, as of `ballot`. Returns the notifiers to wake.
+    fn add_event(
         &mut self,
         shard: &ShardId,
         key: &Key,
         op: &Op,
         (ballot, upd): (Ballot, Ballot),
         previous_expiry: Option<Expiry>,
-    ) -> Vec<B> {
+    ) -> Vec<Notifier> {
         let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
-        self.last += 1;
-        let number = self.last;
+        self.last_number += 1;
+        let number = self.last_number;
         // A version is a timestamp, so this tells whether the value had expired by the time of its deletion.
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event = Event { number, key: key.clone(), op: op.clone(), upd, has_expired };
         let expires = op.value().and_then(Value::expires);
-        channel.latest.insert(key.clone(), Latest { number, ballot, upd, expires });
+        channel.latest.insert(key.clone(), LatestEvent { number, ballot, upd, expires });
         self.bytes += event.cost();
         channel.events.push_back(event);
-        self.order.push_back(shard.clone());
+        self.eviction_order.push_back(shard.clone());
         // Notify the key watches, and the watchers that had read everything. The others will reach this event as they read on.
         let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
-        for id in channel.index.of(key.as_str()) {
+        for id in channel.index.watchers_of(key.as_str()) {
             if let Some(watcher) = self.watchers.get_mut(&id)
-                && watcher.next.is_none()
+                && watcher.next_unread.is_none()
             {
-                watcher.next = Some(number);
+                watcher.next_unread = Some(number);
                 notifiers.push(watcher.notifier.clone());
             }
         }
-        while self.order.len() > self.bounds.events_max || self.bytes > self.bounds.bytes_max {
+        while self.eviction_order.len() > self.bounds.events_max || self.bytes > self.bounds.bytes_max {
             self.drop_oldest();
         }
         notifiers
     }
 
-    /// Withholds the shard's events from now on, or releases them. Returns the notifiers of the watchers that may have waited for
-    /// that.
-    pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
-        match is_held {
-            true => self.held_after.insert(shard.clone(), self.last),
-            false => self.held_after.remove(shard),
-        };
-        if is_held || !self.is_watched(shard) {
+    /// Withholds the shard's new events from its watchers, or releases them. A release returns the notifiers of the watchers that have
+    /// unread events.
+    pub(super) fn hold(&mut self, shard: &ShardId, is_withheld: bool) -> Vec<Notifier> {
+        if is_withheld {
+            self.withheld_after.insert(shard.clone(), self.last_number);
             return Vec::new();
         }
-        let waits = |watcher: &&Watcher<B>| watcher.next.is_some() && watcher.shard == *shard;
-        self.watchers.values().filter(waits).map(|watcher| watcher.notifier.clone()).collect()
+        self.withheld_after.remove(shard);
+        if !self.is_watched(shard) {
+            return Vec::new();
+        }
+        let has_unread = |watcher: &&Watcher<Notifier>| watcher.next_unread.is_some() && watcher.shard == *shard;
+        self.watchers.values().filter(has_unread).map(|watcher| watcher.notifier.clone()).collect()
     }
 
     fn drop_oldest(&mut self) {
-        let Some(channel) = self.order.pop_front().and_then(|shard| self.channels.get_mut(&shard)) else { return };
+        let Some(channel) = self.eviction_order.pop_front().and_then(|shard| self.channels.get_mut(&shard)) else { return };
         let Some(event) = channel.events.pop_front() else { return };
         self.bytes -= event.cost();
         channel.floor = event.number;
@@ -344,43 +251,48 @@ impl<B: Clone> Ring<B> {
 
     /// Handles a possible, unknown change of a key: its watchers start over, and so do those with unread events in this
     /// shard.
-    pub(super) fn invalidate_key(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
+    pub(super) fn invalidate_key(&mut self, shard: &ShardId, key: &Key) -> Vec<Notifier> {
         self.drop_history(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
-        let ids: Vec<_> = channel.index.of(key.as_str()).collect();
-        self.mark_lost(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
+        let ids: Vec<_> = channel.index.watchers_of(key.as_str()).collect();
+        self.mark_missed_change(ids).into_iter().chain(self.key_watches.of_key(shard, key)).collect()
     }
 
     /// Any key of the shard may have changed: all its watchers begin again.
-    pub(super) fn reset_watchers(&mut self, shard: &ShardId) -> Vec<B> {
+    pub(super) fn reset_watchers(&mut self, shard: &ShardId) -> Vec<Notifier> {
         self.drop_history(shard);
         let of_shard = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard);
         let ids: Vec<_> = of_shard.map(|(id, _)| *id).collect();
-        self.mark_lost(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
+        self.mark_missed_change(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
     }
 
     /// Drops a shard's events because its history is incomplete. No watcher can resume from an earlier position.
     fn drop_history(&mut self, shard: &ShardId) {
-        self.last += 1;
-        self.forget_events(shard);
+        self.skip_event_number();
+        self.drop_events(shard);
         if let Some(channel) = self.channels.get_mut(shard) {
-            channel.floor = self.last;
+            channel.floor = self.last_number;
         }
     }
 
+    /// Uses up one event number. A channel's floor that is set to it is above every position that a watcher has been given.
+    fn skip_event_number(&mut self) {
+        self.last_number += 1;
+    }
+
     /// Marks these watchers as having missed a change, and returns their notifiers.
-    fn mark_lost(&mut self, ids: Vec<WatcherId>) -> Vec<B> {
+    fn mark_missed_change(&mut self, ids: Vec<WatcherId>) -> Vec<Notifier> {
         let mut notifiers = Vec::new();
         for id in ids {
             if let Some(watcher) = self.watchers.get_mut(&id) {
-                watcher.is_lost = true;
+                watcher.has_missed_change = true;
                 notifiers.push(watcher.notifier.clone());
             }
         }
         notifiers
     }
 
-    fn forget_events(&mut self, shard: &ShardId) {
+    fn drop_events(&mut self, shard: &ShardId) {
         let Some(channel) = self.channels.get_mut(shard) else { return };
         channel.latest.clear();
         // Skip the pass over all shards' events: it is long, and this may run for every frame.
@@ -388,7 +300,7 @@ impl<B: Clone> Ring<B> {
             return;
         }
         self.bytes -= channel.events.drain(..).map(|event| event.cost()).sum::<usize>();
-        self.order.retain(|other| other != shard);
+        self.eviction_order.retain(|other| other != shard);
     }
 
     /// Adds a watcher of the keys of `shard` under any of `prefixes`. Returns true if it resumes after `since`. Otherwise
@@ -398,17 +310,17 @@ impl<B: Clone> Ring<B> {
         shard: &ShardId,
         prefixes: Vec<String>,
         since: Option<u64>,
-        notifier: B,
+        notifier: Notifier,
     ) -> Result<(WatcherId, bool), Full> {
         if self.watchers.len() >= self.bounds.watchers_max {
             return Err(Full { what: "watchers", max: self.bounds.watchers_max });
         }
         let floor = self.enter_channel(shard)?;
-        self.next_watcher += 1;
-        let id = WatcherId(self.next_watcher);
-        let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next: None, is_lost: false, notifier };
+        self.last_watcher_id += 1;
+        let id = WatcherId(self.last_watcher_id);
+        let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next_unread: None, has_missed_change: false, notifier };
         self.watchers.insert(id, watcher);
-        let resumed = since.filter(|since| (floor..=self.last).contains(since));
+        let resumed = since.filter(|since| (floor..=self.last_number).contains(since));
         if let Err(full) = self.set_prefixes(id, prefixes) {
             self.leave(id, Duration::ZERO);
             return Err(full);
@@ -420,7 +332,7 @@ impl<B: Clone> Ring<B> {
     }
 
     /// Adds a key watch: `notifier` is returned with every change of the key.
-    pub(super) fn add_key_watch(&mut self, shard: &ShardId, key: &Key, notifier: B) -> Result<KeyWatchId, Full> {
+    pub(super) fn add_key_watch(&mut self, shard: &ShardId, key: &Key, notifier: Notifier) -> Result<KeyWatchId, Full> {
         if self.key_watches.len_of(&shard.org) >= self.bounds.key_watches_max / 2 {
             return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.key_watches_max / 2 });
         }
@@ -442,11 +354,11 @@ impl<B: Clone> Ring<B> {
             if self.channels.len() >= self.bounds.shards_max {
                 self.drop_longest_idle()?;
             }
-            // Put the new floor above every earlier event number, so that no watcher resumes from a time when changes were not recorded.
-            self.last += 1;
+            // No watcher may resume from a time when changes were not recorded.
+            self.skip_event_number();
         }
         let channel =
-            self.channels.entry(shard.clone()).or_insert_with(|| Channel { floor: self.last, ..Channel::default() });
+            self.channels.entry(shard.clone()).or_insert_with(|| Channel { floor: self.last_number, ..Channel::default() });
         channel.watchers += 1;
         Ok(channel.floor)
     }
@@ -462,26 +374,26 @@ impl<B: Clone> Ring<B> {
     fn rewind(&mut self, id: WatcherId, since: u64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(channel) = self.channels.get(&watcher.shard) else { return };
-        let missed = channel.events.partition_point(|event| event.number <= since);
-        watcher.next = channel.events.get(missed).map(|event| event.number);
+        let first_unread = channel.events.partition_point(|event| event.number <= since);
+        watcher.next_unread = channel.events.get(first_unread).map(|event| event.number);
     }
 
     /// Replaces a watcher's prefixes.
     pub(super) fn set_prefixes(&mut self, id: WatcherId, prefixes: Vec<String>) -> Result<(), Full> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Some(channel) = self.channels.get_mut(&watcher.shard) else { return Ok(()) };
-        let wanted = self.prefixes - watcher.prefixes.len() + prefixes.len();
-        if wanted > self.bounds.prefixes_max {
+        let new_total = self.prefixes - watcher.prefixes.len() + prefixes.len();
+        if new_total > self.bounds.prefixes_max {
             return Err(Full { what: "watched prefixes", max: self.bounds.prefixes_max });
         }
-        self.prefixes = wanted;
-        // Usually only one of many prefixes is added or removed, so the others stay in the index.
+        self.prefixes = new_total;
+        // Usually only one of many prefixes is added or removed, so those that both lists begin and end with stay in the index.
         let is_same = |(old, new): &(&String, &String)| old == new;
-        let head = watcher.prefixes.iter().zip(&prefixes).take_while(is_same).count();
-        let (old, new) = (watcher.prefixes.iter().skip(head).rev(), prefixes.iter().skip(head).rev());
-        let tail = old.clone().zip(new.clone()).take_while(is_same).count();
-        old.skip(tail).for_each(|prefix| channel.index.remove(prefix, id));
-        new.skip(tail).for_each(|prefix| channel.index.add(prefix, id));
+        let same_at_start = watcher.prefixes.iter().zip(&prefixes).take_while(is_same).count();
+        let (old, new) = (watcher.prefixes.iter().skip(same_at_start).rev(), prefixes.iter().skip(same_at_start).rev());
+        let same_at_end = old.clone().zip(new.clone()).take_while(is_same).count();
+        old.skip(same_at_end).for_each(|prefix| channel.index.remove(prefix, id));
+        new.skip(same_at_end).for_each(|prefix| channel.index.add(prefix, id));
         watcher.prefixes = prefixes;
         Ok(())
     }
@@ -489,18 +401,18 @@ impl<B: Clone> Ring<B> {
     /// Restarts a watcher at this moment, skipping what it has missed. Returns the number of the latest event.
     pub(super) fn begin_now(&mut self, id: WatcherId) -> u64 {
         if let Some(watcher) = self.watchers.get_mut(&id) {
-            watcher.next = None;
-            watcher.is_lost = false;
+            watcher.next_unread = None;
+            watcher.has_missed_change = false;
         }
-        self.last
+        self.last_number
     }
 
     /// Whether [`Ring::take`] has events or an error to return.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
-        let has_next = |watcher: &Watcher<B>| {
-            watcher.next.is_some_and(|next| self.held_after.get(&watcher.shard).is_none_or(|last| next <= *last))
+        let has_visible_event = |watcher: &Watcher<Notifier>| {
+            watcher.next_unread.is_some_and(|next| self.withheld_after.get(&watcher.shard).is_none_or(|last_visible| next <= *last_visible))
         };
-        self.is_closed || self.watchers.get(&id).is_none_or(|watcher| has_next(watcher) || watcher.is_lost)
+        self.is_closed || self.watchers.get(&id).is_none_or(|watcher| has_visible_event(watcher) || watcher.has_missed_change)
     }
 
     /// The next events that concern a watcher: at most `events_max`, and no further one once they have `bytes_max` bytes
@@ -511,23 +423,24 @@ impl<B: Clone> Ring<B> {
         }
         let Some(watcher) = self.watchers.get_mut(&id) else { return Err(Cut::Lost) };
         let Some(channel) = self.channels.get(&watcher.shard) else { return Err(Cut::Lost) };
-        if watcher.is_lost {
+        if watcher.has_missed_change {
             return Err(Cut::Lost);
         }
-        let Some(next) = watcher.next else {
-            return Ok(Taken { events: Vec::new(), upto: self.last, more: false });
+        let Some(next) = watcher.next_unread else {
+            return Ok(Taken { events: Vec::new(), upto: self.last_number, more: false });
         };
         // The watcher's next event has been evicted.
         if next <= channel.floor {
             return Err(Cut::Overrun);
         }
         let start = channel.events.partition_point(|event| event.number < next);
-        let (mut events, mut bytes, mut upto) = (Vec::new(), 0, next - 1);
-        let mut rest = channel.events.range(start..).peekable();
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut upto = next - 1;
+        let mut unread = channel.events.range(start..).peekable();
         // Read on from there, but not into withheld events. `upto` advances over events of other prefixes too.
-        let last = self.held_after.get(&watcher.shard).copied().unwrap_or(self.last);
-        let given_out = std::iter::from_fn(|| rest.next_if(|event| event.number <= last));
-        for event in given_out.take(SCAN_EVENTS_MAX) {
+        let last_visible = self.withheld_after.get(&watcher.shard).copied().unwrap_or(self.last_number);
+        let visible = std::iter::from_fn(|| unread.next_if(|event| event.number <= last_visible));
+        for event in visible.take(SCAN_EVENTS_MAX) {
             upto = event.number;
             if watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str())) {
                 bytes += event.bytes();
@@ -537,14 +450,17 @@ impl<B: Clone> Ring<B> {
                 }
             }
         }
-        watcher.next = rest.next().map(|event| event.number);
-        let more = watcher.next.is_some_and(|next| next <= last);
-        Ok(Taken { events, upto: if watcher.next.is_some() { upto } else { self.last }, more })
+        watcher.next_unread = unread.next().map(|event| event.number);
+        let more = watcher.next_unread.is_some_and(|next| next <= last_visible);
+        if watcher.next_unread.is_none() {
+            upto = self.last_number;
+        }
+        Ok(Taken { events, upto, more })
     }
 
     /// Removes a watcher at `now`.
     pub(super) fn leave(&mut self, id: WatcherId, now: Duration) {
-        // Giving prefixes back never fails.
+        // Removing prefixes cannot exceed their limit.
         let _ = self.set_prefixes(id, Vec::new());
         if let Some(watcher) = self.watchers.remove(&id) {
             self.leave_channel(&watcher.shard, now);
@@ -554,9 +470,9 @@ impl<B: Clone> Ring<B> {
     /// Drops the events of shards that nobody has watched for long.
     pub(super) fn expire(&mut self, now: Duration) {
         let kept_for = self.bounds.kept_for;
-        let is_over = |channel: &Channel| channel.watchers == 0 && now.saturating_sub(channel.idle_since) >= kept_for;
-        let over: Vec<_> = self.channels.iter().filter(|(_, c)| is_over(c)).map(|(shard, _)| shard.clone()).collect();
-        for shard in over {
+        let is_expired = |channel: &Channel| channel.watchers == 0 && now.saturating_sub(channel.idle_since) >= kept_for;
+        let expired: Vec<_> = self.channels.iter().filter(|(_, channel)| is_expired(channel)).map(|(shard, _)| shard.clone()).collect();
+        for shard in expired {
             self.drop_channel(&shard);
         }
     }
@@ -571,12 +487,12 @@ impl<B: Clone> Ring<B> {
     }
 
     fn drop_channel(&mut self, shard: &ShardId) {
-        self.forget_events(shard);
+        self.drop_events(shard);
         self.channels.remove(shard);
     }
 
     /// Ends all current and future watches. Returns all their notifiers.
-    pub(super) fn close(&mut self) -> Vec<B> {
+    pub(super) fn close(&mut self) -> Vec<Notifier> {
         self.is_closed = true;
         self.watchers.values().map(|watcher| watcher.notifier.clone()).chain(self.key_watches.all()).collect()
     }
@@ -590,14 +506,14 @@ pub(super) struct RingTotals {
 }
 
 #[cfg(test)]
-impl<B> Ring<B> {
+impl<Notifier> Ring<Notifier> {
     /// The number of events and their cost. Asserts that a recount matches the running totals.
     pub(super) fn audit(&self) -> RingTotals {
         let events = || self.channels.values().flat_map(|channel| &channel.events);
         let cost = events().map(Event::cost).sum();
-        assert_eq!((self.order.len(), self.bytes), (events().count(), cost));
+        assert_eq!((self.eviction_order.len(), self.bytes), (events().count(), cost));
         let latest: usize = self.channels.values().map(|channel| channel.latest.len()).sum();
-        assert!(latest <= self.order.len(), "{latest} keys remembered of {} events", self.order.len());
-        RingTotals { events: self.order.len(), bytes: cost }
+        assert!(latest <= self.eviction_order.len(), "{latest} keys remembered of {} events", self.eviction_order.len());
+        RingTotals { events: self.eviction_order.len(), bytes: cost }
     }
 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::ring::{Bounds, Cut, Previous, Ring, WatcherId};
+use super::event::{Cut, Previous};
+use super::prefix_index::WatcherId;
+use super::ring::{Bounds, Ring};
 use super::{EventId, InvalidEventId};
 use crate::store::Frame;
 use crate::store::update::Op;

@@ -1,0 +1,69 @@
+//! The values that go into and come out of the change feed.
+
+use crate::store::update::Op;
+use crate::types::{Ballot, Expiry, Key};
+
+/// What an event costs in memory beside its key and value, roughly, in bytes.
+const EVENT_OVERHEAD_BYTES: usize = 256;
+
+/// One change of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    /// The event's number, which rises from event to event on this node.
+    pub number: u64,
+    /// The key that changed.
+    pub key: Key,
+    /// Its new value, or its deletion.
+    pub op: Op,
+    /// Its version from now on.
+    pub upd: Ballot,
+    /// It was deleted after its value had expired.
+    pub has_expired: bool,
+}
+
+impl Event {
+    /// Bytes of its key and value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.key.as_str().len() + self.op.weight()
+    }
+
+    /// The memory that it takes in the ring, in bytes.
+    pub(super) fn cost(&self) -> usize {
+        EVENT_OVERHEAD_BYTES + self.bytes()
+    }
+}
+
+/// The version of a key that clients saw before a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Previous {
+    /// The key's ballot and version (zero if it had none), and its value's expiry.
+    Known { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
+    /// The previous version could not be determined.
+    Unknown,
+}
+
+/// Why a watcher is given no further event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Cut {
+    /// Events were evicted before the watcher had read them.
+    #[error("this watcher was overrun: it reads more slowly than its keys change, and what it had not read is gone")]
+    Overrun,
+    /// The history of changes is incomplete.
+    #[error("this node lost track of what changed in the shard")]
+    Lost,
+    /// The node stops.
+    #[error("this node is shutting down")]
+    Stopping,
+}
+
+/// The events that one read returns, in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Taken {
+    /// At most as many as asked for; empty if nothing concerns the watcher.
+    pub events: Vec<Event>,
+    /// Everything up to this number has been read.
+    pub upto: u64,
+    /// Further events may be ready to read.
+    pub more: bool,
+}
