@@ -34,8 +34,8 @@ pub(in crate::store) const ROW_BYTES: u64 = 256;
 /// Before a write of this size, the free space is always measured: that is cheap compared with the write.
 const LARGE_BYTES: u64 = 256 * 1024;
 
-/// How many checks in a row must find the disk exhausted before the reserve file is released. The delay is for another program that is
-/// filling the disk: it should fail first, or it would take the released space too.
+/// After this many checks in a row have found the disk exhausted, the next such check releases the reserve file. The delay is for another
+/// program that is filling the disk: it should fail first, or it would take the released space too.
 const CHECKS_BEFORE_RELEASE: u64 = 10;
 /// The shorter delay that applies if a request waits for the space.
 const CHECKS_BEFORE_URGENT_RELEASE: u64 = 2;
@@ -233,10 +233,10 @@ impl DiskBudget {
 
     /// Counts a check that found the disk exhausted, and releases the reserve file after enough of those.
     fn release_reserve_if_due(&self) {
-        let checks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
+        let earlier_checks = self.exhausted_checks.fetch_add(1, Ordering::Relaxed);
         let is_urgent =
-            checks >= CHECKS_BEFORE_URGENT_RELEASE && self.is_request_waiting.swap(false, Ordering::Relaxed);
-        if is_urgent || checks == CHECKS_BEFORE_RELEASE {
+            earlier_checks >= CHECKS_BEFORE_URGENT_RELEASE && self.is_request_waiting.swap(false, Ordering::Relaxed);
+        if is_urgent || earlier_checks == CHECKS_BEFORE_RELEASE {
             self.has_reserve.store(false, Ordering::Relaxed);
             reserve::release(&*self.disk, &self.root);
         }

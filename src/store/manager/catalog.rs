@@ -1,6 +1,6 @@
 //! Lists the orgs and shards of the store, with their sizes and statistics.
 //!
-//! - A shard is *filled* if it has a key with a value.
+//! - A shard is *non-empty* if it has a key with a value.
 //! - It has *unwritten* rows while memory holds rows that its file lacks.
 //! - Its *figures* are its statistics and the time of its last scrub. Those of a closed file are cached, unless its values expire.
 
@@ -14,6 +14,12 @@ use crate::store::{Page, PageQuery, ShardFigures, ShardStats};
 use crate::types::{Org, ShardId};
 
 impl Store {
+    /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
+    /// with pages is due once it has changed since its last sweep.
+    pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
+        std::mem::take(&mut *self.context.sweeps.lock())
+    }
+
     /// The orgs that have a shard, sorted.
     pub fn orgs(&self) -> Result<Vec<Org>, Error> {
         self.context.check_open()?;
@@ -73,7 +79,7 @@ impl Store {
             // The cached checksum of the rows with a value is 0 if there are none.
             return summary.sum.live != 0;
         }
-        // An inconsistent copy cannot be listed, so it counts as filled.
+        // An inconsistent copy cannot be listed, so it counts as non-empty.
         if self.loaded_shard(id).is_some_and(|shard| shard.state.inconsistent.is_set()) {
             return self.exists(id);
         }
@@ -83,7 +89,7 @@ impl Store {
     }
 
     /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, whose GC floor records up to when
-    /// everything was deleted. An unreadable shard counts as filled. Blocking: it opens the shards of which nothing is known since
+    /// everything was deleted. An unreadable shard counts as non-empty. Blocking: it opens the shards of which nothing is known since
     /// the start.
     pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
         let mut shards = self.shards_of(org)?;
@@ -153,7 +159,7 @@ impl Store {
         }
         let shard = self.open(id)?;
         // Take the cache entry before counting: a write in the meantime detaches it, so a stale result is never kept.
-        let cache_entry = summaries.slot_for_figures(id);
+        let cache_entry = summaries.figures_cache_entry(id);
         let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
         if was_flushed && is_flushed() {
             *cache_entry.lock() = Some(figures);

@@ -1,67 +1,62 @@
-//! Discards this node's copy of a shard, and marks a copy as complete, which means that it has caught up with the replicas. Discarding
-//! takes these steps:
+//! Discards this node's copy of a shard, and marks a copy as *complete*, which means that it has caught up with the replicas. The mark is
+//! a row in the shard's file, so it is removed with the file.
 //!
-//! ```text
-//!   nobody uses it ─► closed: its log is in the file ─► log unlinked, synced ─► file unlinked, synced ─► caches cleared
-//! ```
+//! Discarding takes these steps, all under the shard's `open_close_lock`, which is also needed to open the file:
 //!
-//! A crash leaves either the complete file or nothing, because the file is removed last and holds everything by then. A
-//! leftover log would be applied to the next file of that name, and resurrect its rows.
+//! 1. Close the file, unless it is in use.
+//! 2. Checkpoint SQLite's write-ahead log (WAL), so that the file holds everything.
+//! 3. Durably remove the WAL, and then the file.
+//! 4. Drop what is cached about the shard.
 //!
-//! All of it happens under the shard's `open_close_lock`, which is also needed to open the file. A frame that is committed
-//! meanwhile waits in memory as usual. The applier waits for the lock, and then creates a new, empty file.
+//! So a crash leaves either a file with all rows or nothing. In the other order it could leave a WAL, which SQLite would apply to the next
+//! file of that name, and so resurrect its rows.
 //!
-//! The "complete" mark is a row in the file, so it is removed with the file. Method names say *whole* for complete.
+//! A frame that is committed meanwhile waits in memory as usual. The applier waits for the lock, and then creates a new, empty file.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::shard::CloseMode;
+use crate::store::shard::{CloseMode, Shard};
 use crate::store::sqlite::writer::Writer;
 use crate::types::{ShardId, StorageId};
 
 impl Store {
-    /// Durably removes this node's copy of a shard, and everything cached about it. Returns true if there is no copy
-    /// afterwards. Returns false and changes nothing if `may_discard` says no, or if the shard is in use: a caller holds it, it is
-    /// watched, it has unapplied or unsettled data in memory, or a frame was committed after `may_discard` was asked. A frame that is
-    /// committed later is not lost: it starts a new file, as its only content. Blocking.
+    /// Durably removes this node's copy of a shard, and everything cached about it. Returns true if there is no copy afterwards. Blocking.
     ///
-    /// Fails as busy if another program is reading the file, so that its log cannot be checkpointed.
+    /// Returns false and removes nothing if:
+    ///
+    /// - `may_discard` returns false, or a frame is committed after it was called;
+    /// - a caller is using the shard's file, or the shard is watched;
+    /// - memory holds rows that are not in the file, or keys whose last write is undecided.
+    ///
+    /// A frame that is committed after these checks is not lost: it starts a new file, as its only content.
+    ///
+    /// Fails as busy if another program is reading the file, so that its WAL cannot be checkpointed.
     pub fn discard(&self, id: &ShardId, may_discard: impl FnOnce() -> bool) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
         // Note the overlay's latest frame before asking `may_discard`. If that changes, a frame was committed in between.
-        let last = shard.state.overlay.last();
+        let last_frame_before = shard.state.overlay.last();
         if !may_discard() {
             return Ok(false);
         }
         let _open_close_lock = shard.state.open_close_lock.lock();
         shard.check_not_poisoned()?;
         // Frames that arrived after `may_discard` was asked must not be discarded, even if they are in the file by now.
-        let is_wanted =
-            || shard.state.overlay.last() != last || shard.has_pending() || self.context.feed.is_watched(id);
-        // `file_users` is shared with every open file of the shard. Two references are the state's own and that of exactly one file.
-        let has_one_file = || Arc::strong_count(&shard.state.file_users) == 2;
-        // Close the file if nothing else uses it.
-        shard.close_file(CloseMode::Sync, |open| !open.is_held() && has_one_file() && !is_wanted())?;
-        // A closed shard may still have readers, and SQLite does not tolerate a file being removed under them.
-        let is_free = !self.context.open.has(id) && !shard.has_open_file();
-        if !is_free || is_wanted() {
+        let has_new_frames = || shard.state.overlay.last() != last_frame_before;
+        let is_needed = || has_new_frames() || shard.has_pending() || self.context.feed.is_watched(id);
+        // Closing a file does not interrupt a reader, so its connection may outlive the close, and even the next opening. Such a file
+        // still counts in `connected_file_count`. SQLite does not tolerate a file being removed under a connection.
+        let has_no_earlier_readers = || shard.connected_file_count() == 1;
+        shard.close_file(CloseMode::Sync, |open| !open.is_held() && has_no_earlier_readers() && !is_needed())?;
+        let is_fully_closed = !self.context.open.has(id) && shard.connected_file_count() == 0;
+        if !is_fully_closed || is_needed() {
             return Ok(false);
         }
-        // Take the shard off the list of expected files before removing its file, or that would count as a lost file.
-        // `poison_if_fatal` marks the shard as failed if an error is fatal.
         if self.has_file(id) {
-            shard.empty_log()?;
-            self.context.expected_files.remove(id).inspect_err(|error| shard.poison_if_fatal(error))?;
-            shard.state.discards.fetch_add(1, Ordering::SeqCst);
-            shard.state.overlay.file_changed();
-            files::remove(&*self.context.config.disk, shard.path())
-                .inspect_err(|error| shard.poison_if_fatal(error))?;
-            shard.file_gone();
+            self.remove_closed_file(&shard)?;
         }
         // Drop what is cached about the shard: its summary, and when its values expire.
         self.context.summaries.forget(id);
@@ -71,10 +66,24 @@ impl Store {
         Ok(true)
     }
 
-    /// Whether this node's copy of a shard was [marked](Store::mark_whole) as complete on this disk; false if there is no file.
+    /// Removes the shard's file and its WAL. The caller holds `open_close_lock`.
+    fn remove_closed_file(&self, shard: &Shard) -> Result<(), Error> {
+        let poison_if_fatal = |error: &Error| shard.poison_if_fatal(error);
+        shard.checkpoint_and_empty_wal()?;
+        // Take the shard off the list of expected files first, or the removed file would count as lost.
+        self.context.expected_files.remove(shard.id()).inspect_err(poison_if_fatal)?;
+        // From here on the rows may be gone. So a concurrent commit must not trust what it read from them, nor a read the row cache.
+        shard.state.discards.fetch_add(1, Ordering::SeqCst);
+        shard.state.overlay.file_changed();
+        files::remove(&*self.context.config.disk, shard.path()).inspect_err(poison_if_fatal)?;
+        shard.file_gone();
+        Ok(())
+    }
+
+    /// Whether this node's copy of a shard was [marked](Store::mark_complete) as complete on this disk; false if there is no file.
     /// Blocking, and creates nothing.
     pub fn is_whole(&self, id: &ShardId, disk_id: StorageId) -> Result<bool, Error> {
-        self.with_file_writer(id, |writer| writer.is_complete(disk_id)).map(|whole| whole.unwrap_or(false))
+        self.with_file_writer(id, |writer| writer.is_complete(disk_id)).map(|is_complete| is_complete.unwrap_or(false))
     }
 
     /// Durably marks this node's copy of a shard as complete, in its file, after everything committed before the call. Does
@@ -86,6 +95,7 @@ impl Store {
     /// The caller must hold the shard from before it checked that the copy is complete. Otherwise it might mark a new file
     /// that was created after a [`Store::discard`].
     pub fn mark_whole(&self, id: &ShardId, disk_id: StorageId) -> Result<(), Error> {
+        // A simulation has no applier threads to wait for.
         self.apply_inline();
         if let Some(shard) = self.loaded_shard(id) {
             shard.wait_for_applier()?;
@@ -104,11 +114,11 @@ impl Store {
         let shard = self.shard(id);
         let _open_close_lock = shard.state.open_close_lock.lock();
         shard.check_not_poisoned()?;
-        let done = match self.context.open.get(id) {
+        let result = match self.context.open.get(id) {
             Some(open) => open.with_writer(work)?,
             None if self.has_file(id) => shard.with_temporary_writer(work),
             None => return Ok(None),
         };
-        done.map(Some).inspect_err(|error| shard.poison_if_fatal(error))
+        result.map(Some).inspect_err(|error| shard.poison_if_fatal(error))
     }
 }

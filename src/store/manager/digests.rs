@@ -61,7 +61,7 @@ impl Store {
             }
             match self.summarize(&id) {
                 Ok(summary) => drop(summaries.insert(id, summary)),
-                // The file is damaged or lost, so leave the shard out. `is_passing` means that a retry may succeed.
+                // The file is damaged or lost, so leave the shard out. `is_transient` means that a retry may succeed.
                 Err(error) if !self.is_passing(&error) && !self.context.is_closed() => {
                     self.shard(&id).poison_if_fatal(&error);
                 }
@@ -85,7 +85,7 @@ impl Store {
     /// cannot be closed while frames wait for it, so opening these shards without waiting would soon reach `open_shards_max`.
     fn wait_until_applied(&self, id: &ShardId) {
         let Some(shard) = self.loaded_shard(id).filter(|_| !self.context.open.has(id)) else { return };
-        let check_can_continue = || shard.check_applies().and_then(|()| self.context.check_open());
+        let check_can_continue = || shard.check_can_apply_frames().and_then(|()| self.context.check_open());
         // If the frames cannot be applied, opening the shard reports why.
         let _ = shard.state.overlay.wait_until_applied(shard.state.overlay.last(), check_can_continue);
     }

@@ -36,7 +36,7 @@ impl Store {
         let must_wait_for =
             |shard: &&Shard| !shard.state.is_being_replaced.load(Ordering::Acquire) && !carried.contains(shard.id());
         for shard in self.loaded_shards().iter().filter(must_wait_for) {
-            let check_can_continue = || shard.check_applies().and_then(|()| self.context.check_open());
+            let check_can_continue = || shard.check_can_apply_frames().and_then(|()| self.context.check_open());
             shard.state.overlay.wait_until_applied(last_frame, check_can_continue)?;
         }
         self.sync_files(carried)
@@ -80,7 +80,7 @@ impl Store {
         if let (None, LeftoverWal::Unsynced(last_batch)) = (&open, wal) {
             match files::sync_wal(&*self.context.config.disk, shard.path()) {
                 // Another program has moved the WAL into the file and removed it, so sync the file itself.
-                Err(error) if error.is_not_found() => shard.sync_without_log()?,
+                Err(error) if error.is_not_found() => shard.sync_without_wal()?,
                 synced => {
                     synced.inspect_err(|error| shard.poison_if_fatal(error))?;
                     *shard.state.leftover_wal.lock() = LeftoverWal::Synced(last_batch);

@@ -1,10 +1,11 @@
-//! Evicts idle shards: first their files are closed, then their state is dropped from memory.
+//! Evicts *idle* shards, which are those that have not been used for `idle_evict_after`. First their files are closed, then their state is
+//! dropped from memory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{LoadedShards, Store, handles_of};
+use super::{LoadedShards, Store, clone_handles};
 use crate::blocking::{self, Worker};
 use crate::store::Error;
 use crate::store::directory::disk_budget::FreeSpace;
@@ -13,9 +14,9 @@ use crate::store::shard::{CloseMode, Shard};
 use crate::store::sqlite::writer::LeftoverWal;
 
 /// With more shards than this in memory, closed ones are dropped even if they were used recently.
-const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
+const LOADED_SHARDS_SOFT_MAX: usize = 32_768;
 
-/// How many logs of closed shards one eviction pass checkpoints.
+/// How many write-ahead logs of closed shards one eviction pass checkpoints.
 const CHECKPOINTS_PER_PASS: usize = 32;
 
 /// The evictor runs ten times per `idle_evict_after`, with an interval within these bounds.
@@ -37,10 +38,10 @@ impl Store {
         }
         // The thread must not hold the store: the owner that drops the store has to close it and join this thread.
         let (context, shards) = (Arc::clone(&self.context), Arc::clone(&self.shards));
-        let every = (context.config.idle_evict_after / 10).clamp(EVICT_EVERY_MIN, EVICT_EVERY_MAX);
+        let interval = (context.config.idle_evict_after / 10).clamp(EVICT_EVERY_MIN, EVICT_EVERY_MAX);
         let evictor = Worker::start("evict", async move {
             loop {
-                context.queue.back_off(every).await;
+                context.queue.back_off(interval).await;
                 if context.is_closed() {
                     return;
                 }
@@ -59,39 +60,38 @@ fn evict_idle(context: &StoreContext, loaded_shards: &LoadedShards) {
     context.feed.expire();
     let now = context.clock.monotonic();
     context.cache.shrink_if_due(now);
-    let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= context.config.idle_evict_after;
-    let shards = handles_of(loaded_shards);
-    // Ignore the cluster's own shard: its configuration is read all the time.
-    if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
+    let is_past_idle_time = |shard: &Shard| now.saturating_sub(shard.last_used()) >= context.config.idle_evict_after;
+    let shards = clone_handles(loaded_shards);
+    // Clear the row cache if all shards are idle. The system shard does not count: the cluster's configuration in it is read all the time.
+    if shards.iter().all(|shard| shard.id().is_system() || is_past_idle_time(shard)) {
         context.cache.clear();
     }
-    let mut checkpoint_budget = CHECKPOINTS_PER_PASS;
+    let mut checkpoints_left = CHECKPOINTS_PER_PASS;
     for shard in &shards {
-        if is_unused(shard) {
+        if is_past_idle_time(shard) {
             let _open_close_lock = shard.state.open_close_lock.lock();
             if shard.is_open() {
                 shard.close_if_idle(CloseMode::Sync);
             }
-            if checkpoint_budget > 0 && !shard.is_open() && *shard.state.leftover_wal.lock() != LeftoverWal::None {
-                checkpoint_budget -= 1;
+            if checkpoints_left > 0 && !shard.is_open() && *shard.state.leftover_wal.lock() != LeftoverWal::None {
+                checkpoints_left -= 1;
                 shard.checkpoint_leftover_wal();
             }
         }
     }
-    let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
+    let are_too_many = shards.len() > LOADED_SHARDS_SOFT_MAX;
     drop(shards);
     // Close the files that appliers have opened beyond the limit on open files.
     context.open.trim();
-    // Keeping a closed shard's state saves reads of its file. It must stay unless it `is_idle`, that is, holds nothing that would be
-    // lost. An idle one is dropped if there are too many, or if it is unused. But while disk space is short, an unused one stays if it
-    // records free pages in its file, because writes can still use those.
-    let should_keep = |shard: &Shard| {
-        let has_needed_pages =
+    // Drop the state of closed shards. Keeping it saves reads of the file, so a shard that is not idle goes only if there are too many.
+    let can_drop = |shard: &Shard| {
+        // The state records the free pages in the file. While disk space is short, writes are admitted on the strength of that record.
+        let has_needed_free_pages =
             context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
-        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_needed_pages))
+        shard.is_idle() && (are_too_many || (is_past_idle_time(shard) && !has_needed_free_pages))
     };
-    // A shard to which somebody else still has a handle always stays.
-    loaded_shards.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || should_keep(shard));
+    let has_other_handles = |shard: &Shard| Arc::strong_count(&shard.state) > 1;
+    loaded_shards.write().retain(|_, shard| has_other_handles(shard) || !can_drop(shard));
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::store::Error;
 use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::directory::files;
 use crate::store::shard::Shard;
-use crate::store::sqlite::writer::Shrunk;
+use crate::store::sqlite::writer::ShrinkOutcome;
 use crate::types::ShardId;
 
 /// A closed file that is smaller than this, log included, is not opened to shrink it.
@@ -67,9 +67,9 @@ impl Store {
         for id in shards.into_iter().filter(|id| self.is_worth_checking(id)) {
             let shard = self.shard(&id);
             // `None` if every step made progress, and there is still more to free.
-            let end = (0..STEPS_MAX).map(|_| self.shrink_once(&shard)).find(|step| *step != Shrunk::Partly);
+            let end = (0..STEPS_MAX).map(|_| self.shrink_once(&shard)).find(|step| *step != ShrinkOutcome::Partly);
             has_more |= end.is_none();
-            if matches!(end, None | Some(Shrunk::NotNow)) {
+            if matches!(end, None | Some(ShrinkOutcome::NotNow)) {
                 self.context.shrinkable.lock().insert(id);
             }
         }
@@ -83,14 +83,14 @@ impl Store {
     }
 
     /// Does one step of shrinking. After a transient error it is tried later. A missing file or a fatal error counts as done.
-    fn shrink_once(&self, shard: &Shard) -> Shrunk {
+    fn shrink_once(&self, shard: &Shard) -> ShrinkOutcome {
         match self.with_file_writer(shard.id(), |writer| writer.shrink(&self.context.budget)) {
             Ok(Some((shrunk, reusable_bytes))) => {
                 shard.state.reusable_bytes.store(reusable_bytes, Ordering::Relaxed);
                 shrunk
             }
-            Err(error) if self.is_passing(&error) => Shrunk::NotNow,
-            Ok(None) | Err(_) => Shrunk::Fully,
+            Err(error) if self.is_passing(&error) => ShrinkOutcome::NotNow,
+            Ok(None) | Err(_) => ShrinkOutcome::Fully,
         }
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   healthy
-//!      │ a fatal error, or `give_up`
+//!      │ a fatal error, or `poison_as_damaged`
 //!      ▼
 //!   poisoned: every use of the shard returns that error
-//!      │ `renew`
+//!      │ `replace_failed_file`
 //!      ▼
 //!   being replaced: new frames are dropped, and the file is renamed to <namespace>.db.lost once its last user has finished
 //!      │
@@ -13,8 +13,8 @@
 //!   a new, empty file
 //! ```
 //!
-//! Replication then has to get the rows back from the other replicas. It marks the shard as *restoring* with `lacks`, and ends that with
-//! `has_all_again`. In between, local reads of the shard are [`Error::Unsettled`].
+//! Replication then has to get the rows back from the other replicas. It marks the shard as *restoring* with `begin_restoring`, and ends
+//! that with `end_restoring`. In between, local reads of the shard are [`Error::Unsettled`].
 
 use std::io;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl Store {
         self.shard(id).poison(&Error::io("checking", &self.shard_path(id), source));
     }
 
-    /// Marks the shard as restoring: its local reads are [`Error::Unsettled`], until [`Store::has_all_again`].
+    /// Marks the shard as restoring: its local reads are [`Error::Unsettled`], until [`Store::end_restoring`].
     pub fn lacks(&self, id: &ShardId) {
         self.shard(id).set_restoring(true);
     }
@@ -120,7 +120,7 @@ impl Store {
             return Ok(true);
         }
         let opened = shard.with_temporary_writer(|_writer| Ok(()));
-        // `is_passing` means transient. Such an error says nothing about the file.
+        // `is_transient` means transient. Such an error says nothing about the file.
         match opened {
             Err(error) if !self.is_passing(&error) => {
                 shard.poison(&error);
@@ -130,7 +130,8 @@ impl Store {
         }
     }
 
-    /// [`Store::renew`] after a check of all the file's SQLite pages, because a file that failed before a restart may well open again.
+    /// [`Store::replace_failed_file`] after a check of all the file's SQLite pages, because a file that failed before a restart may well
+    /// open again.
     pub(crate) fn replace_file_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
         self.poison_if_damaged(id);
         self.renew(id)

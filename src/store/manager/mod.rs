@@ -1,18 +1,12 @@
 //! The store: all shards under one directory.
 //!
-//! A shard is *loaded* while memory holds its state, and *open* while its file is open too. There are two ways to refer to one.
+//! A shard is *loaded* while memory holds its state, and *open* while its file is open too. A [`Shard`] value is a handle to one. A handle
+//! that has used the file keeps it open until the handle is dropped.
 //!
-//! A `Shard` is a lazy handle. It opens the file when a method needs it, on the caller's thread, and then keeps it open until dropped.
-//!
-//! - `shard` loads the shard if need be.
-//! - `loaded_shard` returns only a shard that is already loaded.
-//!
-//! An `Arc<Shard>` is an open shard, so an async task can read it without waiting for the file to open.
-//!
-//! - `get` opens the file, and creates it if there is none.
-//! - `open` does the same, blocking.
-//! - `find` opens the file only if the shard exists.
-//! - `cached` returns only a shard that is already open.
+//! - [`Store::get`], [`Store::find`] and [`Store::open`] return a shared handle whose file is already open, so that an async task can
+//!   read through it without waiting.
+//! - Inside the crate, `Store::shard` returns a new handle without opening anything. That handle opens the file when a method first
+//!   needs it, on the caller's thread.
 
 mod catalog;
 mod copies;
@@ -48,15 +42,15 @@ use crate::disk;
 use crate::memory::MemoryBounds;
 use crate::types::{KeyMap, ShardId};
 
-/// One handle for each loaded shard. Callers get copies, since a handle in this table that used its file would keep it open for good.
+/// One handle for each loaded shard. These handles never use their files, or those could never be closed. Callers get clones.
 type LoadedShards = RwLock<KeyMap<ShardId, Shard>>;
 
-fn handles_of(loaded_shards: &LoadedShards) -> Vec<Shard> {
+fn clone_handles(loaded_shards: &LoadedShards) -> Vec<Shard> {
     loaded_shards.read().values().map(Shard::clone_without_file).collect()
 }
 
 /// Owns the shard files under one directory: opens them on demand, closes them when idle, and takes in every
-/// committed frame. `Manager` is another name for it.
+/// committed frame. `Manager` is an alias that is kept for compatibility.
 pub struct Store {
     context: Arc<StoreContext>,
     shards: Arc<LoadedShards>,
@@ -68,6 +62,7 @@ pub struct Store {
     /// Held while the store is being closed.
     closing: tokio::sync::Mutex<()>,
     removed: RemovedKeyCounts,
+    /// Slow down the writers of shards whose eviction or background deletions have a backlog.
     throttles: Arc<Throttles>,
 }
 
@@ -123,11 +118,11 @@ impl Store {
         }))
     }
 
-    /// The shard, whether it has a file or not. Opens none.
+    /// A handle to the shard, which is loaded if need be. Opens no file, and the shard need not have one.
     pub(crate) fn shard(&self, id: &ShardId) -> Shard {
         self.loaded_shard(id).unwrap_or_else(|| {
-            let new = || Shard::new(id.clone(), Arc::clone(&self.context), self.has_file(id));
-            self.shards.write().entry(id.clone()).or_insert_with(new).clone_without_file()
+            let new_shard = || Shard::new(id.clone(), Arc::clone(&self.context), self.has_file(id));
+            self.shards.write().entry(id.clone()).or_insert_with(new_shard).clone_without_file()
         })
     }
 
@@ -137,10 +132,10 @@ impl Store {
     }
 
     fn loaded_shards(&self) -> Vec<Shard> {
-        handles_of(&self.shards)
+        clone_handles(&self.shards)
     }
 
-    /// The open shard, created on disk if need be. All callers get the same one.
+    /// Opens the shard, and creates its file if there is none. All callers get the same handle.
     pub async fn get(&self, id: &ShardId) -> Result<Arc<Shard>, Error> {
         self.context.check_open()?;
         match self.cached(id) {
@@ -149,18 +144,18 @@ impl Store {
         }
     }
 
-    /// Like [`Store::get`], but creates nothing: for reads.
+    /// Opens the shard if it exists. Unlike [`Store::get`] it creates nothing, which suits reads.
     pub async fn find(&self, id: &ShardId) -> Result<Option<Arc<Shard>>, Error> {
         self.context.check_open()?;
         if self.exists(id) { self.get(id).await.map(Some) } else { Ok(None) }
     }
 
-    /// The blocking twin of [`Store::get`].
+    /// Like [`Store::get`], but blocks the calling thread while the file is opened.
     pub fn open(&self, id: &ShardId) -> Result<Arc<Shard>, Error> {
         self.shard(id).open(OpenedBy::Client)
     }
 
-    /// The shard if it is open now. Cheap, and counts as a use.
+    /// The shard if it is open now. Cheap. It counts as a use, which delays the shard's eviction.
     #[must_use]
     pub fn cached(&self, id: &ShardId) -> Option<Arc<Shard>> {
         self.context.open.get(id).filter(|_| !self.context.is_closed()).inspect(|open| open.touch())
@@ -175,10 +170,10 @@ impl Store {
             || self.has_file(id)
     }
 
-    /// Whether the shard has a file, or ought to have one because it had one before.
+    /// Whether the shard has a file, or ought to have one because it had one before. Also true if the disk reports an error.
     fn has_file(&self, id: &ShardId) -> bool {
-        self.context.expected_files.has(id)
-            || !matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None))
+        let is_surely_absent = || matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None));
+        self.context.expected_files.has(id) || !is_surely_absent()
     }
 
     /// How many shards may be open.
@@ -226,7 +221,7 @@ impl Store {
         &self.removed
     }
 
-    /// One value that the store keeps for the layers above it, such as the state of embedded writes.
+    /// Where `replication/attached.rs` keeps this store's replicator. The store cannot name that type, because it lies in a higher layer.
     pub(crate) fn attachment(&self) -> &Attachment {
         &self.context.attachment
     }

@@ -1,5 +1,7 @@
-//! The store's interface for the replication driver, the task that runs Paxos and must never wait: it looks up rows and receives
+//! The store's interface for the replication driver, the task that runs Paxos and must never wait: it looks up rows and delivers
 //! committed frames. No file is opened on the caller's thread.
+//!
+//! A *local write* is one that this node has accepted without a quorum. Its clients see it before it is committed.
 
 use std::sync::{Arc, Weak};
 
@@ -18,18 +20,25 @@ impl Store {
             return Ok(None);
         }
         let Some(shard) = self.loaded_shard(id) else {
-            // If in doubt, the file exists: opening it then reports the problem.
-            return Ok((!self.has_file(id)).then(Stored::default));
+            if self.has_file(id) {
+                return Ok(None);
+            }
+            // A shard without a file has no rows, and a GC floor of zero.
+            return Ok(Some(Stored::default()));
         };
         shard.check_not_poisoned()?;
         shard.touch();
         shard.known_without_opening(key)
     }
 
-    /// The bytes of the committed value, expired or not; 0 without one. `None` if only a closed or a slow file can tell.
+    /// The size of the key's committed value, expired or not; 0 if it has none. `None` if finding out would mean opening the file, or
+    /// reading it while the disk is slow.
     pub(crate) fn value_bytes(&self, id: &ShardId, key: &Key) -> Option<usize> {
-        self.loaded_shard(id)
-            .map_or_else(|| (!self.has_file(id)).then_some(0), |shard| shard.value_bytes_without_waiting(key))
+        match self.loaded_shard(id) {
+            Some(shard) => shard.value_bytes_without_waiting(key),
+            None if self.has_file(id) => None,
+            None => Some(0),
+        }
     }
 
     /// Whether file reads are slow at the moment, and one of the keys would have to be read from the file.
@@ -45,10 +54,12 @@ impl Store {
         self.context.cache.enlarge(self.memory().cache_extra, self.context.clock.monotonic());
     }
 
-    /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that [`Store::known`] finds it there.
+    /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that
+    /// [`Store::committed_row_without_opening`] finds it there.
     pub async fn read_ahead(&self, id: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
         let shard = self.shard(id);
         let read = move || {
+            // Open the file, so that the lookups can read it and fill the row cache.
             shard.file()?;
             keys.iter().try_for_each(|key| shard.known_without_opening(key).map(drop))
         };
@@ -56,29 +67,28 @@ impl Store {
     }
 
     /// Marks a key whose last write before a restart may or may not have been acknowledged: local reads of it fail
-    /// with [`Error::Unsettled`] until [`Store::settle`]. Opens no file.
+    /// with [`Error::Unsettled`] until [`Store::mark_settled`]. Opens no file.
     pub fn unsettle(&self, id: &ShardId, key: &Key) {
         self.shard(id).unsettle([key.clone()]);
     }
 
-    /// Lets local reads of a key through again.
+    /// Allows local reads of the key again.
     pub fn settle(&self, id: &ShardId, key: &Key) {
         if let Some(shard) = self.loaded_shard(id) {
             shard.settle(key);
         }
     }
 
-    /// Makes a local write (one accepted without a quorum) with version `upd` visible to clients and watchers, until this or a higher
-    /// version is committed. The file must hold nothing as new. Opens no file.
+    /// Makes a local write with version `upd` visible to clients and watchers, until this or a higher
+    /// version is committed. The file must not hold this version of the key, or a newer one. Opens no file.
     pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
-        shard
-            .state
-            .overlay
-            .add_local_write(key, op.clone(), upd, || self.context.feed.push_local_write(id, key, op, upd));
+        let notify_watchers = || self.context.feed.push_local_write(id, key, op, upd);
+        shard.state.overlay.add_local_write(key, op.clone(), upd, notify_watchers);
     }
 
-    /// Hides a local write that was superseded by something for which this node has no row.
+    /// Removes the key's local write of version `upd`. This is needed if it has lost to a write that no frame will bring, such as a
+    /// deletion whose tombstone was garbage-collected. The key's watchers start over.
     pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
         if let Some(shard) = self.loaded_shard(id) {
             shard.state.overlay.remove_local_write(key, upd, || self.context.feed.invalidate_key(id, key));
@@ -115,6 +125,7 @@ impl Subscriber for Store {
     }
 }
 
+/// See `Store::subscription`.
 struct Subscription(Weak<Store>);
 
 impl Subscriber for Subscription {

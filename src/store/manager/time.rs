@@ -1,10 +1,14 @@
-//! The store's *expiry clock*, by which values expire, and the shards that are due for cleanup.
+//! The store's *expiry clock*, by which values expire, and the shards that may hold expired values.
 //!
-//! The expiry clock is not simply the system's clock. If an operator sets the system clocks forward or back, values must not expire early
-//! or late. So a cluster's clock runs on steadily, and differs from the system's afterwards. That difference is the *clock offset*.
+//! Values must not expire early or late if an operator sets the system clocks. So a cluster has a clock of its own (a [`SteadyClock`]),
+//! which runs on without a jump. A store without a cluster uses the system's clock in its place. In both cases:
 //!
-//! The offset is saved in the file `.outrigger/lead`, as a number of seconds in text. The file exists only once system clocks have been
-//! set.
+//! ```text
+//! expiry clock = max(that clock + correction, the timestamp in the highest known ballot)
+//! ```
+//!
+//! The *clock offset* is how far the cluster's clock is ahead of the system's. It is zero until system clocks are set. From then on it is
+//! saved in a file, as a number of seconds in text.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,12 +22,13 @@ use crate::store::Error;
 use crate::store::directory::files::OWN_DIRECTORY;
 use crate::types::{Ballot, ShardId};
 
+/// The file in `.outrigger/` that holds the clock offset.
+const CLOCK_OFFSET_FILE: &str = "lead";
 /// The largest plausible clock offset: 150 years.
 const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
 impl Store {
-    /// The present time on the expiry clock, in Unix nanoseconds. Ballots are timestamps too, and it is never earlier than a ballot that
-    /// this node knows.
+    /// The present time on the expiry clock, in Unix nanoseconds.
     #[must_use]
     pub fn time(&self) -> i64 {
         self.context.time()
@@ -34,7 +39,7 @@ impl Store {
         self.context.clock_offset()
     }
 
-    /// Whether this node's expiry clock may still turn out to be far from the cluster's. False for a store without a cluster.
+    /// Whether this node's view of the cluster's clock is unconfirmed, and may be far off. False for a store without a cluster.
     pub(crate) fn is_time_in_doubt(&self) -> bool {
         self.context.expiry_clock.cluster_clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
     }
@@ -44,17 +49,11 @@ impl Store {
         *self.context.expiry_clock.cluster_clock.write() = Some(clock);
     }
 
-    /// Adjusts the expiry clock. `correction_nanos` is added to each reading; a node passes 0, as its clock includes the clock offset. The
-    /// timestamp in `highest_ballot` is a lower bound on each reading.
+    /// Adjusts the expiry clock: `correction_nanos` is added to each reading, and no reading is earlier than the timestamp in
+    /// `highest_ballot`. A node passes no correction. It is for programs that use the store directly, and for tests.
     pub fn set_time(&self, correction_nanos: i64, highest_ballot: Ballot) {
         self.context.expiry_clock.correction_nanos.store(correction_nanos, Ordering::Relaxed);
         self.context.expiry_clock.highest_ballot_nanos.store(highest_ballot.nanos(), Ordering::Relaxed);
-    }
-
-    /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
-    /// with pages is due once it has changed since its last sweep.
-    pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
-        std::mem::take(&mut *self.context.sweeps.lock())
     }
 
     /// The shards that may hold expired values, because the earliest expiry noted for them has passed.
@@ -107,6 +106,6 @@ impl Store {
     }
 
     fn clock_offset_path(&self) -> PathBuf {
-        self.context.config.root_dir.join(OWN_DIRECTORY).join("lead")
+        self.context.config.root_dir.join(OWN_DIRECTORY).join(CLOCK_OFFSET_FILE)
     }
 }

@@ -1,10 +1,10 @@
 //! The row cache: recently used rows of the shard files, so that votes and reads need not query SQLite again.
 //!
-//! ```text
-//!   read ─► overlay ─► cache ─► file          a batch gets into the file ─► cache ─► its frames leave the overlay
-//!                        ▲        │
-//!                        └────────┘ unless a batch has left for the file meanwhile
-//! ```
+//! A read looks in the overlay, then here, then in the file. The cache is filled in two ways, both in `overlay/cached_rows.rs` and
+//! `Overlay::finish_batch`:
+//!
+//! - A read that misses caches the row that it found in the file, unless the file has changed in the meantime.
+//! - The applier writes frames to the file, then caches their rows, and only then removes them from the overlay.
 //!
 //! One cache serves all shards, so one bound covers all of them. Absence is cached too, because each step of a key's first write
 //! looks the key up.
@@ -29,41 +29,46 @@ use crate::types::{Key, Seeded, Value};
 pub(crate) const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// What an entry costs beside its key and value, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
-/// Sizes the tables; only an estimate.
-const ENTRY_BYTES_USUAL: usize = 512;
+/// An estimate, used only to size the hash tables.
+const TYPICAL_ENTRY_BYTES: usize = 512;
 /// The minimum number of partitions. A row of a quarter of the cache is thus never cached: it would evict too many
 /// others.
-const PARTS_MIN: usize = 4;
+const PARTITIONS_MIN: usize = 4;
+const PARTITIONS_PER_CORE: usize = 4;
+/// How much of a partition one row may fill. It is just below the 97 % above which `quick_cache` refuses an entry.
+const USABLE_PERCENT: usize = 96;
 
 /// How long the cache stays enlarged after a transaction with very many keys has begun. Each phase of its round reads
 /// all its rows.
 const ENLARGED_FOR: Duration = Duration::from_secs(60);
 
 /// A cache that holds less than this is not cleared: an idle node reads a few rows of its own all the time.
-const CLEARED_FROM_BYTES: u64 = 64 * 1024;
+const CLEAR_THRESHOLD_BYTES: u64 = 64 * 1024;
 
-/// What memory knows of a key's row in a file.
+/// The result of looking up a key's row in the cache.
 #[derive(Debug)]
-pub(crate) enum InFile {
+pub(crate) enum CacheLookup {
     /// Not cached: the file has to be read.
-    Unknown,
+    Miss,
+    /// The file is known to have no row of the key.
     Absent,
     Row(StoredRow),
 }
 
-impl InFile {
-    /// The row, which `read` gets from the file if it is unknown.
+impl CacheLookup {
+    /// The row, which `read` gets from the file after a miss.
     pub(crate) fn or_read<E>(
         self,
         read: impl FnOnce() -> Result<Option<StoredRow>, E>,
     ) -> Result<Option<StoredRow>, E> {
         match self {
-            Self::Unknown => read(),
+            Self::Miss => read(),
             Self::Absent => Ok(None),
             Self::Row(row) => Ok(Some(row)),
         }
     }
 
+    /// `None` after a miss, and otherwise the row, if there is one.
     #[cfg(test)]
     pub(crate) fn known(self) -> Option<Option<StoredRow>> {
         self.or_read(|| Err(())).ok()
@@ -121,9 +126,9 @@ impl RowCache {
     /// A cache of about the given size, for rows whose key and value have up to `row_bytes_max`.
     pub(crate) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
         let partitions =
-            partitions(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
+            partition_count(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
         Self {
-            rows: RwLock::new(empty(bytes_max, partitions)),
+            rows: RwLock::new(new_entries(bytes_max, partitions)),
             bytes_max,
             partitions,
             next_generation: AtomicU64::new(0),
@@ -149,57 +154,60 @@ impl RowCache {
     }
 
     /// What the file of this generation holds of the key.
-    pub(crate) fn get(&self, generation: CacheGeneration, key: &Key) -> InFile {
+    pub(crate) fn get(&self, generation: CacheGeneration, key: &Key) -> CacheLookup {
         self.rows
             .read()
             .get(&CacheKeyRef(generation, key))
-            .map_or(InFile::Unknown, |row| row.map_or(InFile::Absent, InFile::Row))
+            .map_or(CacheLookup::Miss, |row| row.map_or(CacheLookup::Absent, CacheLookup::Row))
     }
 
     pub(crate) fn insert(&self, generation: CacheGeneration, key: &Key, row: Option<StoredRow>) {
-        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(detached));
+        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(with_copied_value));
     }
 
     pub(crate) fn remove(&self, generation: CacheGeneration, key: &Key) {
         self.rows.read().remove(&CacheKeyRef(generation, key));
     }
 
-    /// Releases the cache's memory, unless it holds very little.
+    /// Releases the cache's memory and ends any enlargement, unless it holds very little.
     pub(crate) fn clear(&self) {
-        if self.rows.read().weight() < CLEARED_FROM_BYTES {
+        if self.rows.read().weight() < CLEAR_THRESHOLD_BYTES {
             return;
         }
-        let new = empty(self.bytes_max, self.partitions);
+        let new = new_entries(self.bytes_max, self.partitions);
         let old = std::mem::replace(&mut *self.rows.write(), new);
         // Dropping is slow, so it happens outside the lock.
         drop(old);
     }
 }
 
-/// The number of cache partitions, each with its own lock: a power of two. A partition takes no row that would fill more than 97 %
-/// of it, so there are four per core only if the largest row still fits.
-fn partitions(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
-    // How many of the largest rows fit. The result is at most that, rounded down to a power of two, unless it is below `PARTS_MIN`.
-    let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
-    (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
+/// The number of cache partitions, each with its own lock: a power of two. More partitions mean less contention, but each must be
+/// large enough for the largest row.
+fn partition_count(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
+    let wanted = (PARTITIONS_PER_CORE * cores).next_power_of_two();
+    let usable_bytes = bytes_max / 100 * USABLE_PERCENT;
+    let largest_rows_that_fit = usable_bytes / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
+    // Round down to a power of two.
+    let allowed: usize = 1 << largest_rows_that_fit.max(PARTITIONS_MIN).ilog2();
+    wanted.min(allowed)
 }
 
-fn empty(bytes_max: usize, partitions: usize) -> Entries {
+fn new_entries(bytes_max: usize, partitions: usize) -> Entries {
     let weight = u64::try_from(bytes_max).unwrap_or(u64::MAX);
-    let items = (bytes_max / ENTRY_BYTES_USUAL).max(1);
+    let items = (bytes_max / TYPICAL_ENTRY_BYTES).max(1);
     match OptionsBuilder::new().shards(partitions).estimated_items_capacity(items).weight_capacity(weight).build() {
         Ok(options) => Cache::with_options(options, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
-        // Only options without a weight are refused.
+        // Unreachable: `build` fails only if a capacity is missing.
         Err(_) => Cache::with(items, weight, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
     }
 }
 
 /// Copies the row's value. A value that came over a socket may be a slice of the read buffer, and would keep all of
 /// that alive.
-fn detached(row: StoredRow) -> StoredRow {
+fn with_copied_value(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
-            let unshared = Value::from(copy(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
+            let unshared = Value::from(copy_value(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
             StoredRow { op: Op::Put(unshared), ..row }
         }
         Op::Del => row,
@@ -208,15 +216,15 @@ fn detached(row: StoredRow) -> StoredRow {
 
 /// Copies a value. A short one shares one allocation with its reference count, which saves a read one memory access: sixteen
 /// pipelined reads take a seventh less time.
-fn copy(value: &[u8]) -> Bytes {
+fn copy_value(value: &[u8]) -> Bytes {
     // Use the smallest of five fixed sizes that fits. A value above 480 bytes gets an ordinary allocation.
-    let short = || inline::<32>(value).or_else(|| inline::<96>(value)).or_else(|| inline::<160>(value));
-    let longer = || inline::<288>(value).or_else(|| inline::<480>(value));
-    short().or_else(longer).unwrap_or_else(|| Bytes::copy_from_slice(value))
+    let up_to_160 = || copy_inline::<32>(value).or_else(|| copy_inline::<96>(value)).or_else(|| copy_inline::<160>(value));
+    let up_to_480 = || copy_inline::<288>(value).or_else(|| copy_inline::<480>(value));
+    up_to_160().or_else(up_to_480).unwrap_or_else(|| Bytes::copy_from_slice(value))
 }
 
-/// `None` if the value has more than `N` bytes.
-fn inline<const N: usize>(value: &[u8]) -> Option<Bytes> {
+/// Copies the value into an array of `N` bytes. `None` if it has more than `N` bytes.
+fn copy_inline<const N: usize>(value: &[u8]) -> Option<Bytes> {
     let mut bytes = [0; N];
     bytes.get_mut(..value.len())?.copy_from_slice(value);
     Some(Bytes::from_owner(Inline { length: value.len(), bytes }))
@@ -261,7 +269,7 @@ mod tests {
     fn a_copy_is_the_same_whatever_its_length() {
         for length in 0..600 {
             let value: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
-            assert_eq!(copy(&value), value);
+            assert_eq!(copy_value(&value), value);
         }
     }
 
@@ -270,7 +278,7 @@ mod tests {
     fn the_largest_row_is_kept_however_many_cores_there_are() {
         let cache_key = CacheKey(CacheGeneration(0), Key::parse("k").unwrap());
         for (cores, bytes) in [(1, 1 << 20), (16, 1 << 20), (192, 1 << 20), (2, 6 << 20)] {
-            let rows = empty(CACHE_BYTES_MAX, partitions(CACHE_BYTES_MAX, bytes + 1, cores));
+            let rows = new_entries(CACHE_BYTES_MAX, partition_count(CACHE_BYTES_MAX, bytes + 1, cores));
             rows.insert(
                 cache_key.clone(),
                 Some(StoredRow { op: Op::Put(vec![0; bytes].into()), upd: Ballot(1), ballot: Ballot(1) }),
@@ -280,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_more_for_a_while_after_it_was_enlarged() {
+    fn an_enlarged_cache_keeps_more_rows_for_a_while() {
         let cache = RowCache::new(64 * 1024, 64);
         let (generation, keys) = (cache.new_generation(), || (0..2_000).map(|n| Key::parse(&n.to_string()).unwrap()));
         cache.enlarge(96 << 20, Duration::ZERO);

@@ -15,7 +15,7 @@ use crate::types::{Ballot, ShardId};
 
 /// What the writer of a file knows of its digest.
 #[derive(Debug, Default)]
-pub(crate) enum Tracked {
+pub(crate) enum DigestState {
     /// It has to be built from the rows.
     #[default]
     Unknown,
@@ -25,7 +25,7 @@ pub(crate) enum Tracked {
     Known(Digest),
 }
 
-impl Tracked {
+impl DigestState {
     pub(crate) fn known(&self) -> Option<&Digest> {
         match self {
             Self::Known(digest) => Some(digest),
@@ -70,7 +70,7 @@ impl Tracked {
 /// The summaries of all shard files, open or not. `None` for those that are not known.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
-    all: Mutex<All>,
+    all: Mutex<SummaryTable>,
     /// The statistics (*figures*) of each file whose rows have been counted, kept until the file is opened or changed.
     figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<ShardFigures>>>>>,
     /// Whether `all` has an entry for every shard that has a file. The directory is searched only once, as later files are entered by
@@ -80,7 +80,7 @@ pub(crate) struct Summaries {
 
 /// The summaries and their root. The root is updated incrementally, because it is requested every second.
 #[derive(Debug, Default)]
-pub(crate) struct All {
+pub(crate) struct SummaryTable {
     by_shard: HashMap<ShardId, Option<Summary>>,
     /// The number of unknown summaries.
     unknown: usize,
@@ -91,9 +91,9 @@ pub(crate) struct All {
 impl Summaries {
     /// Sets a shard's summary, or with `None` marks it as unknown, and updates the root.
     pub(crate) fn set(&self, shard: &ShardId, summary: Option<Summary>) {
-        self.forget_figures(shard);
+        self.invalidate_figures(shard);
         let mut all = self.all.lock();
-        let All { by_shard, unknown, root } = &mut *all;
+        let SummaryTable { by_shard, unknown, root } = &mut *all;
         let before = match by_shard.get_mut(shard) {
             Some(known) => {
                 *unknown -= usize::from(known.is_none());
@@ -107,7 +107,7 @@ impl Summaries {
 
     /// Removes a shard that this node no longer has.
     pub(crate) fn forget(&self, shard: &ShardId) {
-        self.forget_figures(shard);
+        self.invalidate_figures(shard);
         let mut all = self.all.lock();
         if let Some(before) = all.by_shard.remove(shard) {
             all.unknown -= usize::from(before.is_none());
@@ -125,11 +125,11 @@ impl Summaries {
 
     /// A slot for a shard's statistics. Take it before counting: a change in the meantime drops the slot, and with it the
     /// stale result.
-    pub(crate) fn slot_for_figures(&self, shard: &ShardId) -> Arc<Mutex<Option<ShardFigures>>> {
+    pub(crate) fn figures_cache_entry(&self, shard: &ShardId) -> Arc<Mutex<Option<ShardFigures>>> {
         Arc::clone(self.figures.lock().entry(shard.clone()).or_default())
     }
 
-    pub(crate) fn forget_figures(&self, shard: &ShardId) {
+    pub(crate) fn invalidate_figures(&self, shard: &ShardId) {
         self.figures.lock().remove(shard);
     }
 

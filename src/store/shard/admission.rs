@@ -1,6 +1,9 @@
 //! Admission checks for writes. They run before a write is proposed, because a committed frame cannot be refused.
 //!
 //! A successful check returns the reservation of disk space, or `None` if the write needs none, as a deletion does.
+//!
+//! A node's store has a journal. A store that a program embeds without a durable replicator has none, so there a write is durable only
+//! once it is in the shard's file.
 
 use std::sync::atomic::Ordering;
 
@@ -17,7 +20,8 @@ impl Shard {
     pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
         self.check_usable()?;
         self.check_sizes(key, change)?;
-        Ok(self.reserve_space(change.may_write(), change.weight())?)
+        let value_bytes = change.weight();
+        Ok(self.reserve_space(change.may_write(), value_bytes)?)
     }
 
     /// Checks a transaction, and reserves disk space for it. Opens no file.
@@ -27,9 +31,10 @@ impl Shard {
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.check_sizes(key, change)?;
         }
-        // Only one branch runs. A reservation includes the overhead of one row, so add that of the others.
+        // Only one branch runs, `then` or `otherwise`. A reservation includes the overhead of one row, so add that of the others.
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
-        Ok(self.reserve_space(transaction.may_write(), transaction.weight() + further_rows * ROW_BYTES as usize)?)
+        let bytes = transaction.weight() + further_rows * ROW_BYTES as usize;
+        Ok(self.reserve_space(transaction.may_write(), bytes)?)
     }
 
     /// Refuses a write while the store is overloaded.
@@ -64,20 +69,7 @@ impl Shard {
         }
         // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
         let needs_space = writes == Writes::Values && !self.id().is_system();
-        // `stuck` says why committed frames cannot be written to the file at the moment, if they cannot.
-        match self.stuck() {
-            // The file is locked or cannot be opened. Writes wait in memory until the backlog gets long.
-            Some(stuck) if !stuck.is_full && self.context().is_backlog_long() => {
-                let why =
-                    format!("too many writes wait for this shard's file ({}); try again once it is free", stuck.why);
-                return Err(Rejection::Busy(why));
-            }
-            Some(stuck) if !stuck.is_full => {}
-            // The disk is full. Without a journal every write is refused; with one, only those that need space.
-            Some(stuck) if self.context().has_no_journal() => return Err(Rejection::DiskFull(stuck.why)),
-            Some(_) if needs_space => return Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())),
-            _ => {}
-        }
+        self.check_not_stuck(needs_space)?;
         // Without a journal, it is better to refuse now than to leave the write in memory with an unknown outcome.
         if self.context().has_no_journal() {
             let path = self.path();
@@ -85,10 +77,31 @@ impl Shard {
                 return Err(Rejection::DiskFull(format!("no room in {} for {bytes} bytes more", path.display())));
             }
         }
+        if !needs_space {
+            return Ok(None);
+        }
+        // Free pages inside the shard's file count as space for this write.
+        let reusable_bytes = self.state.reusable_bytes.load(Ordering::Relaxed);
+        self.context().budget.admit(bytes, reusable_bytes).map(Some)
+    }
 
-        // Free pages inside the shard's file (`reusable_bytes`) count as space for this write.
-        needs_space
-            .then(|| self.context().budget.admit(bytes, self.state.reusable_bytes.load(Ordering::Relaxed)))
-            .transpose()
+    /// If the shard is *stuck*, which means that committed frames cannot be written to its file for now, decides whether one more write
+    /// may wait in memory.
+    fn check_not_stuck(&self, needs_space: bool) -> Result<(), Rejection> {
+        let Some(stuck) = self.stuck() else { return Ok(()) };
+        if stuck.is_full {
+            if self.context().has_no_journal() {
+                return Err(Rejection::DiskFull(stuck.why));
+            }
+            // With a journal, deletions are still accepted.
+            if needs_space {
+                return Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned()));
+            }
+        } else if self.context().is_backlog_long() {
+            // The file is locked or cannot be opened, and too many frames wait in memory already.
+            let why = format!("too many writes wait for this shard's file ({}); try again once it is free", stuck.why);
+            return Err(Rejection::Busy(why));
+        }
+        Ok(())
     }
 }

@@ -53,7 +53,7 @@ impl Shard {
     }
 
     /// Syncs a closed file whose log another program has checkpointed. The caller holds `open_close_lock`.
-    pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
+    pub(in crate::store) fn sync_without_wal(&self) -> Result<(), Error> {
         let synced = self.with_temporary_writer(|writer| {
             // The other program may not have synced, so count the file as unsynced.
             writer.mark_unsynced();
@@ -63,7 +63,7 @@ impl Shard {
     }
 
     /// Checkpoints a log that a crash or another program left, so that the closed file is complete by itself.
-    pub(in crate::store) fn empty_log(&self) -> Result<(), Error> {
+    pub(in crate::store) fn checkpoint_and_empty_wal(&self) -> Result<(), Error> {
         let path = self.path();
         files::refuse_links(&*self.config().disk, path)?;
         if !matches!(self.config().disk.kind(path), Ok(Some(Kind::File(_)))) {

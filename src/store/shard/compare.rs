@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 
 use super::Shard;
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
-use crate::store::memory::summaries::Tracked;
+use crate::store::memory::summaries::DigestState;
 pub use crate::store::sqlite::queries::Table;
 use crate::store::sqlite::queries::{self, KeyRange, ScanEnd, ScanFor};
 use crate::store::sqlite::schema;
@@ -234,7 +234,7 @@ impl Shard {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
         let overlay_copy = self.state.overlay.copy_all_committed();
-        let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cached_rows_under_writer());
+        let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
         drop(writer);
         self.check_fatal(digest)
     }
@@ -255,7 +255,7 @@ impl Shard {
             // SQLite takes the snapshot at the first read, so read anything. Changes are tracked from then on.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             let gc_floor = self.gc_floor();
-            *tracked = Tracked::Building(Digest::new(gc_floor));
+            *tracked = DigestState::Building(Digest::new(gc_floor));
             drop(writer);
             tracing::info!(shard = %self.id(), "its digest is built from its rows");
             metrics::counter!(telemetry::DIGESTS_BUILT).increment(1);

@@ -10,7 +10,7 @@ use metrics::Gauge;
 use parking_lot::{Mutex, RwLock};
 
 use super::open_files::OpenFiles;
-use super::queue::{ApplyQueue, GATHER_FOR};
+use super::queue::{ApplyQueue, APPLY_DELAY};
 use crate::clock::{Clock, ClockOffset, SteadyClock};
 use crate::memory::MemoryBounds;
 use crate::store::Error;
@@ -160,11 +160,11 @@ impl StoreContext {
         self.backlog_gauge.set(u32::try_from(frames).unwrap_or(u32::MAX));
     }
 
-    /// The monotonic time at which frames that arrive now are due to be applied. With a journal they first accumulate for `GATHER_FOR`.
+    /// The monotonic time at which frames that arrive now are due to be applied. With a journal they first accumulate for `APPLY_DELAY`.
     /// Without one they are due at once.
     pub(in crate::store) fn next_apply_at(&self) -> Duration {
         let now = self.clock.monotonic();
-        if self.has_no_journal() { now } else { now + GATHER_FOR }
+        if self.has_no_journal() { now } else { now + APPLY_DELAY }
     }
 
     /// The present time on the expiry clock, in Unix nanoseconds. It never lags behind the highest ballot.
@@ -190,7 +190,7 @@ impl StoreContext {
 pub(in crate::store) struct ExpiryClock {
     /// The cluster's clock, which runs on steadily when system clocks are set. Without a cluster, the system's clock is used.
     pub(in crate::store) cluster_clock: RwLock<Option<Arc<SteadyClock>>>,
-    /// Added to each reading. A caller of `Store::set_time` may set it; a node leaves it at zero.
+    /// Added to each reading. A caller of `Store::adjust_expiry_clock` may set it; a node leaves it at zero.
     pub(in crate::store) correction_nanos: AtomicI64,
     /// The timestamp in the highest known ballot, in Unix nanoseconds.
     pub(in crate::store) highest_ballot_nanos: AtomicI64,

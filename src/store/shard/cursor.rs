@@ -11,14 +11,14 @@
 //! `portable_scan.rs` makes the cursors that clients get.
 //!
 //! The keys in memory are those of the *overlay*, which buffers committed changes (*frames*) until they are in the file. Picking a random
-//! key (`any_key`) uses the same row numbers.
+//! key (`random_key`) uses the same row numbers.
 
 use std::collections::HashSet;
 
 use super::Shard;
 use super::list::ListQuery;
 use crate::store::Error;
-use crate::store::memory::overlay::Visibility;
+use crate::store::memory::overlay::{FileVersion, Visibility};
 use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::update::Op;
 use crate::types::{Key, ValueType};
@@ -28,13 +28,30 @@ const SAMPLE_KEYS: usize = 16;
 /// How many keys each further step checks if no key of the sample had a value.
 const SEARCH_KEYS: usize = 1_024;
 
-/// Some keys of a shard.
+/// One page of a walk over a shard's keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Walked {
-    /// In no order that means anything.
+    /// The keys, in no particular order.
     pub keys: Vec<Key>,
     /// The cursor to go on from; zero at the end.
     pub cursor: u64,
+}
+
+/// Selects the keys that a walk returns: those with a value that has not expired at `time`, and is of the type `only` if that is given.
+#[derive(Clone, Copy)]
+struct LiveKeyFilter {
+    only: Option<ValueType>,
+    time: i64,
+}
+
+impl LiveKeyFilter {
+    fn allows_type(self, value_type: ValueType) -> bool {
+        self.only.is_none_or(|only| only == value_type)
+    }
+
+    fn matches(self, op: &Op) -> bool {
+        op.value().is_some_and(|value| self.allows_type(value.value_type()) && !value.has_expired(self.time))
+    }
 }
 
 impl Shard {
@@ -46,12 +63,11 @@ impl Shard {
     /// [`Shard::walk_keys`], limited to keys of the type `only`.
     pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let time = self.check_usable()?.time();
-        let is_wanted = |kind| only.is_none_or(|only| only == kind);
-        let is_live =
-            |op: &Op| op.value().is_some_and(|value| is_wanted(value.value_type()) && !value.has_expired(time));
+        let filter = LiveKeyFilter { only, time };
         let limit = limit.max(1);
         // Fail while any key's last write before a restart is undecided, or rows are missing after a lost file.
-        self.check_settled(&KeyRange::for_clients("", None), None)?;
+        let all_client_keys = KeyRange::for_clients("", None);
+        self.check_settled(&all_client_keys, None)?;
         if !self.has_rowids()? {
             // Another program created this file without rowids.
             return self.all_keys(only);
@@ -60,59 +76,89 @@ impl Shard {
         let overlay = &self.state.overlay;
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
-            let waiting = overlay.copy_range(Visibility::Client, "", None, usize::MAX, || ()).frames;
-            let live = waiting.into_iter().filter(|(key, pending)| !key.is_internal() && is_live(&pending.op));
+            let pending_frames = overlay.copy_all(Visibility::Client).frames;
+            let live = pending_frames.into_iter().filter(|(key, frame)| !key.is_internal() && filter.matches(&frame.op));
             keys.extend(live.map(|(key, _)| key));
         }
-        let from = if cursor == 0 { i64::MAX } else { number(cursor) };
-        // `file_version` changes when frames move into the file. Below, an unchanged one proves that no frame slipped between the two
-        // reads.
-        let file_version = overlay.file_version();
-        // Up to `limit` keys of the file from row `from` downward, each with its expiry and type, and the row to continue at.
-        let (found, next) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
-        for (key, expires, kind) in found {
-            let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
-            // Decide without a further query if the file and the overlay agree, or if the overlay has no frame for the key.
-            let is_there = match overlay.get(Visibility::Client, &key) {
-                Some(pending) if is_live_in_file && is_live(&pending.op) => true,
-                None if is_live_in_file || overlay.file_version() == file_version => is_live_in_file,
-                // A waiting frame may be older than the file's row, or a frame that extended the expiry may just have been
-                // applied.
-                _ => self.row(Visibility::Client, &key)?.is_some_and(|row| is_live(&row.op)),
-            };
-            if is_there {
+        let from = if cursor == 0 { i64::MAX } else { decode_cursor(cursor) };
+        let version_before_query = overlay.file_version();
+        let (rows, next_rowid) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
+        for (key, expires, value_type) in rows {
+            let matches_in_file = filter.allows_type(value_type) && expires.is_none_or(|expires| !expires.is_past(time));
+            if self.matches_now(&key, filter, matches_in_file, version_before_query)? {
                 keys.insert(key);
             }
         }
-        Ok(Walked { keys: keys.into_iter().collect(), cursor: next.map_or(0, self::cursor) })
+        Ok(Walked { keys: keys.into_iter().collect(), cursor: next_rowid.map_or(0, encode_cursor) })
+    }
+
+    /// Whether a key that a query has found in the file passes the filter once the overlay is taken into account. The key is read again
+    /// only if that is in doubt.
+    fn matches_now(
+        &self,
+        key: &Key,
+        filter: LiveKeyFilter,
+        matches_in_file: bool,
+        version_before_query: FileVersion,
+    ) -> Result<bool, Error> {
+        let overlay = &self.state.overlay;
+        match overlay.get(Visibility::Client, key) {
+            // The file and the overlay agree.
+            Some(frame) if matches_in_file && filter.matches(&frame.op) => Ok(true),
+            None if matches_in_file => Ok(true),
+            // The file has not changed since the query, so no frame of the key has moved there in between.
+            None if overlay.file_version() == version_before_query => Ok(false),
+            // The overlay's frame may be older than the file's row, or a frame that extended the expiry may just have been applied.
+            _ => Ok(self.row(Visibility::Client, key)?.is_some_and(|row| filter.matches(&row.op))),
+        }
     }
 
     /// A random key that has a value, chosen by `random`. The choice is about uniform, except for keys next to gaps that
     /// deletions left in the row numbers. Blocking.
     pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
-        let newest = self.walk_keys(0, SAMPLE_KEYS)?;
-        // The keys are not counted. Instead, the row number below the newest sample estimates how many `older` keys there are. Pick
-        // one of those numbers and sample from there, or keep the newest sample, in proportion to the two counts.
-        let older = number(newest.cursor).max(0).unsigned_abs();
-        let index = random % older.saturating_add(newest.keys.len() as u64).max(1);
-        let mut walked =
-            if index < older { self.walk_keys(cursor(index.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
-        // Try the sample's keys from a random one on, then walk on until a key has a value.
+        let mut page = self.random_sample(random)?;
+        // The choice within a page uses the upper half of the random bits.
+        let random_offset = usize::try_from(random >> 32).unwrap_or_default();
         let mut has_wrapped = false;
         loop {
-            let from = usize::try_from(random >> 32).unwrap_or_default() % walked.keys.len().max(1);
-            let (before, after) = walked.keys.split_at(from);
-            for key in after.iter().chain(before) {
-                if self.read(key)?.is_some() {
-                    return Ok(Some(key.clone()));
+            if let Some(key) = self.first_key_with_value(&page.keys, random_offset)? {
+                return Ok(Some(key));
+            }
+            // Walk on. At the end of the shard, start again from its beginning, but only once.
+            if page.cursor == 0 {
+                if has_wrapped {
+                    return Ok(None);
                 }
+                has_wrapped = true;
             }
-            // None of these keys has a value any more. Wrap around only once.
-            if walked.cursor == 0 && std::mem::replace(&mut has_wrapped, true) {
-                return Ok(None);
-            }
-            walked = self.walk_keys(walked.cursor, SEARCH_KEYS)?;
+            page = self.walk_keys(page.cursor, SEARCH_KEYS)?;
         }
+    }
+
+    /// A few neighbouring keys from a random position in the shard.
+    fn random_sample(&self, random: u64) -> Result<Walked, Error> {
+        let first_page = self.walk_keys(0, SAMPLE_KEYS)?;
+        // The keys are not counted. Row numbers start at 1 and the walk goes downward, so the number at which it would continue
+        // estimates how many keys follow the first page.
+        let remaining_keys = decode_cursor(first_page.cursor).max(0).unsigned_abs();
+        let total_keys = remaining_keys.saturating_add(first_page.keys.len() as u64);
+        let index = random % total_keys.max(1);
+        if index >= remaining_keys {
+            return Ok(first_page);
+        }
+        let rowid = index.cast_signed() + 1;
+        self.walk_keys(encode_cursor(rowid), SAMPLE_KEYS)
+    }
+
+    /// The first of `keys` that still has a value, starting at `offset` and wrapping around.
+    fn first_key_with_value(&self, keys: &[Key], offset: usize) -> Result<Option<Key>, Error> {
+        let (before, after) = keys.split_at(offset % keys.len().max(1));
+        for key in after.iter().chain(before) {
+            if self.read(key)?.is_some() {
+                return Ok(Some(key.clone()));
+            }
+        }
+        Ok(None)
     }
 
     /// All keys in one reply, for a file that has no row numbers to continue from.
@@ -120,7 +166,7 @@ impl Shard {
         let mut keys = Vec::new();
         let query = ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() };
         self.walk(&query, |item| {
-            if item.value.map(|value| value.value_type()) == only {
+            if only.is_none_or(|only| item.value.as_ref().is_some_and(|value| value.value_type() == only)) {
                 keys.push(item.key);
             }
             std::ops::ControlFlow::Continue(())
@@ -131,13 +177,13 @@ impl Shard {
 
 /// Encodes a row number as a cursor: twice its magnitude, plus one unless it is positive, so never zero. Small numbers stay small,
 /// because some clients parse cursors as floats.
-fn cursor(number: i64) -> u64 {
+fn encode_cursor(number: i64) -> u64 {
     let magnitude = number.unsigned_abs();
     if number > 0 { magnitude.saturating_mul(2) } else { magnitude.saturating_mul(2).saturating_add(1) }
 }
 
 /// The row number that a cursor stands for.
-fn number(cursor: u64) -> i64 {
+fn decode_cursor(cursor: u64) -> i64 {
     let magnitude = i64::try_from(cursor / 2).unwrap_or(i64::MAX);
     if cursor.is_multiple_of(2) { magnitude } else { magnitude.saturating_neg() }
 }
@@ -148,38 +194,44 @@ mod tests {
     use crate::store::tests::opened;
 
     #[test]
-    fn a_row_s_number_comes_back_from_its_cursor() {
+    fn a_cursor_decodes_to_its_row_number() {
         for row in [1, 2, 7, i64::MAX / 2, 0, -1, -5, i64::MIN / 4] {
-            assert_eq!(number(cursor(row)), row);
-            assert_ne!(cursor(row), 0);
+            assert_eq!(decode_cursor(encode_cursor(row)), row);
+            assert_ne!(encode_cursor(row), 0);
         }
-        assert_eq!(number(u64::MAX), -i64::MAX, "whatever a client makes up is some number");
+        assert_eq!(decode_cursor(u64::MAX), -i64::MAX, "any cursor that a client makes up must decode");
     }
 
     #[tokio::test]
     async fn every_walk_finds_the_keys_that_exist_throughout_it() {
-        walk_beside_writes(200).await;
+        walk_during_writes(200).await;
     }
 
     /// Cursors keep no state on the node, so one tenant's many scans cannot break another's.
     #[tokio::test]
     #[ignore = "long"]
     async fn thousands_of_concurrent_walks_find_the_keys_that_exist_throughout() {
-        walk_beside_writes(5_000).await;
+        walk_during_writes(5_000).await;
     }
 
-    async fn walk_beside_writes(walks: usize) {
-        let (_dir, _manager, shard) = opened();
+    struct WalkInProgress {
+        cursor: u64,
+        page_size: usize,
+        seen: HashSet<Key>,
+    }
+
+    async fn walk_during_writes(walks: usize) {
+        let (_dir, _store, shard) = opened();
         for n in 0..60 {
             shard.put(&format!("stays {n}"), "v").await.unwrap();
             shard.put(&format!("goes {n}"), "v").await.unwrap();
         }
-        // Each walk has its cursor, its own page size, and the keys that it has seen.
-        let mut walks: Vec<(u64, usize, HashSet<Key>)> = (0..walks).map(|n| (0, 1 + n % 40, HashSet::new())).collect();
-        let step = |(cursor, limit, seen): &mut (u64, usize, HashSet<Key>)| {
-            let walked = shard.walk_keys(*cursor, *limit).unwrap();
-            seen.extend(walked.keys);
-            *cursor = walked.cursor;
+        let mut walks: Vec<_> =
+            (0..walks).map(|n| WalkInProgress { cursor: 0, page_size: 1 + n % 40, seen: HashSet::new() }).collect();
+        let step = |walk: &mut WalkInProgress| {
+            let page = shard.walk_keys(walk.cursor, walk.page_size).unwrap();
+            walk.seen.extend(page.keys);
+            walk.cursor = page.cursor;
         };
         walks.iter_mut().for_each(step);
         // The last row is deleted, so that another row can reuse its number.
@@ -187,20 +239,20 @@ mod tests {
             shard.del(&format!("goes {n}")).await.unwrap();
             shard.put(&format!("stays {n}"), "changed").await.unwrap();
             shard.put(&format!("new {n}"), "v").await.unwrap();
-            walks.iter_mut().filter(|walk| walk.0 != 0).take(50).for_each(step);
+            walks.iter_mut().filter(|walk| walk.cursor != 0).take(50).for_each(step);
         }
         for walk in &mut walks {
-            while walk.0 != 0 {
+            while walk.cursor != 0 {
                 step(walk);
             }
-            let stayed = walk.2.iter().filter(|key| key.as_str().starts_with("stays ")).count();
+            let stayed = walk.seen.iter().filter(|key| key.as_str().starts_with("stays ")).count();
             assert_eq!(stayed, 60);
         }
     }
 
     #[tokio::test]
     async fn a_walk_of_an_empty_shard_ends_at_once_and_deleted_keys_are_left_out() {
-        let (_dir, _manager, shard) = opened();
+        let (_dir, _store, shard) = opened();
         assert_eq!(shard.walk_keys(0, 10).unwrap(), Walked::default());
         shard.put("k", "v").await.unwrap();
         shard.put("gone", "v").await.unwrap();
@@ -215,7 +267,7 @@ mod tests {
     /// A walk that went upwards would never end if others wrote new keys faster than it read.
     #[tokio::test]
     async fn a_walk_ends_however_fast_others_write() {
-        let (_dir, _manager, shard) = opened();
+        let (_dir, _store, shard) = opened();
         for n in 0..20 {
             shard.put(&format!("k{n}"), "v").await.unwrap();
         }
@@ -229,7 +281,7 @@ mod tests {
             for n in 0..3 {
                 shard.put(&format!("new {steps} {n}"), "v").await.unwrap();
             }
-            assert!(steps < 30, "it goes on and on");
+            assert!(steps < 30, "the walk must end");
         }
     }
 }

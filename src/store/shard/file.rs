@@ -2,6 +2,8 @@
 //!
 //! Also here are the `Shard` methods that use those connections. Queries, syncs and checkpoints pass their results through `check_fatal`,
 //! which *poisons* the shard after a fatal error: it is marked as failed, and its file is not used again.
+//!
+//! The applier writes frames to the file in numbered *batches*. The *digest* is the checksum of the file's keys and versions.
 
 use std::sync::{Arc, OnceLock};
 
@@ -33,7 +35,8 @@ pub(in crate::store) struct ShardFile {
     pub(super) comparing: Mutex<()>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
-    /// Counts this file in the shard's `file_users`. Dropped last, after all connections are closed.
+    /// Its reference count shows that this file may still have connections, and so must not be removed. It is the last field, so that it
+    /// is dropped after they are closed.
     _file_user: Arc<()>,
 }
 
@@ -42,14 +45,18 @@ impl ShardFile {
     pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
         let (context, id, path) = (shard.context(), shard.id(), shard.path());
         let disk = &context.config.disk;
+        // A file that existed before and is gone now must be reported as lost, not silently created anew.
         context.expected_files.check_exists(id, path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
         shard.check_wal_not_lost(meta.batch)?;
         context.expected_files.add(id);
         // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is
         // still due if the file has none.
-        meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.leftover_wal.lock(), LeftoverWal::Synced(_));
-        shard.state.overlay.resume_batches(meta.batch);
+        let is_leftover_wal_synced = || matches!(*shard.state.leftover_wal.lock(), LeftoverWal::Synced(_));
+        if meta.is_digest_saved && is_leftover_wal_synced() {
+            meta.is_synced = true;
+        }
+        shard.state.overlay.resume_batch_numbers(meta.batch);
         Self::schedule_cleanup(shard, &conn).map_err(Error::sqlite("reading", path))?;
         let gc_floor = meta.gc_floor;
         let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
@@ -72,7 +79,7 @@ impl ShardFile {
             shard.context().expiries.note(shard.id(), earliest);
         }
         if queries::has_paged_collections(conn)? {
-            shard.note_paged_collections();
+            shard.mark_has_paged_collections();
         }
         Ok(())
     }
@@ -166,12 +173,13 @@ impl Shard {
 
     /// Makes every applied frame durable; a failure poisons the shard.
     pub(in crate::store) fn sync(&self) -> Result<(), Error> {
-        // A file that was closed meanwhile was synced then.
+        // If the file was closed meanwhile, either that synced it, or it left a WAL, which `Store::sync_all` syncs.
         self.check_fatal(self.file()?.writer().map_or(Ok(()), |mut writer| writer.sync()))
     }
 
     /// Empties the write-ahead log into the file, with everything committed before the call.
     pub async fn checkpoint(&self) -> Result<(), Error> {
+        // The other thread needs a handle of its own, on the same open file.
         let shard = self.clone_with_file();
         let emptied = blocking::spawn(move || {
             shard.check_usable()?;

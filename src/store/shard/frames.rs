@@ -3,8 +3,9 @@
 //! 1. `commit` puts them into the overlay, the shard's write buffer in memory, and queues the shard for an applier thread.
 //! 2. The applier calls `apply`, which takes a batch of frames from the overlay, and `write`, which puts them into the file.
 //!
-//! A failed write leaves the shard *stuck* if a retry may work, and *poisoned* if the error is fatal (see `state.rs`). The functions at the
-//! end wait until the frames have reached the file.
+//! A failed write leaves the shard *poisoned* if the error is fatal, and *stuck* if a retry may work. A stuck shard either waits for disk
+//! space or is *stalled* by something else, such as another program's lock. The functions at the end wait until the frames have reached
+//! the file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -55,27 +56,30 @@ impl Shard {
             return;
         }
         // Watchers need each key's previous version. Those versions are invalid if the file is discarded before the insert below, which a
-        // change of `discards` shows.
-        let discards = state.discards.load(Ordering::SeqCst);
+        // change of `discard_count` shows.
+        let discards_before = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
+        // A large collection is stored in pages. A read of one that is in progress still needs the pages that these frames replace.
         self.count_deletions(frames);
         self.save_pages_for_long_reads(frames);
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
-        let mut feed = context.feed.push();
+        let mut record_event = context.feed.push();
         let notify_watchers = move |index, frame: &Frame| {
-            let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
-            feed(frame, if is_same_file { previous_of(&previous, index) } else { Previous::Unknown });
+            let is_same_file = state.discards.load(Ordering::SeqCst) == discards_before;
+            record_event(frame, if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown });
         };
-        if state.overlay.insert(frames, notify_watchers) {
+        let has_inserted = state.overlay.insert(frames, notify_watchers);
+        if has_inserted {
             context.queue.push(self, || context.next_apply_at());
         }
-        // Note expiries only after the insert: a concurrent scan for expired values clears the note, and must then find
+        // Record expiries only after the insert: a concurrent scan for expired values clears that record, and must then find
         // these frames.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.note(self.id(), expires);
             *state.last_ttl_commit.lock() = Some(context.clock.monotonic());
         }
-        self.schedule_sweep();
+        // The frames may have replaced a large collection, whose pages then have to be garbage-collected.
+        self.schedule_orphan_sweep();
         context.report_backlog();
     }
 
@@ -160,14 +164,16 @@ impl Shard {
 
     /// Writes a batch of committed frames into the file that this handle holds. `None` if it was closed meanwhile.
     pub(in crate::store) fn write(&self, batch: &FrameBatch) -> Option<Result<(), Error>> {
-        let durable = self.context().has_no_journal();
+        // Without a journal, only the file makes the frames durable.
+        let must_sync = self.context().has_no_journal();
         let mut writer = self.file.get()?.writer().ok()?;
-        let (cached_row, budget) = (self.state.overlay.cached_rows_before(batch), &self.context().budget);
+        let lookup_cached_row = self.state.overlay.cache_lookup_for_applier(batch);
+        let budget = &self.context().budget;
         // If the last try failed too, do not wait for another program's lock again.
         let lock_timeout = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
-            FreeSpace::Plenty => writer.apply(batch, cached_row, durable),
-            _ => writer.apply_in_small_steps(batch, cached_row, budget, self.id().is_system()),
+            FreeSpace::Plenty => writer.apply(batch, lookup_cached_row, must_sync),
+            _ => writer.apply_in_small_steps(batch, lookup_cached_row, budget, self.id().is_system()),
         };
         // SQLite would keep writing to a file that has been unlinked.
         let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
@@ -185,7 +191,7 @@ impl Shard {
 
     /// Waits until an applier has written everything committed before the call. Holds no file open for that.
     pub(in crate::store) fn wait_for_applier(&self) -> Result<(), Error> {
-        self.state.overlay.wait_until_applied(self.state.overlay.last(), || self.check_applies())
+        self.state.overlay.wait_until_applied(self.state.overlay.last(), || self.check_can_apply_frames())
     }
 
     /// In a simulation, which has no applier threads, applies the waiting frames on the caller's thread.
@@ -208,7 +214,7 @@ impl Shard {
 }
 
 /// Looks up the frame with this index in the result of `previous_versions`.
-fn previous_of(versions: &[(usize, Previous)], frame_index: usize) -> Previous {
+fn previous_version_of(versions: &[(usize, Previous)], frame_index: usize) -> Previous {
     let position = versions.binary_search_by_key(&frame_index, |(index, _)| *index).ok();
     position.and_then(|position| versions.get(position)).map_or(Previous::Unknown, |(_, version)| *version)
 }

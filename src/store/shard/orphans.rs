@@ -2,8 +2,9 @@
 //!
 //! - A large collection is a tree of *pages*, which are internal rows. Its *generation* is the ID that they share.
 //! - An *anchor* is an internal row that names the key that owns a generation. It is *orphaned* once that key has another value or none.
-//! - A *note* is a row beside the anchors that records a subtree of pages that was trimmed off a collection.
-//! - A *sweep* is the garbage collector's scan for orphaned anchors and for notes.
+//! - A *trim marker* is an internal row that records a subtree of pages that was trimmed off a collection. Its key has the same prefix as
+//!   an anchor's, followed by a page. Those pages are garbage too, so a trim marker always counts as an orphan.
+//! - A *sweep* is the garbage collector's scan for orphans.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,7 @@ pub(super) struct Anchor {
 }
 
 impl Anchor {
-    /// `None` if the row is a note, or is unreadable.
+    /// `None` if the row is a trim marker, or is unreadable.
     pub(super) fn parse(key: &Key, value: &Value) -> Option<Self> {
         let (generation, trimmed_page) = Generation::of_anchor(key)?;
         if trimmed_page.is_some() {
@@ -40,48 +41,60 @@ impl Anchor {
 }
 
 impl Shard {
-    /// Records that the file was opened and has anchors.
-    pub(super) fn note_paged_collections(&self) {
+    /// Records that the file, which has just been opened, has large collections. The first call schedules a sweep.
+    pub(super) fn mark_has_paged_collections(&self) {
         if !self.state.pages.has_pages.swap(true, Ordering::Relaxed) {
-            self.schedule_sweep();
+            self.schedule_orphan_sweep();
         }
     }
 
     /// Schedules a sweep, because any write may have removed a collection from its key.
-    pub(super) fn schedule_sweep(&self) {
+    pub(super) fn schedule_orphan_sweep(&self) {
         let pages = &self.state.pages;
         if pages.has_pages.load(Ordering::Relaxed) && !pages.is_sweep_scheduled.swap(true, Ordering::SeqCst) {
             self.context().sweeps.lock().insert(self.id().clone());
         }
     }
 
-    /// Finds the orphaned anchors and the notes among the committed rows. Returns at most `limit` that pass `is_wanted`, and whether there
-    /// are others. Blocking.
+    /// Performs the scheduled sweep: finds the orphans among the committed rows. The next write schedules another. Blocking.
+    ///
+    /// Returns at most `limit` orphans that pass `is_wanted`, and whether any orphan was left out, be it for the limit or for `is_wanted`.
     pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_sweep_scheduled.store(false, Ordering::SeqCst);
-        let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
+        let mut orphans = Vec::new();
+        let mut has_left_out = false;
+        let mut after = None;
         loop {
-            // Read a chunk of anchors, then look up the key that each one names.
-            let mut anchors = Vec::new();
-            self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Committed, usize::MAX, |anchor| {
-                anchors.push(anchor);
-                if anchors.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-            let is_last = anchors.len() < ROWS_PER_SCAN;
-            after = anchors.last().map(|anchor| anchor.key.clone());
-            for anchor in anchors {
-                if self.is_anchor_in_use(&anchor)? {
+            let rows = self.read_anchor_rows(after.as_ref())?;
+            let is_last_chunk = rows.len() < ROWS_PER_SCAN;
+            after = rows.last().map(|row| row.key.clone());
+            for row in rows {
+                if self.is_anchor_in_use(&row)? {
                     continue;
                 }
                 if orphans.len() >= limit {
                     return Ok((orphans, true));
                 }
-                if is_wanted(&anchor.key) { orphans.push(anchor) } else { has_others = true }
+                if is_wanted(&row.key) {
+                    orphans.push(row);
+                } else {
+                    has_left_out = true;
+                }
             }
-            if is_last {
-                return Ok((orphans, has_others));
+            if is_last_chunk {
+                return Ok((orphans, has_left_out));
             }
         }
+    }
+
+    /// The next anchors and trim markers after this key, up to `ROWS_PER_SCAN` of them.
+    fn read_anchor_rows(&self, after: Option<&Key>) -> Result<Vec<Item>, Error> {
+        let mut rows = Vec::new();
+        self.scan(&KeyRange::new(ANCHORS_PREFIX, after), ScanFor::Committed, usize::MAX, |row| {
+            rows.push(row);
+            if rows.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(rows)
     }
 
     /// The keys of a generation's pages in this copy, up to `ROWS_PER_SCAN` of them. Blocking.
@@ -94,7 +107,7 @@ impl Shard {
         Ok(keys)
     }
 
-    /// False for an orphaned anchor, and for a note.
+    /// False for an orphaned anchor, a trim marker, and an anchor that cannot be parsed.
     fn is_anchor_in_use(&self, row: &Item) -> Result<bool, Error> {
         let Some(anchor) = row.value.as_ref().and_then(|value| Anchor::parse(&row.key, value)) else {
             return Ok(false);

@@ -1,8 +1,11 @@
 //! The scan cursors that clients get, which are valid on every node.
 //!
-//! A [row's number](super::cursor) means something in one file only, so such a cursor carries that file's *tag*. A scan that comes with
-//! another tag begins again, in the order of the keys' hashes. That order is the same everywhere, so the scan ends however often its
-//! client changes nodes. No index has that order, so each page of results reads all keys. Such pages are large to make up for it.
+//! An ordinary scan goes through a shard's file in the order of SQLite's row numbers (`rowid`; see `cursor.rs`). Those mean something in
+//! one file only, so a client's cursor also carries that file's *tag*, a random number.
+//!
+//! A scan that comes with another file's tag begins again, in the order of the keys' hashes. That order is the same everywhere, so the
+//! scan ends however often its client changes nodes. No index has that order, so each page of results reads all keys. Such pages are
+//! large to make up for it.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -41,60 +44,69 @@ impl FileTag {
 }
 
 /// A client's cursor as its position (a row cursor or a hash) and the tag in its low 16 bits.
-fn split(cursor: u64) -> (u64, u16) {
+fn split_cursor(cursor: u64) -> (u64, u16) {
     (cursor >> TAG_BITS, u16::try_from(cursor & u64::from(u16::MAX)).unwrap_or(BY_HASH))
 }
 
-/// The inverse of `split`. `None` if the position does not fit.
-fn join(position: u64, tag: u16) -> Option<u64> {
+/// The inverse of `split_cursor`. `None` if the position does not fit.
+fn join_cursor(position: u64, tag: u16) -> Option<u64> {
     position.checked_mul(1 << TAG_BITS).map(|position| position | u64::from(tag))
 }
 
 impl Shard {
     /// Whether the cursor continues a scan of this file.
     pub(crate) fn has_issued(&self, cursor: u64) -> bool {
-        split(cursor).1 == self.state.file_tag.get()
+        split_cursor(cursor).1 == self.state.file_tag.get()
     }
 
     /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
     pub(crate) fn scan_keys(&self, type_filter: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
-        let ((position, tag), own_tag) = (split(cursor), self.state.file_tag.get());
+        let (position, tag) = split_cursor(cursor);
+        let own_tag = self.state.file_tag.get();
         if cursor != 0 && tag != own_tag {
             let from = if tag == BY_HASH { u32::try_from(position).unwrap_or(0) } else { 0 };
             return self.page_by_hash(type_filter, from, PAGE_BYTES_SOFT_MAX);
         }
-        let walked = self.walk_keys_of(type_filter, position, limit)?;
-        match join(walked.cursor, own_tag) {
-            _ if walked.cursor == 0 => Ok(walked),
-            Some(cursor) => Ok(Walked { cursor, ..walked }),
+        let page = self.walk_keys_of(type_filter, position, limit)?;
+        // Zero ends the scan, and carries no tag.
+        if page.cursor == 0 {
+            return Ok(page);
+        }
+        match join_cursor(page.cursor, own_tag) {
+            Some(cursor) => Ok(Walked { cursor, ..page }),
             // The row number is too large for a cursor, so another program has numbered the rows.
             None => self.page_by_hash(type_filter, 0, PAGE_BYTES_SOFT_MAX),
         }
     }
 
     /// The keys with the lowest hashes `from` this one on, up to about `bytes_max`. Reads all keys, and drops those with the highest hash
-    /// whenever it holds too many. `next`, the lowest hash dropped, is where the next page begins.
+    /// whenever it holds too many. `next_page_hash`, the lowest hash dropped, is where the next page begins.
     fn page_by_hash(&self, type_filter: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
-        let weight = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
-        let (mut by_hash, mut bytes, mut next) = (BTreeMap::<u32, Vec<Key>>::new(), 0, None);
-        self.walk(&ListQuery { prefix: String::new(), after: None, keys_only: type_filter.is_none() }, |item| {
+        let memory_bytes = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
+        let mut by_hash = BTreeMap::<u32, Vec<Key>>::new();
+        let mut bytes = 0;
+        let mut next_page_hash = None;
+        // Values are read only if their type is needed.
+        let all_keys = ListQuery { prefix: String::new(), after: None, keys_only: type_filter.is_none() };
+        self.walk(&all_keys, |item| {
             let hash = crc32c::crc32c(item.key.as_str().as_bytes());
-            if hash >= from
-                && next.is_none_or(|next| hash < next)
-                && item.value.map(|value| value.value_type()) == type_filter
-            {
-                bytes += weight(&item.key);
+            let is_in_page = hash >= from && next_page_hash.is_none_or(|next_page_hash| hash < next_page_hash);
+            let value_type = item.value.map(|value| value.value_type());
+            let has_wanted_type = type_filter.is_none() || value_type == type_filter;
+            if is_in_page && has_wanted_type {
+                bytes += memory_bytes(&item.key);
                 by_hash.entry(hash).or_default().push(item.key);
             }
             while bytes > bytes_max
                 && by_hash.len() > 1
                 && let Some((hash, keys)) = by_hash.pop_last()
             {
-                (bytes, next) = (bytes - keys.iter().map(weight).sum::<usize>(), Some(hash));
+                bytes -= keys.iter().map(memory_bytes).sum::<usize>();
+                next_page_hash = Some(hash);
             }
             ControlFlow::Continue(())
         })?;
-        let cursor = next.and_then(|hash| join(hash.into(), BY_HASH)).unwrap_or(0);
+        let cursor = next_page_hash.and_then(|hash| join_cursor(hash.into(), BY_HASH)).unwrap_or(0);
         Ok(Walked { keys: by_hash.into_values().flatten().collect(), cursor })
     }
 }
@@ -130,8 +142,8 @@ mod tests {
         while pages == 0 || from != 0 {
             let page = [&a, &b][pages % 2].page_by_hash(None, from, 700).unwrap();
             seen.extend(page.keys);
-            (from, pages) = (u32::try_from(split(page.cursor).0).unwrap(), pages + 1);
+            (from, pages) = (u32::try_from(split_cursor(page.cursor).0).unwrap(), pages + 1);
         }
-        assert_eq!((BTreeSet::from_iter(&seen).len(), seen.len(), pages), (40, 40, 6), "from each node in turn");
+        assert_eq!((BTreeSet::from_iter(&seen).len(), seen.len(), pages), (40, 40, 6), "each key must come once, in six pages");
     }
 }

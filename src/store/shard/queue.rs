@@ -14,7 +14,7 @@ use crate::store::memory::backlog::ApplyBacklog;
 
 /// How long frames gather before they are applied. If a key is rewritten meanwhile, only its last frame reaches the file,
 /// and a closed file is opened once for all frames. With one second instead of five, a write took a tenth more CPU time.
-pub(super) const GATHER_FOR: Duration = Duration::from_secs(5);
+pub(super) const APPLY_DELAY: Duration = Duration::from_secs(5);
 
 /// Shards with frames to apply, each at most once.
 #[derive(Debug, Default)]

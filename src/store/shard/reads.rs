@@ -8,16 +8,16 @@
 //! | `read` | the basic one, on the caller's thread |
 //! | `get` | parses the key first |
 //! | `read_from_memory` | gives up rather than read the file |
-//! | `read_elsewhere` | moves to another thread if the disk is slow |
-//! | `reading` | reads many keys in one SQLite transaction, through [`Reads`] |
+//! | `read_without_blocking` | moves to another thread if the disk is slow |
+//! | `with_reads` | reads many keys in one SQLite transaction, through [`Reads`] |
 //!
 //! The protocol sees committed rows as they are, tombstones included.
 //!
 //! | the protocol's read | how it differs |
 //! | --- | --- |
 //! | `stored` | returns the row |
-//! | `known` | returns the row and the GC floor |
-//! | `known_without_opening` | like `known`, but gives up rather than open the file |
+//! | `committed_row` | returns the row and the GC floor |
+//! | `committed_row_without_opening` | like `committed_row`, but gives up rather than open the file |
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ use crate::types::{Ballot, Key, Value};
 /// A visible row's value and version, if there is one.
 pub type Shown<'a> = Option<(&'a Value, Ballot)>;
 
-/// Reads many keys of one shard on one connection, in one SQLite read transaction. See [`super::Shard::reading`].
+/// Reads many keys of one shard on one connection, in one SQLite read transaction. See [`super::Shard::with_reads`].
 ///
 /// A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a new
 /// transaction begins whenever the file has changed. A read is thus never older than its call.
@@ -116,7 +116,7 @@ impl Shard {
         Ok(Stored { row, floor: self.gc_floor() })
     }
 
-    /// [`Shard::known`] without opening the file. Returns `None` if the row is only in a closed file.
+    /// [`Shard::committed_row`] without opening the file. Returns `None` if the row is only in a closed file.
     pub(in crate::store) fn known_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
         if let Some(known) = self.committed_in_memory(key) {
             return Ok(Some(known));
@@ -175,7 +175,7 @@ impl<'a> Reads<'a> {
         Self { shard, reader: None, transaction: ReadTransaction::NoReadYet, file_reads: 0 }
     }
 
-    /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_elsewhere`] avoids blocking other tasks.
+    /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_without_blocking`] avoids blocking other tasks.
     #[must_use]
     pub fn would_wait(&self, key: &Key) -> bool {
         self.shard.has_to_wait(key)

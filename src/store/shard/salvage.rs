@@ -112,7 +112,7 @@ impl Shard {
             target.execute_batch("COMMIT")?;
             apply_overlay(&mut target, &overlay, Ballot::ZERO)?;
             convert_expiry_to_dates(&target, self.context().clock_offset())?;
-            let format = queries::format_of_rows(&target)?;
+            let format = queries::required_backup_format(&target)?;
             target.close().map(|()| format).map_err(|(_, error)| error)
         };
         let format = fill().map_err(Error::sqlite("copying a shard to", &temp.path))?;

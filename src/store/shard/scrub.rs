@@ -1,19 +1,14 @@
-//! The store's part of a scrub: reads a whole shard to find changes that another program or the disk has made to its file.
+//! The store's part of a *scrub*, which reads a whole shard to find changes that another program or the disk has made to its file:
 //!
-//! ```text
-//!   damage ───────► what SQLite finds wrong with pages and indexes
-//!   verify_digest ► checks the stored digest against the rows, and corrects it if it is wrong
-//!   agreed ───────► the committed rows in chunks, each with a fingerprint of its value, for others to compare theirs with
-//!   mend ─────────► repairs one row to what a majority of the other replicas holds
-//! ```
+//! 1. SQLite checks the file's pages and indexes.
+//! 2. The stored *digest*, a checksum of keys and versions for each bucket of keys, is checked against the rows, and corrected.
+//! 3. The digest does not cover values. So the replicas also compare their rows in chunks, by a *fingerprint* of each row.
+//! 4. A row that differs is repaired to what a majority of the other replicas holds.
 //!
 //! **A repair is not a write.** A version stands for one value for ever, and the caller names what a majority of the replicas
 //! has committed. So a repair only restores what this node must have had. It is made only if the file still holds the
 //! compared row, the GC floor is the same, and no frame of the key waits in memory. It never lowers a version. Concurrent and
 //! later commits supersede the row by their ballots, as usual.
-//!
-//! The diagram shows the main methods. A scrub also lists tombstones with `deleted`, and records its time with `set_scrubbed`. The *digest*
-//! is a checksum of keys and versions for each bucket of keys. It does not cover values, which is why replicas also compare fingerprints.
 
 use std::ops::ControlFlow;
 
@@ -78,9 +73,9 @@ impl Shard {
         self.check_usable()?;
         // Builds the digest if there is none yet.
         self.digest()?;
-        let wrong = self.correct_digest()?;
+        let wrong_buckets = self.correct_digest()?;
         self.publish_summary();
-        Ok(wrong)
+        Ok(wrong_buckets)
     }
 
     /// The committed live rows after `after` and up to `upto`, roughly within the limits on rows and bytes. Blocking.
@@ -92,61 +87,66 @@ impl Shard {
         bytes_max: u64,
     ) -> Result<Agreed, Error> {
         let range = KeyRange::between(after, upto);
-        let (mut agreed, mut is_full) = (Agreed::default(), false);
-        let end = self.scan(&range, ScanFor::Committed, rows_max.saturating_add(1), |item| {
+        let (mut chunk, mut is_full) = (Agreed::default(), false);
+        let overlay_frames_max = rows_max.saturating_add(1);
+        let end = self.scan(&range, ScanFor::Committed, overlay_frames_max, |item| {
             let value = item.value.unwrap_or_default();
-            agreed.bytes += u64::try_from(item.key.as_str().len() + value.as_bytes().len()).unwrap_or(u64::MAX / 2);
-            let print = Fingerprint::of(item.key.as_str(), item.upd, &value);
-            agreed.rows.push(Printed { key: item.key, upd: item.upd, print });
-            is_full = agreed.rows.len() >= rows_max || agreed.bytes >= bytes_max;
+            chunk.bytes += (item.key.as_str().len() + value.as_bytes().len()) as u64;
+            let fingerprint = Fingerprint::of(item.key.as_str(), item.upd, &value);
+            chunk.rows.push(Printed { key: item.key, upd: item.upd, print: fingerprint });
+            is_full = chunk.rows.len() >= rows_max || chunk.bytes >= bytes_max;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         // More rows may follow if the scan covered only part of the range (`Truncated`), or if a limit stopped it.
-        agreed.next = match end {
+        chunk.next = match end {
             ScanEnd::Truncated(key) => Some(key),
-            ScanEnd::Complete if is_full => agreed.rows.last().map(|row| row.key.clone()),
+            ScanEnd::Complete if is_full => chunk.rows.last().map(|row| row.key.clone()),
             ScanEnd::Complete => None,
         };
-        Ok(agreed)
+        Ok(chunk)
     }
 
-    /// The deletions above the GC floor after `after`, and up to `upto`, with their versions, `limit` at most. Blocking.
+    /// The keys and versions of up to `limit` tombstones above the GC floor, with keys after `after` and up to `upto`. Blocking.
     pub fn deleted(&self, after: Option<&Key>, upto: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
-        // The floor is read as the file is opened.
+        // Open the file, because that loads the GC floor.
         self.file()?;
-        let (mut deleted, mut after, floor) = (Vec::new(), after.cloned(), self.gc_floor());
-        while deleted.len() < limit {
+        let floor = self.gc_floor();
+        let mut tombstones = Vec::new();
+        let mut after = after.cloned();
+        while tombstones.len() < limit {
             // This scan yields pairs of key and version, which do not show whether a row is a tombstone. So each row is then looked up.
-            let (range, mut pairs) = (KeyRange::between(after.as_ref(), upto), Vec::new());
+            let (range, mut key_versions) = (KeyRange::between(after.as_ref(), upto), Vec::new());
             self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
                 if item.upd > floor {
-                    pairs.push((item.key, item.upd));
+                    key_versions.push((item.key, item.upd));
                 }
-                if pairs.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if key_versions.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
-            after = pairs.get(limit - 1).map(|(key, _)| key.clone());
-            for (key, upd) in pairs {
-                if deleted.len() < limit && self.stored(&key)?.is_some_and(|row| row.op == Op::Del) {
-                    deleted.push((key, upd));
+            // A scan that stopped short of the limit has reached the end of the range.
+            let is_range_done = key_versions.len() < limit;
+            after = key_versions.last().map(|(key, _)| key.clone());
+            for (key, upd) in key_versions {
+                if tombstones.len() < limit && self.stored(&key)?.is_some_and(|row| row.op == Op::Del) {
+                    tombstones.push((key, upd));
                 }
             }
-            if after.is_none() {
+            if is_range_done {
                 break;
             }
         }
-        Ok(deleted)
+        Ok(tombstones)
     }
 
     /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
     /// watchers start over, because they may have seen a value that no client wrote. Blocking.
-    pub fn mend(&self, mend: &RowRepair) -> Result<bool, Error> {
+    pub fn mend(&self, repair: &RowRepair) -> Result<bool, Error> {
         let context = self.check_usable()?;
         let overlay = &self.state.overlay;
         // While the writer is held, no frame moves from the overlay to the file.
-        let repaired = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &mend.key) {
+        let repaired = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &repair.key) {
             Some(_) => Ok(false),
             None => {
-                let repaired = writer.repair(mend);
+                let repaired = writer.repair(repair);
                 overlay.file_changed();
                 context.summaries.set(self.id(), writer.summary());
                 repaired
@@ -167,11 +167,11 @@ impl Shard {
     /// Records the time of the last scrub in the file. Blocking.
     pub fn set_scrubbed(&self, at: i64) -> Result<(), Error> {
         self.with_writer(|writer| writer.set_scrubbed(at))??;
-        self.context().summaries.forget_figures(self.id());
+        self.context().summaries.invalidate_figures(self.id());
         Ok(())
     }
 
-    /// What its file and log take up on the disk, in bytes.
+    /// The size of the shard's file and its write-ahead log, in bytes.
     #[must_use]
     pub fn bytes_on_disk(&self) -> u64 {
         files::bytes_on_disk(&*self.config().disk, self.path())
@@ -182,23 +182,24 @@ impl Shard {
     fn correct_digest(&self) -> Result<Buckets, Error> {
         let _one_scan_at_a_time = self.file()?.comparing.lock();
         let reader = self.file()?.scanner()?;
-        let failed = || Error::sqlite("verifying the digest of", self.path());
-        let wrong = reader.run(|conn| {
-            let snapshot = conn.unchecked_transaction().map_err(failed())?;
+        let to_error = || Error::sqlite("verifying the digest of", self.path());
+        let wrong_buckets = reader.run(|conn| {
+            let snapshot = conn.unchecked_transaction().map_err(to_error())?;
             let mut writer = self.file()?.writer()?;
             let Some(expected) = writer.digest().known().cloned() else { return Ok(Buckets::default()) };
-            // The first read fixes the snapshot. Nothing is written until the writer is released.
-            schema::meta(&snapshot, "batch").map_err(failed())?;
+            // SQLite takes the snapshot at a transaction's first read, whatever that reads. The writer is still held, so the snapshot
+            // shows the same moment as `expected`.
+            schema::meta(&snapshot, "batch").map_err(to_error())?;
             drop(writer);
-            let found = queries::digest(&snapshot, expected.floor()).map_err(failed())?;
-            let wrong = expected.differing(&found);
-            if !wrong.is_empty() {
+            let found = queries::digest(&snapshot, expected.floor()).map_err(to_error())?;
+            let wrong_buckets = expected.differing(&found);
+            if !wrong_buckets.is_empty() {
                 // The cached rows may not match the file either.
                 self.state.overlay.file_changed();
                 self.file()?.writer()?.correct_digest(&expected, &found);
             }
-            Ok(wrong)
+            Ok(wrong_buckets)
         });
-        self.check_fatal(wrong)
+        self.check_fatal(wrong_buckets)
     }
 }

@@ -8,11 +8,12 @@
 //! | *poisoned* | The file has had a fatal error, which every later use returns. | the file has been replaced |
 //! | *being replaced* | The poisoned file is being set aside, and new frames are dropped. | the file has been replaced |
 //! | *restoring* | The other replicas are sending back the rows of a lost file. | all rows are back |
+//! | *inconsistent* | This node's copy may hold only part of a transaction. | repair has fetched the rest |
 //!
 //! A stuck shard either *waits for space* on a full disk, or is *stalled* by something else, such as another program's lock.
 //!
-//! A single key is *unsettled* while its last write before a restart is undecided. While a shard is restoring, all its keys count as
-//! unsettled.
+//! A key is *unsettled* while local reads of it are refused, because its row may be outdated. The driver marks a key whose last write
+//! before a restart is undecided, and removes the mark once it knows the outcome. While a shard is restoring, all its keys are unsettled.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -72,10 +73,12 @@ pub(in crate::store) struct ShardState {
     pub(in crate::store) open_close_lock: Mutex<()>,
     /// The shard is in the apply queue, or an applier is serving it.
     pub(in crate::store) is_queued: AtomicBool,
-    /// The bytes of free pages that the file cannot release, as last seen.
+    /// The size of the free SQLite pages that stay in the file and that writes can reuse, as last measured.
     pub(in crate::store) reusable_bytes: AtomicU64,
+    /// In nanoseconds on the monotonic clock.
     last_used: AtomicU64,
     is_poisoned: AtomicBool,
+    /// The error that poisoned the shard.
     poison: Mutex<Option<Error>>,
     /// Set while the shard is stuck.
     stuck: Mutex<Option<Stuck>>,
@@ -151,9 +154,15 @@ impl Shard {
         Err(Rejection::inconsistent(&self.state.id).into())
     }
 
+    /// How many openings of the file may still have connections: the current one, and each closed one that is still being read.
+    pub(in crate::store) fn connected_file_count(&self) -> usize {
+        // One reference is the state's own.
+        Arc::strong_count(&self.state.file_users) - 1
+    }
+
     /// Whether any connection to the file may be open.
     pub(in crate::store) fn has_open_file(&self) -> bool {
-        Arc::strong_count(&self.state.file_users) > 1
+        self.connected_file_count() > 0
     }
 
     /// Records that the shard is used now, which delays its eviction.
@@ -177,7 +186,7 @@ impl Shard {
         self.state.gc_floor.fetch_max(floor.0, Ordering::SeqCst);
     }
 
-    /// Takes over the GC floor of a file that has just been opened, and notes whether the file is empty.
+    /// Adopts the GC floor of a file that has just been opened, and notes whether the file is empty.
     pub(super) fn file_opened(&self, gc_floor: Ballot, is_empty: bool) {
         self.state.gc_floor.store(gc_floor.0, Ordering::SeqCst);
         self.state.overlay.file_opened(is_empty);
@@ -207,6 +216,7 @@ impl Shard {
 
     /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.
     pub(crate) fn committed_in_memory(&self, key: &Key) -> Option<Stored> {
+        // Where a normal read would query the file, this one fails with `CacheMiss`.
         struct CacheMiss;
         let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
         let file_row = || self.state.overlay.cached_row(file_version, key).or_read(|| Err(CacheMiss));
@@ -297,7 +307,7 @@ impl Shard {
     }
 
     /// Fails if the shard's frames cannot reach the file now, so that callers do not wait for that.
-    pub(in crate::store) fn check_applies(&self) -> Result<(), Error> {
+    pub(in crate::store) fn check_can_apply_frames(&self) -> Result<(), Error> {
         self.check_not_poisoned()?;
         self.stuck().map_or(Ok(()), |stuck| Err(stuck.into()))
     }
@@ -333,7 +343,7 @@ impl Shard {
         self.state.unsettled_count.store(count, Ordering::Release);
     }
 
-    /// Lets local reads of a key through again.
+    /// Allows local reads of the key again.
     pub fn settle(&self, key: &Key) {
         if self.state.unsettled_count.load(Ordering::Acquire) == 0 {
             return;
@@ -375,7 +385,7 @@ impl Shard {
         self.has_unwritten() || self.state.unsettled_count.load(Ordering::Acquire) > 0
     }
 
-    /// Whether this state of a closed shard can be dropped without losing anything.
+    /// Whether the in-memory state of a closed shard can be dropped without losing anything.
     pub(in crate::store) fn is_idle(&self) -> bool {
         !self.has_pending()
             && !self.is_poisoned()

@@ -5,7 +5,10 @@
 //! floor". The replicator decides when the floor may rise.
 //!
 //! A tombstone's version (`upd`) is the ballot of the round that first chose it. If a later round chose it again, its ballot is higher than
-//! its version. Digests and counts go by the version, and ignore tombstones up to the floor. Removal goes by the ballot.
+//! its version.
+//!
+//! - Digests and counts ignore a tombstone whose *version* is at or below the floor. Replicas agree on versions, but not always on ballots.
+//! - A tombstone is removed only once its *ballot* is at or below the floor. Until then it refuses late writes that the floor would let in.
 
 use super::Shard;
 use crate::store::Error;
@@ -31,20 +34,20 @@ impl Shard {
         })
     }
 
-    /// The digest that replicas compare before they raise the GC floor to `upto`. It covers the live rows with versions up to `upto`, and
-    /// the tombstones with versions above `above` and up to `upto`. Tombstones up to `above` count as already collected.
+    /// The digest that replicas compare before they raise the GC floor. It covers the rows with versions up to `new_floor`, except for
+    /// the tombstones up to `old_floor`, which count as already collected.
     ///
     /// It includes everything committed before the call, and possibly some later commits. Blocking: it reads all rows.
-    pub fn digest_of_old(&self, above: Ballot, upto: Ballot) -> Result<Digest, Error> {
+    pub fn digest_of_old(&self, old_floor: Ballot, new_floor: Ballot) -> Result<Digest, Error> {
         self.check_usable()?;
         self.flush()?;
         // One such scan at a time, so that connections stay free for other reads.
         let _one_scan_at_a_time = self.file()?.comparing.lock();
         self.query("comparing the old rows of", |conn| {
             let snapshot = conn.unchecked_transaction()?;
-            // `above` leaves out no live row. It only becomes the GC floor that the digest records.
-            let mut digest = queries::digest_of_live(&snapshot, above, upto)?;
-            deletions::add_tombstones_to_digest(&snapshot, above, upto, &mut digest)?;
+            // Start with all live rows up to `new_floor`, in a digest that is labelled with `old_floor`.
+            let mut digest = queries::digest_of_live(&snapshot, old_floor, new_floor)?;
+            deletions::add_tombstones_to_digest(&snapshot, old_floor, new_floor, &mut digest)?;
             Ok(digest)
         })
     }
@@ -58,19 +61,19 @@ impl Shard {
         let context = self.check_usable()?;
         self.flush()?;
         // The first transaction stores the floor, removes the `missed_deletions` rows and drops the first tombstones.
-        let raised = self.with_writer(|writer| self.publish_and_store_floor(writer, floor, missed_deletions))?;
-        let Some(mut dropped) = self.check_fatal(raised)? else { return Ok(0) };
+        let first_chunk = self.with_writer(|writer| self.publish_and_store_floor(writer, floor, missed_deletions))?;
+        let Some(mut dropped) = self.check_fatal(first_chunk)? else { return Ok(0) };
         // Those rows vanished without an event, so the shard's watchers have to start over.
         if !missed_deletions.is_empty() {
             context.feed.reset_watchers(self.id());
         }
         self.publish_summary();
-        // Drop the other tombstones in chunks. `file_changed` invalidates the cached rows after each.
+        // Drop the other tombstones in chunks. Each chunk changes rows without a frame, so the row cache has to be invalidated.
         let mut dropped_count = dropped.rows;
         while let Some(after) = dropped.resume_after.take() {
-            let more = self.with_writer(|writer| writer.drop_tombstones(&after))?;
+            let next_chunk = self.with_writer(|writer| writer.drop_tombstones(&after))?;
             self.state.overlay.file_changed();
-            dropped = self.check_fatal(more)?;
+            dropped = self.check_fatal(next_chunk)?;
             dropped_count += dropped.rows;
         }
         context.schedule_shrink(self.id());
@@ -91,8 +94,8 @@ impl Shard {
             return Ok(None);
         }
         self.publish_gc_floor(floor);
-        let raised = writer.raise_floor(floor, missed_deletions).map(Some);
+        let first_chunk = writer.raise_floor(floor, missed_deletions).map(Some);
         self.state.overlay.file_changed();
-        raised
+        first_chunk
     }
 }

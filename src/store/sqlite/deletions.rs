@@ -10,7 +10,7 @@ use crate::store::digest::{Digest, Sum};
 use crate::types::Ballot;
 
 /// The most tombstones dropped in one transaction.
-const DROPPED_AT_ONCE_MAX: usize = 8_192;
+const DROP_CHUNK_ROWS_MAX: usize = 8_192;
 
 /// The tombstones with a version above `?1` and up to `?2`.
 const TOMBSTONES_BETWEEN: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2";
@@ -62,8 +62,8 @@ pub(crate) fn shrink_if_empty(conn: &Connection) -> rusqlite::Result<bool> {
 }
 
 /// Drops some of the tombstones that this GC floor covers, in key order after `after`.
-pub(crate) fn drop_some(conn: &Connection, floor: Ballot, after: &str) -> rusqlite::Result<Dropped> {
-    let limit = i64::try_from(DROPPED_AT_ONCE_MAX).unwrap_or(i64::MAX);
+pub(crate) fn drop_tombstone_chunk(conn: &Connection, floor: Ballot, after: &str) -> rusqlite::Result<Dropped> {
+    let limit = i64::try_from(DROP_CHUNK_ROWS_MAX).unwrap_or(i64::MAX);
     let mut find = conn.prepare_cached(DROPPABLE)?;
     let found = find.query_map((after, floor.0, limit), |row| row.get::<_, String>(0))?;
     let keys: Vec<String> = found.collect::<rusqlite::Result<_>>()?;
@@ -73,6 +73,6 @@ pub(crate) fn drop_some(conn: &Connection, floor: Ballot, after: &str) -> rusqli
         drop_row.execute([key])?;
         drop_ballot.execute([key])?;
     }
-    let (rows, is_full) = (keys.len() as u64, keys.len() == DROPPED_AT_ONCE_MAX);
+    let (rows, is_full) = (keys.len() as u64, keys.len() == DROP_CHUNK_ROWS_MAX);
     Ok(Dropped { rows, resume_after: keys.into_iter().next_back().filter(|_| is_full) })
 }

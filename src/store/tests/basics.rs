@@ -189,7 +189,7 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
     assert_eq!(listed(&shard, "k").await.len(), 1_001);
 }
 
-/// `reading` lets many reads share one read transaction. Each must still see the latest commit, whether that is in memory or has reached
+/// `with_reads` lets many reads share one read transaction. Each must still see the latest commit, whether that is in memory or has reached
 /// the file meanwhile, and must ignore a late frame with a lower ballot. A key that is marked as unsettled is refused at once.
 #[tokio::test]
 async fn batched_reads_see_every_commit_before_each_read() {
@@ -404,4 +404,20 @@ fn a_copy_is_byte_for_byte() {
     assert_eq!(crate::store::copy_file(&dst, &src).unwrap(), 7);
     assert_eq!(fs::read(&dst).unwrap(), b"content");
     assert!(crate::store::copy_file(&dst, dir.path().join("missing")).is_err());
+}
+
+/// A shard is non-empty if some key has a value. A tombstone does not count, but a value that is still in the overlay does.
+#[test]
+fn a_shard_counts_as_non_empty_if_its_only_value_is_in_memory() {
+    let (_dir, store) = new_store();
+    let shard = store.open(&id("acme", "a")).unwrap();
+    commit(&store, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
+    store.sync_all().unwrap();
+    store.summaries().unwrap();
+    let non_empty_shards = || store.filled_shards_of(&id("acme", "a").org).unwrap();
+    assert_eq!(non_empty_shards(), []);
+    let hold = shard.hold_applier();
+    commit(&store, &put(&id("acme", "a"), "k", "v", 2));
+    assert_eq!(non_empty_shards(), [id("acme", "a")]);
+    drop(hold);
 }

@@ -1,20 +1,32 @@
 //! Tests that digests match the rows that they cover.
 //!
-//! - A *digest* holds checksums of a shard's keys and versions, which peers compare.
-//! - A *summary* is its total, and the *root* combines the summaries of all shards.
+//! - A `Sum` is the checksum of one row's key and version, or the total of several such checksums.
+//! - A *digest* holds one `Sum` for each *bucket* of a shard's keys. Peers compare digests.
+//! - A *summary* is a digest's total, and the *root* combines the summaries of all shards.
 //!
-//! The helpers are in `mod.rs`. `put` builds a committed write (a *frame*) whose last argument is both its version and its ballot; `frame`
-//! takes the two separately. `digest_of_rows` computes the expected digest from scratch.
+//! The helpers are in `mod.rs`:
+//!
+//! - `opened` returns a new store with its shard `shard_a()`.
+//! - `put` builds a committed write (a *frame*) whose last argument is both its version and its ballot. `frame` takes the two separately.
+//! - `commit_many` commits 64 rows. A digest of that size is saved only on a sync or a close, while a small one is saved with each write.
+//! - `hold_applier` keeps frames in memory until its guard is dropped.
+//! - `image` and `dir_from_image` copy the files of a running store, as a crash would leave them.
+//! - `digest_of_rows` computes the expected digest from scratch.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::store::digest::{Root, Summary};
-use crate::store::memory::summaries::{Summaries, Tracked};
+use crate::store::memory::summaries::{Summaries, DigestState};
 
 /// The digest that the writer knows without reading the rows. `None` if it would have to be rebuilt.
 fn known_digest(shard: &Shard) -> Option<Digest> {
     shard.with_writer(|writer| writer.digest().known().cloned()).unwrap()
+}
+
+fn live_row_checksum(key: &str, version: i64) -> Sum {
+    let is_live = true;
+    Sum::of(key, Ballot(version), is_live)
 }
 
 #[test]
@@ -56,7 +68,7 @@ fn a_stale_digest_is_detected_after_several_restarts() {
     let (dir, mut crash_image) = (tempfile::tempdir().unwrap(), Image::new());
     for run in 1..4 {
         let store = Store::new(dir.path()).unwrap();
-        // Commit while the file is not open, as a journal replay does. With this many rows, the digest is saved only on a close or sync.
+        // Commit while the file is not open, as a journal replay does.
         commit_many(&store, &shard_a());
         commit(&store, &put(&shard_a(), "k", "v", run));
         store.open(&shard_a()).unwrap().wait_applied();
@@ -92,7 +104,7 @@ fn a_stale_digest_is_rebuilt_after_a_crash() {
 /// Another program may have written the tables. Here one key has both a row and a tombstone, and one version is not a number. Once all
 /// keys are deleted, nothing of those rows may remain in the digest.
 #[test]
-fn rows_of_another_program_are_summed_as_they_are_read() {
+fn rows_of_another_program_are_checksummed_as_they_are_read() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("_")).unwrap();
     let file = rusqlite::Connection::open(file_of_a(dir.path())).unwrap();
@@ -133,12 +145,12 @@ fn a_digest_is_built_while_writes_go_on() {
             }
         });
         // Count only the rebuilds between which something was written.
-        let (mut built, mut last) = (0, None);
-        while built < 50 {
-            shard.with_writer(|writer| *writer.digest() = Tracked::Unknown).unwrap();
+        let (mut rebuilds, mut last_digest) = (0, None);
+        while rebuilds < 50 {
+            shard.with_writer(|writer| *writer.digest() = DigestState::Unknown).unwrap();
             let digest = Some(shard.digest().unwrap());
-            built += usize::from(digest != last);
-            last = digest;
+            rebuilds += usize::from(digest != last_digest);
+            last_digest = digest;
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -185,7 +197,7 @@ fn nodes_with_the_same_rows_agree() {
 
 /// After a journal replay, frames wait for many shards. Opening them all at once would hit the limit on open files.
 #[test]
-fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
+fn more_shards_than_may_be_open_are_summarized_while_frames_wait_for_them() {
     let (_dir, store) = new_store();
     let shards: Vec<_> = (0..4 * OPEN_SHARDS_MAX).map(|n| id("", &format!("s{n:04}"))).collect();
     // Commit in reverse order, so that the applier begins with the shards that are summarized last.
@@ -214,7 +226,7 @@ fn a_corrupt_file_does_not_keep_other_shards_from_being_summarized() {
 #[test]
 fn the_incremental_root_equals_the_root_of_all_summaries() {
     let (a, b) = (shard_a(), id("", "b"));
-    let summary_at = |n: i64| Summary { sum: Sum::of("k", Ballot(n), true), floor: Ballot::ZERO };
+    let summary_at = |n: i64| Summary { sum: live_row_checksum("k", n), floor: Ballot::ZERO };
     let summaries = Summaries::default();
     // There is no root until all shards are listed (`is_complete`), nor while any summary is unknown (`None`).
     assert_eq!(summaries.root(), None, "there is no root until all shards are listed");
@@ -246,21 +258,22 @@ fn the_incremental_root_equals_the_root_of_all_summaries() {
 #[test]
 fn a_digest_that_is_being_built_includes_concurrent_writes() {
     // The checksums of two live rows. The scan finds `scanned`, in bucket 1. `written` is written to bucket 2 meanwhile.
-    let (scanned, written) = (Sum::of("a", Ballot(1), true), Sum::of("b", Ballot(2), true));
-    let (mut built, mut both) = (Digest::new(Ballot::ZERO), Digest::new(Ballot::ZERO));
-    built.add(1, scanned);
+    let (scanned, written) = (live_row_checksum("a", 1), live_row_checksum("b", 2));
+    let (mut scan_result, mut expected) = (Digest::new(Ballot::ZERO), Digest::new(Ballot::ZERO));
+    scan_result.add(1, scanned);
     for (bucket, sum) in [(1, scanned), (2, written)] {
-        both.add(bucket, sum);
+        expected.add(bucket, sum);
     }
-    let begin = || Tracked::Building(Digest::new(Ballot::ZERO));
-    let mut tracked = begin();
-    tracked.change(&[(2, written)]);
-    tracked.complete(built.clone());
-    assert_eq!(tracked.known(), Some(&both));
-    let mut tracked = begin();
-    tracked.raise(Ballot(9), &Digest::new(Ballot::ZERO));
-    tracked.complete(built);
-    assert_eq!(tracked.known(), None, "a rise of the GC floor must void the build");
+    let begin_build = || DigestState::Building(Digest::new(Ballot::ZERO));
+    let mut state = begin_build();
+    state.change(&[(2, written)]);
+    state.complete(scan_result.clone());
+    assert_eq!(state.known(), Some(&expected));
+    let mut state = begin_build();
+    let no_removed_rows = Digest::new(Ballot::ZERO);
+    state.raise(Ballot(9), &no_removed_rows);
+    state.complete(scan_result);
+    assert_eq!(state.known(), None, "a rise of the GC floor must void the build");
 }
 
 /// A summary includes the frames that wait for their file, and a rebuilt one is cached.
@@ -271,7 +284,7 @@ fn a_summary_includes_unapplied_frames_and_is_cached() {
         commit(&store, &put(&shard_a(), "k", "v", n));
         assert_eq!(store.summaries().unwrap()[&shard_a()], shard.digest().unwrap().summary());
     }
-    shard.with_writer(|writer| *writer.digest() = Tracked::Unknown).unwrap();
+    shard.with_writer(|writer| *writer.digest() = DigestState::Unknown).unwrap();
     commit(&store, &put(&shard_a(), "k", "v", 99));
     shard.wait_applied();
     assert_eq!(store.root(), None, "there is no root while a digest is unknown");
@@ -287,36 +300,35 @@ fn summarizing_a_missing_shard_does_not_create_it() {
     assert!(gone.is_empty() && !store.exists(&id("", "gone")));
 }
 
-/// A shard is *filled* if some key has a value. A tombstone does not count, but a value that is still in the overlay does.
-#[test]
-fn a_shard_counts_as_filled_if_its_only_value_is_in_memory() {
-    let (_dir, store) = new_store();
-    let shard = store.open(&id("acme", "a")).unwrap();
-    commit(&store, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
-    store.sync_all().unwrap();
-    store.summaries().unwrap();
-    let filled_shards = || store.filled_shards_of(&id("acme", "a").org).unwrap();
-    assert_eq!(filled_shards(), []);
-    let hold = shard.hold_applier();
-    commit(&store, &put(&id("acme", "a"), "k", "v", 2));
-    assert_eq!(filled_shards(), [id("acme", "a")]);
-    drop(hold);
+/// Commits 200 keys, each with a ballot above its version. Returns their names in order.
+fn commit_rows_with_raised_ballots(store: &Arc<Store>) -> Vec<String> {
+    let names: Vec<String> = (0..200).map(|n| format!("k{n:03}")).collect();
+    for (version, name) in (1..).zip(&names) {
+        commit(store, &frame(&shard_a(), name, Op::Put(Value::from("v")), version, version + 1_000));
+    }
+    names
 }
 
-/// A pair is a key with its version. Many waiting rows of other buckets must not hide those of the requested bucket.
+/// Many waiting rows of other buckets must not hide those of the requested bucket.
 #[test]
-fn pairs_of_one_bucket_are_found_among_many_unapplied_frames() {
+fn the_keys_of_one_bucket_are_found_among_many_unapplied_frames() {
     let (_dir, store, shard) = opened();
-    let names: Vec<String> = (0..200).map(|n| format!("k{n:03}")).collect();
-    // Each frame has a ballot above its version.
-    let hold = shard.hold_applier();
-    for (n, name) in (1..).zip(&names) {
-        commit(&store, &frame(&shard_a(), name, Op::Put(Value::from("v")), n, n + 1_000));
-    }
+    let _hold = shard.hold_applier();
+    let names = commit_rows_with_raised_ballots(&store);
     let bucket = Buckets::from_iter([bucket_of("k199")]);
-    let first = names.iter().find(|name| bucket.contains(bucket_of(name))).unwrap();
-    assert_eq!(shard.pairs(&bucket, None, 1).unwrap()[0].0, key(first));
+    let first_in_bucket = names.iter().find(|name| bucket.contains(bucket_of(name))).unwrap();
+    let limit = 1;
+    let (found_key, _version) = shard.pairs(&bucket, None, limit).unwrap().remove(0);
+    assert_eq!(found_key, key(first_in_bucket));
+}
+
+/// The list is read from the file, so it has to wait for the applier.
+#[test]
+fn the_list_of_raised_ballots_includes_unapplied_frames() {
+    let (_dir, store, shard) = opened();
+    let hold = shard.hold_applier();
+    let names = commit_rows_with_raised_ballots(&store);
     drop(hold);
-    // `raised` lists the rows whose ballot is above their version, which here is all. It reads the file, so it must wait for the applier.
-    assert_eq!(shard.raised(None, 1_000).unwrap().len(), names.len());
+    let limit = 1_000;
+    assert_eq!(shard.raised(None, limit).unwrap().len(), names.len());
 }

@@ -35,8 +35,8 @@ impl Run {
         let dir = fast_dir();
         let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
         let store = Store::with_config(config, OsClock::shared()).unwrap();
-        // `Durable` is a stub replicator that claims to make writes durable, so the store does not sync each commit.
-        store.with_replicator(Arc::new(Durable));
+        // `DurableStubReplicator` is a stub replicator that claims to make writes durable, so the store does not sync each commit.
+        store.with_replicator(Arc::new(DurableStubReplicator));
         Self { dir, store, last: 0 }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! - `discard(shard, may_discard)` returns true if there is no copy afterwards. It refuses if the shard is in use, or the closure returns
 //!   false.
-//! - `mark_whole` sets the complete mark, and `is_whole` reads it.
+//! - `mark_complete` sets the complete mark, and `is_complete` reads it.
 //! - `root` is the checksum of all shards. It is known once `summaries` has been called.
 //! - An *image* is a snapshot of the files. It and the other shared helpers are in `mod.rs`.
 
@@ -50,7 +50,6 @@ fn a_discarded_shard_leaves_no_trace() {
     commit(&store, &frame(&shard_a(), "dead", Op::Del, 6, 6));
     store.sync_all().unwrap();
     assert_ne!(store.root().unwrap(), root);
-    // `remembering` lists the shards that hold tombstones.
     assert!(store.remembering().contains_key(&shard_a()));
 
     assert!(store.discard(&shard_a(), || true).unwrap());
@@ -106,7 +105,7 @@ async fn a_held_shard_is_not_discarded() {
 fn a_shard_with_undecided_writes_is_not_discarded() {
     let (_dir, store) = fast_store();
     fill(&store, &shard_a());
-    // `show` adds a local write, which is visible here but not yet agreed on. `hide` removes it.
+    // A local write is visible here, but not yet agreed on.
     store.show(&shard_a(), &key("local"), &Op::Put(Value::from("w")), Ballot(9));
     assert_not_discarded(&store, "it has a local write");
     store.hide(&shard_a(), &key("local"), Ballot(9));

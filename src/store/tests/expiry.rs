@@ -1,7 +1,7 @@
 //! Values that expire: what clients see of them, and what the file keeps.
 //!
-//! The helpers are in `mod.rs`, and `START_TIME` is the time at which the test clock starts. `wait_applied` followed by `file_changed`
-//! moves all rows into the file and invalidates the row cache, so that the next read has to use the file.
+//! The helpers are in `mod.rs`, and `START_TIME` is the time at which the test clock starts. `wait_applied` followed by
+//! `invalidate_cached_rows` moves all rows into the file and invalidates the row cache, so that the next read has to use the file.
 
 use super::*;
 use crate::store::expiry::Expired;
@@ -129,7 +129,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
     assert_eq!(listed(), (0, false));
 }
 
-/// `value_bytes` reads a value of up to 4,096 bytes in full, and caches its row. The Paxos round that follows relies on that cached row.
+/// `value_size` reads a value of up to 4,096 bytes in full, and caches its row. The Paxos round that follows relies on that cached row.
 #[tokio::test]
 async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
     let (_dir, store, shard) = opened();
@@ -148,8 +148,8 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
     }
 }
 
-/// Values expire by the cluster's time, which may differ from the machine's clock. `set_time` takes a correction to add to that clock, and
-/// the highest known ballot, whose timestamp is a lower bound on the time.
+/// Values expire by the cluster's time, which may differ from the machine's clock. `adjust_expiry_clock` takes a correction to add to that
+/// clock, and the highest known ballot, whose timestamp is a lower bound on the time.
 #[tokio::test]
 async fn time_follows_the_cluster() {
     let (_dir, _clock, store) = store_with_manual_clock();

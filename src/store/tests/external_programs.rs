@@ -46,7 +46,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let (dir, store) = new_store();
-        store.with_replicator(Arc::new(Durable));
+        store.with_replicator(Arc::new(DurableStubReplicator));
         let file = store.shard_path(&shard_a());
         Self { _dir: dir, store, file, write_count: 0 }
     }
@@ -197,7 +197,7 @@ fn a_removed_log_is_detected_for_the_first_batch_after_a_start() {
     let root = fixture.store.root_dir().to_owned();
     // Restart the store on the same files.
     fixture.store = Store::new(root).unwrap();
-    fixture.store.with_replicator(Arc::new(Durable));
+    fixture.store.with_replicator(Arc::new(DurableStubReplicator));
     commit(&fixture.store, &put(&shard_a(), "new", "v", 1_000));
     fixture.store.shard(&shard_a()).flush().unwrap();
     fixture.evict_file();

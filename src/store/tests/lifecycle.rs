@@ -1,11 +1,11 @@
 //! Tests of opening, closing and evicting shards.
 //!
 //! A shard is *held* while a caller has a handle on its file. Committed changes (*frames*) *gather* in memory for some seconds before an
-//! applier writes them, if the replicator is durable (the stub `Durable`). The *backlog* is the number of frames that wait.
+//! applier writes them, if the replicator is durable (the stub `DurableStubReplicator`). The *backlog* is the number of frames that wait.
 //!
 //! The helpers are in `mod.rs`. `shard_a()` is the usual shard, whose file is `_/a.db`. A file's *log* is SQLite's
-//! write-ahead log. The last argument of `put` is the frame's ballot and version. `cached` returns a shard only if its file is open, and
-//! `open_others` evicts files by opening many other shards.
+//! write-ahead log. The last argument of `put` is the frame's ballot and version. `get_if_open` returns a shard only if its file is open,
+//! and `open_others` evicts files by opening many other shards.
 
 use super::*;
 use crate::blocking;
@@ -168,7 +168,7 @@ async fn a_shard_with_waiting_frames_is_flushed_to_free_its_slot() {
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
     // Its clock stands still: nothing is applied before a caller waits for it.
     let store = Store::with_config(config, ManualClock::new(START_TIME)).unwrap();
-    store.with_replicator(Arc::new(Durable));
+    store.with_replicator(Arc::new(DurableStubReplicator));
     for n in 0..16 {
         let name = id("", &format!("n{n}"));
         commit(&store, &put(&name, "k", "v", 5));
@@ -185,7 +185,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     blocking::run_inline();
     // Its clock stands still: nothing is applied because its time has come.
     let (_dir, _clock, store) = store_with_manual_clock();
-    store.with_replicator(Arc::new(Durable));
+    store.with_replicator(Arc::new(DurableStubReplicator));
     let write = |names: std::ops::Range<u64>, bytes| {
         for n in names {
             let op = Op::Put(Value::from(vec![0; bytes]));
@@ -208,7 +208,7 @@ async fn the_metrics_count_frames_as_they_come() {
     let _recording = metrics::set_default_local_recorder(&recorder);
     // Its clock stands still: nothing is applied.
     let (_dir, _clock, store) = store_with_manual_clock();
-    store.with_replicator(Arc::new(Durable));
+    store.with_replicator(Arc::new(DurableStubReplicator));
     for waiting in 1..4 {
         commit(&store, &put(&shard_a(), &format!("k{waiting}"), "v", 5));
         let rendered = recorder.handle().render();
@@ -221,7 +221,7 @@ async fn the_metrics_count_frames_as_they_come() {
 async fn frames_gather_for_five_seconds() {
     blocking::run_inline();
     let (_dir, clock, store) = store_with_manual_clock();
-    store.with_replicator(Arc::new(Durable));
+    store.with_replicator(Arc::new(DurableStubReplicator));
     let (early, late) = (id("", "early"), id("", "late"));
     // The manual clock wakes nobody, but each new frame makes the appliers check the time.
     let write = |to: &ShardId, upd| commit(&store, &put(to, "k", "v", upd));
@@ -280,7 +280,8 @@ fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
     store.open(&id("", "b")).unwrap();
 }
 
-/// `give_up` marks the file as damaged, and `renew` replaces it with a new one. That fails while a handle still holds the old file.
+/// `poison_as_damaged` marks the file as damaged, and `replace_failed_file` replaces it with a new one. That fails while a handle still
+/// holds the old file.
 #[test]
 fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
     let (_dir, store, held) = opened();

@@ -1,7 +1,7 @@
 //! Tests of local (*own*) writes: those that a node accepts without a quorum. Its clients see them in place of the committed rows until
 //! they are agreed on. The protocol, and so other nodes, never see them.
 //!
-//! The number that `put` and `show` take is the version.
+//! The number that `put` and `add_local_write` take is the version.
 
 use super::*;
 use crate::store::PageQuery;
@@ -37,7 +37,7 @@ fn only_clients_see_a_local_write_until_a_version_as_new_is_committed() {
     assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"own".to_vec(), true));
     let page = shard.page(&PageQuery::prefix("")).unwrap();
     assert_eq!(page.items.iter().map(|item| item.upd).collect::<Vec<_>>(), [Ballot(10)]);
-    // `stored` and `pairs` (keys and versions, for comparing with peers) are the protocol's view. They show the committed row.
+    // `stored` and `key_versions` (keys and versions, for comparing with peers) are the protocol's view. They show the committed row.
     assert_eq!(shard.stored(&key("k")).unwrap().unwrap().upd, Ballot(9));
     assert_eq!(shard.pairs(&Buckets::all(), None, 9).unwrap(), [(key("k"), Ballot(9))]);
     // A commit of the same version ends the local write.

@@ -69,7 +69,7 @@ fn open_others(store: &Store) {
     (0..OPEN_SHARDS_MAX).for_each(|n| drop(store.open(&id("other", &format!("n{n}"))).unwrap()));
 }
 
-/// A directory in memory, if there is one: these tests create and sync hundreds of disks.
+/// A directory in memory, if there is one: these tests create and sync hundreds of data directories.
 fn fast_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
@@ -196,10 +196,10 @@ impl Shard {
 }
 
 /// A stub replicator that claims to be durable. These tests never propose to it.
-struct Durable;
+struct DurableStubReplicator;
 
 #[async_trait::async_trait]
-impl Replicator for Durable {
+impl Replicator for DurableStubReplicator {
     async fn propose(&self, _: Proposal) -> Decision {
         Decision::Timeout
     }

@@ -124,7 +124,7 @@ fn pairs_in(buckets: &Buckets, pairs: &[Pair]) -> Vec<Pair> {
     pairs.iter().filter(|(key, _)| buckets.contains(bucket_of(key.as_str()))).cloned().collect()
 }
 
-/// `Shard::pairs` lists the pairs of some buckets in key order.
+/// `Shard::key_versions` lists the pairs of some buckets in key order.
 fn check_pairs(shard: &Shard, expected: &[Pair], limit: usize) {
     let mut listed: Vec<Pair> = Vec::new();
     loop {
@@ -250,8 +250,8 @@ proptest! {
                     drop(shard);
                     store.open(&id("other", "b")).unwrap();
                     assert!(store.cached(&shard_a()).is_none());
-                    // With the file closed, `Store::known` returns the committed row from memory or not at all. Any answer must match the
-                    // model.
+                    // With the file closed, `Store::committed_row_without_opening` returns the committed row from memory or not at all. Any
+                    // answer must match the model.
                     for name in model.keys().map(String::as_str).chain(["absent"]) {
                         let known = store.known(&shard_a(), &key(name)).unwrap();
                         assert!(known.is_none_or(|known| known.row.as_ref() == model.get(name)), "{name:?}");

@@ -1,8 +1,8 @@
 //! Tests of scrubbing one shard's file: reading, verifying and repairing it.
 //!
 //! A *scrub* finds rows that the disk or another program has changed. The *digest* holds the checksums of the rows, and "floor" is the
-//! GC floor, the ballot up to which tombstones may have been removed. `Shard::mend` repairs one row, and returns false if it refuses. The
-//! helpers are in `mod.rs`: the last argument of `put` is both version and ballot, and `frame` takes the two separately.
+//! GC floor, the ballot up to which tombstones may have been removed. `Shard::repair_row` repairs one row, and returns false if it refuses.
+//! The helpers are in `mod.rs`: the last argument of `put` is both version and ballot, and `frame` takes the two separately.
 
 use super::*;
 use crate::store::{RowRepair, Seen, StoredRow};
@@ -126,7 +126,7 @@ fn committed_rows_are_read_in_chunks_without_local_writes() {
     for n in 0..10 {
         commit(&store, &put(&shard_a(), &format!("k{n}"), "v", n + 1));
     }
-    // `show` adds a local write, which is visible here but not yet agreed on.
+    // A local write is visible here, but not yet agreed on.
     store.show(&shard_a(), &key("k3"), &Op::Put("local".into()), Ballot(99));
     let committed_chunk = |after: Option<&Key>, upto: Option<&Key>, rows_max, bytes_max| {
         shard.agreed(after, upto, rows_max, bytes_max).unwrap()
@@ -149,7 +149,7 @@ fn committed_rows_are_read_in_chunks_without_local_writes() {
     assert_eq!(committed_chunk(None, None, 100, 1).rows.len(), 1, "the limit on bytes must end the chunk");
 }
 
-/// SQLite notices a damaged page only when it reads it, so `Shard::damage` runs an integrity check on the whole file.
+/// SQLite notices a damaged page only when it reads it, so `Shard::check_integrity` runs an integrity check on the whole file.
 #[test]
 fn a_damaged_page_is_found() {
     let dir = tempfile::tempdir().unwrap();

@@ -2,8 +2,8 @@
 //! the shard, which then repeats that error to every caller.
 //!
 //! `commit` hands the store a chosen frame, as the replicator would; the numbers in `put` and `frame` are its version and ballot.
-//! `shard_a()` is the usual test shard. `trouble()` is the store's public description of a fault, and `is_passing` says whether an error is
-//! transient.
+//! `shard_a()` is the usual test shard. `problem()` is the store's public description of a fault, and `is_transient` says whether an error
+//! is transient.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -209,7 +209,7 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
 fn a_file_shrinks_with_almost_no_free_space() {
     let Some(disk) = SmallDisk::mount("16m") else { return };
     let store = Store::new(disk.path()).unwrap();
-    store.with_replicator(Arc::new(Durable));
+    store.with_replicator(Arc::new(DurableStubReplicator));
     let (shard, large) = (shard_a(), Op::Put(Value::from(vec![b'x'; 1 << 20])));
     // Write two values of 1 MiB and delete the first, which leaves free pages in the middle of the file.
     for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {

@@ -1,57 +1,62 @@
-//! Access to the row cache, which holds rows as they are in the shard's file.
+//! A shard's access to the row cache, which holds rows as they are in the shard's file.
 //!
-//! It goes through the overlay, because the overlay tracks the [`FileVersion`]: a row may be cached only if the file has not changed
-//! since it was read.
+//! It goes through the overlay, because a row may be cached only if the file has not changed since the row was read, and the overlay
+//! tracks that in a [`FileVersion`]. The version changes in two ways:
+//!
+//! - The applier has written a *batch* of frames. It updates the cache for their keys, so the other cached rows stay valid.
+//! - Rows have changed in any other way. The shard then gets a new *cache generation*, which is part of every cache key. That invalidates
+//!   all its cached rows.
 
 use super::{FileVersion, FrameBatch, Overlay};
 use crate::store::StoredRow;
-use crate::store::memory::cache::InFile;
+use crate::store::memory::cache::CacheLookup;
 use crate::types::Key;
 
 impl Overlay {
-    /// The cached row of the key, as the file held it at this version or a later one. Does not need the overlay's lock.
-    pub(crate) fn cached_row(&self, file_version: FileVersion, key: &Key) -> InFile {
-        if file_version.is_empty { InFile::Absent } else { self.cache.get(file_version.cache_generation, key) }
+    /// Looks up the key in the cache. The result is never older than `file_version`. Does not need the overlay's lock.
+    pub(crate) fn cached_row(&self, file_version: FileVersion, key: &Key) -> CacheLookup {
+        if file_version.is_empty { CacheLookup::Absent } else { self.cache.get(file_version.cache_generation, key) }
     }
 
-    /// A function that looks up cached rows, for the applier that is about to write `batch`. It must hold the file's write connection.
-    pub(crate) fn cached_rows_before(&self, batch: &FrameBatch) -> impl Fn(&Key) -> InFile {
-        let file_version = self.slots.lock().file_version;
+    /// Returns a function that looks up cached rows, for the applier that is about to write `batch`. The applier must hold the file's write
+    /// connection. If the cache was invalidated after the batch was taken, every lookup misses.
+    pub(crate) fn cache_lookup_for_applier(&self, batch: &FrameBatch) -> impl Fn(&Key) -> CacheLookup {
+        let file_version = self.state.lock().file_version;
         let is_cache_valid = file_version.cache_generation == batch.cache_generation;
-        move |key| if is_cache_valid { self.cached_row(file_version, key) } else { InFile::Unknown }
+        move |key| if is_cache_valid { self.cached_row(file_version, key) } else { CacheLookup::Miss }
     }
 
-    /// A function that looks up cached rows, for any other holder of the file's write connection. A batch in flight may already be in the
-    /// file but not in the cache, so every row is unknown then.
-    pub(crate) fn cached_rows_under_writer(&self) -> impl Fn(&Key) -> InFile {
-        let slots = self.slots.lock();
-        let file_version = slots.in_flight.is_none().then_some(slots.file_version);
-        move |key| file_version.map_or(InFile::Unknown, |file_version| self.cached_row(file_version, key))
+    /// The same for any other holder of the file's write connection. While a batch is being written, every lookup misses, because its
+    /// rows may already be in the file but not yet in the cache.
+    pub(crate) fn cache_lookup_for_other_writer(&self) -> impl Fn(&Key) -> CacheLookup {
+        let state = self.state.lock();
+        let file_version = state.in_flight_seq.is_none().then_some(state.file_version);
+        move |key| file_version.map_or(CacheLookup::Miss, |file_version| self.cached_row(file_version, key))
     }
 
-    /// Caches a row that was read from the file at this version or a later one.
+    /// Caches a row that was read from the file. `file_version` must have been taken before that read.
     pub(crate) fn cache_row(&self, file_version: FileVersion, key: &Key, row: &Option<StoredRow>) {
-        let slots = self.slots.lock();
-        // A batch that was written since then may have changed the row.
-        if slots.file_version == file_version {
+        let state = self.state.lock();
+        // If the file has changed since then, the row may be outdated.
+        if state.file_version == file_version {
             self.cache.insert(file_version.cache_generation, key, row.clone());
         }
     }
 
-    /// Learns that rows of the file were changed, or may have been, other than by a batch.
+    /// Invalidates the shard's cached rows. Call it if rows of the file may have changed other than by a batch.
     pub(crate) fn file_changed(&self) {
-        self.slots.lock().invalidate_cache(&self.cache);
+        self.state.lock().invalidate_cache(&self.cache);
     }
 
-    /// Learns whether the file has any rows, as it is opened.
+    /// Records whether the file has any rows, as it is opened.
     pub(crate) fn file_opened(&self, is_empty: bool) {
-        self.slots.lock().file_version.is_empty = is_empty;
+        self.state.lock().file_version.is_empty = is_empty;
     }
 
-    /// Learns that there is no file any more.
+    /// Records that there is no file any more.
     pub(crate) fn file_gone(&self) {
-        let mut slots = self.slots.lock();
-        slots.invalidate_cache(&self.cache);
-        slots.file_version.is_empty = true;
+        let mut state = self.state.lock();
+        state.invalidate_cache(&self.cache);
+        state.file_version.is_empty = true;
     }
 }

@@ -1,18 +1,16 @@
-//! The *overlay*, a shard's write buffer: committed frames that are not in the shard file yet. Every read checks it before the file.
+//! The *overlay*, a shard's write buffer: committed changes (*frames*) that are not in the shard file yet. Every read checks it before the
+//! file. It has one *entry* for each key, with the key's newest frame.
 //!
-//! ```text
-//!  on_commit --insert--> slots (by key, newest frame) --take, first come first served--> applier --COMMIT--> file
-//!                          ^ reads                                                          |
-//!                          +------------------- finish: removed unless replaced since ------+
-//! ```
+//! 1. `insert` puts a frame into its key's entry.
+//! 2. The applier calls `take_batch` for the entries that have waited longest. That *batch* is now *in flight*.
+//! 3. Once the batch is in the file, `finish_batch` moves its rows to the [`RowCache`] (see `cached_rows.rs`). If the write has failed,
+//!    `requeue_batch` makes its entries wait again.
 //!
-//! - A *batch* is the frames that the applier takes at once. It is *in flight* until it is finished or put back.
-//! - Every frame gets a *number* as it arrives. A key's slot remembers the number of its first frame that is not in the file yet. So
-//!   "everything up to number n is in the file" is one comparison, however often keys are rewritten meanwhile.
-//! - Frames that have been written move to the [`RowCache`], which reads check next (`cached_rows.rs`). A shard's entries there are tagged
-//!   with a *cache generation*. Taking a new generation invalidates them all.
-//! - A *local write* is one that this node accepted without a quorum. Its clients see it until its version or a higher one is committed.
-//!   It is never applied to the file, and the protocol does not see it.
+//! Every frame gets a *sequence number* (`seq`) as it arrives. An entry remembers that of its key's first frame that is not in the file
+//! yet. So "everything up to number n is in the file" is one comparison, however often keys are rewritten meanwhile.
+//!
+//! The overlay also holds *local writes*, which this node has accepted without a quorum. Its clients see one until its version or a higher
+//! one is committed. It is never applied to the file, and the protocol does not see it.
 
 mod cached_rows;
 #[cfg(test)]
@@ -38,14 +36,14 @@ use crate::types::{Ballot, Key, KeyMap};
 /// What a frame costs in memory beside its key and value, roughly.
 const FRAME_OVERHEAD_BYTES: u64 = 160;
 
-/// One frame that waits for its file.
+/// A frame in the overlay. `upd` is its version.
 #[derive(Debug)]
 pub(crate) struct PendingFrame {
     pub(crate) op: Op,
     pub(crate) upd: Ballot,
     pub(crate) ballot: Ballot,
     /// Set by the first read or write that compares this frame with the file's row and finds it newer, which saves later ones that
-    /// comparison. It stays true for as long as the frame is in its slot.
+    /// comparison. It stays true for as long as the frame is in the overlay.
     is_newer_than_file: AtomicBool,
 }
 
@@ -68,10 +66,16 @@ impl PendingFrame {
         }
     }
 
-    /// The frame's change to the shard's digest, the checksum that peers compare. `None` if it does not replace the stored row.
+    /// The frame's change to the shard's digest, the checksum that peers compare: the new row's checksum less the old row's. `None` if
+    /// the frame does not replace the stored row. A tombstone up to the GC floor has a checksum of zero.
     pub(crate) fn digest_change(&self, key: &Key, stored: Option<&StoredRow>, gc_floor: Ballot) -> Option<Sum> {
-        let sum = || Sum::above(gc_floor, key.as_str(), self.upd, self.op != Op::Del);
-        self.supersedes(stored, gc_floor).then(|| sum().minus(Sum::of_stored(gc_floor, key.as_str(), stored)))
+        if !self.supersedes(stored, gc_floor) {
+            return None;
+        }
+        let is_live = self.op != Op::Del;
+        let new_checksum = Sum::above(gc_floor, key.as_str(), self.upd, is_live);
+        let old_checksum = Sum::of_stored(gc_floor, key.as_str(), stored);
+        Some(new_checksum.minus(old_checksum))
     }
 
     pub(crate) fn is_newer_than_file(&self) -> bool {
@@ -84,27 +88,27 @@ impl PendingFrame {
 }
 
 #[derive(Debug)]
-struct KeySlot {
+struct KeyEntry {
     pending: Arc<PendingFrame>,
-    /// Number of the first frame of this key that is not in the file.
-    since: u64,
+    /// The sequence number of this key's first frame that is not in the file.
+    first_unapplied_seq: u64,
     /// The frame is part of the batch that an applier is writing.
-    in_flight: bool,
+    is_in_flight: bool,
 }
 
 #[derive(Debug)]
-struct Slots {
-    by_key: KeyMap<Key, KeySlot>,
+struct OverlayState {
+    by_key: KeyMap<Key, KeyEntry>,
     /// The keys of `by_key`, for lists.
-    in_order: BTreeSet<Key>,
-    /// The slots that are not in flight, ordered by `since`. An entry whose number no longer matches its slot is stale.
+    sorted_keys: BTreeSet<Key>,
+    /// The keys whose entries are not in flight, each with its `first_unapplied_seq`, oldest first. An element that no longer matches its
+    /// entry is *stale*, and is skipped.
     waiting: VecDeque<(u64, Key)>,
-    /// The lowest `since` of the batch in flight.
-    in_flight: Option<u64>,
-    /// Number of the last batch taken.
-    batch: u64,
-    /// Number of the last frame that arrived here.
-    last: u64,
+    /// The lowest sequence number in the batch in flight, if there is one.
+    in_flight_seq: Option<u64>,
+    /// The number of the last batch taken.
+    last_batch_number: u64,
+    last_frame_seq: u64,
     file_version: FileVersion,
     /// Uncommitted local writes. Each has a version above everything committed for its key.
     local_writes: BTreeMap<Key, Arc<PendingFrame>>,
@@ -120,15 +124,15 @@ pub(crate) struct FileVersion {
     is_empty: bool,
 }
 
-impl Slots {
+impl OverlayState {
     fn new(cache_generation: CacheGeneration, is_empty: bool) -> Self {
         Self {
             by_key: KeyMap::default(),
-            in_order: BTreeSet::new(),
+            sorted_keys: BTreeSet::new(),
             waiting: VecDeque::new(),
-            in_flight: None,
-            batch: 0,
-            last: 0,
+            in_flight_seq: None,
+            last_batch_number: 0,
+            last_frame_seq: 0,
             file_version: FileVersion { batches_written: 0, cache_generation, is_empty },
             local_writes: BTreeMap::new(),
         }
@@ -136,24 +140,25 @@ impl Slots {
 
     /// Invalidates what is cached of the file.
     fn invalidate_cache(&mut self, cache: &RowCache) {
-        (self.file_version.cache_generation, self.file_version.is_empty) = (cache.new_generation(), false);
+        self.file_version.cache_generation = cache.new_generation();
+        self.file_version.is_empty = false;
     }
 
-    /// Drops the outdated entries at the front of `waiting`.
+    /// Drops the stale elements at the front of `waiting`.
     fn drop_stale(&mut self) {
-        while let Some((since, key)) = self.waiting.front() {
-            if self.by_key.get(key).is_some_and(|slot| slot.since == *since && !slot.in_flight) {
+        while let Some((first_unapplied_seq, key)) = self.waiting.front() {
+            if self.by_key.get(key).is_some_and(|entry| entry.first_unapplied_seq == *first_unapplied_seq && !entry.is_in_flight) {
                 return;
             }
             self.waiting.pop_front();
         }
     }
 
-    /// The lowest number of a frame that is not in the file; `u64::MAX` if there is none.
+    /// The lowest sequence number of a frame that is not in the file; `u64::MAX` if there is none.
     fn oldest_unapplied(&mut self) -> u64 {
         self.drop_stale();
-        let waiting = self.waiting.front().map_or(u64::MAX, |(since, _)| *since);
-        waiting.min(self.in_flight.unwrap_or(u64::MAX))
+        let waiting = self.waiting.front().map_or(u64::MAX, |(first_unapplied_seq, _)| *first_unapplied_seq);
+        waiting.min(self.in_flight_seq.unwrap_or(u64::MAX))
     }
 }
 
@@ -163,8 +168,8 @@ pub(crate) struct FrameBatch {
     /// Rises from batch to batch of a shard, across restarts too.
     pub(crate) number: u64,
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
-    /// The `since` of each frame's slot, to restore if the batch fails.
-    since: Vec<u64>,
+    /// The `first_unapplied_seq` of each frame's entry, to restore if the batch fails.
+    first_unapplied_seq: Vec<u64>,
     cache_generation: CacheGeneration,
 }
 
@@ -183,17 +188,18 @@ pub(crate) struct OverlayCopy {
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
     /// False if the range continues after the last frame.
     pub(crate) complete: bool,
-    /// The last batch taken so far. A snapshot of the file that holds no later batch is consistent with this copy.
-    pub(crate) batch: u64,
+    /// The last batch that had been taken when the copy was made. If the file has a later one, it may hold rows newer than the copy.
+    pub(crate) last_batch_number: u64,
 }
 
 /// The overlay of one shard.
 #[derive(Debug)]
 pub(crate) struct Overlay {
-    slots: Mutex<Slots>,
+    state: Mutex<OverlayState>,
     /// Notified by `wake`, as when a batch has reached the file. Threads wait on this, and tasks on `progress_async`.
     progress: Condvar,
     progress_async: Notify,
+    /// The totals of all overlays of the store.
     backlog: Arc<ApplyBacklog>,
     cache: Arc<RowCache>,
 }
@@ -203,19 +209,19 @@ fn memory_bytes(key: &Key, op: &Op) -> u64 {
 }
 
 impl Overlay {
-    /// The overlay of a file that `is_empty`, as far as is known.
-    pub(crate) fn new(backlog: Arc<ApplyBacklog>, cache: Arc<RowCache>, is_empty: bool) -> Self {
-        let slots = Mutex::new(Slots::new(cache.new_generation(), is_empty));
-        Self { slots, progress: Condvar::new(), progress_async: Notify::new(), backlog, cache }
+    /// An empty overlay. `is_file_empty` is true only if the shard is known to have no rows on disk.
+    pub(crate) fn new(backlog: Arc<ApplyBacklog>, cache: Arc<RowCache>, is_file_empty: bool) -> Self {
+        let state = Mutex::new(OverlayState::new(cache.new_generation(), is_file_empty));
+        Self { state, progress: Condvar::new(), progress_async: Notify::new(), backlog, cache }
     }
 
-    /// Atomically inserts frames that were committed together, except where the key's slot is at least as new. Calls `under_lock`
-    /// under the lock for each inserted frame, with its index. Returns true if the applier has new work.
+    /// Atomically inserts frames that were committed together, and skips those that are not newer than their key's entry.
+    /// Calls `under_lock` for each inserted frame, with its index, while the overlay is locked. Returns true if any frame was inserted.
     pub(crate) fn insert(&self, frames: &[Frame], mut under_lock: impl FnMut(usize, &Frame)) -> bool {
-        let mut slots = self.slots.lock();
+        let mut state = self.state.lock();
         let mut has_inserted = false;
         for (index, frame) in frames.iter().enumerate() {
-            if self.insert_one(&mut slots, frame) {
+            if self.insert_one(&mut state, frame) {
                 under_lock(index, frame);
                 has_inserted = true;
             }
@@ -223,78 +229,79 @@ impl Overlay {
         has_inserted
     }
 
-    /// Puts a frame into its key's slot, and ends a local write that it supersedes. Returns false if the slot has something as new.
-    fn insert_one(&self, slots: &mut Slots, frame: &Frame) -> bool {
-        let pending = |is_newer| PendingFrame {
+    /// Puts a frame into its key's entry, and removes a local write that it supersedes. Returns false if the frame is not newer than
+    /// the entry.
+    fn insert_one(&self, state: &mut OverlayState, frame: &Frame) -> bool {
+        let new_pending = |is_newer| PendingFrame {
             op: frame.op.clone(),
             upd: frame.upd,
             ballot: frame.ballot,
             is_newer_than_file: AtomicBool::new(is_newer),
         };
-        let number = self.backlog.arrived.fetch_add(1, Ordering::SeqCst) + 1;
-        if slots.local_writes.get(&frame.key).is_some_and(|local| local.upd <= frame.upd) {
-            slots.local_writes.remove(&frame.key);
+        let seq = self.backlog.arrived.fetch_add(1, Ordering::SeqCst) + 1;
+        if state.local_writes.get(&frame.key).is_some_and(|local| local.upd <= frame.upd) {
+            state.local_writes.remove(&frame.key);
         }
-        let slots_added = if let Some(slot) = slots.by_key.get_mut(&frame.key) {
-            if frame.ballot <= slot.pending.ballot {
+        let entries_added = if let Some(entry) = state.by_key.get_mut(&frame.key) {
+            if frame.ballot <= entry.pending.ballot {
                 return false;
             }
-            if frame.upd < slot.pending.upd {
+            if frame.upd < entry.pending.upd {
                 tracing::warn!(shard = %frame.shard, "a later round carries an earlier version: left out");
                 return false;
             }
-            self.backlog.bytes.fetch_sub(memory_bytes(&frame.key, &slot.pending.op), Ordering::Relaxed);
-            slot.pending = Arc::new(pending(slot.pending.is_newer_than_file()));
+            self.backlog.bytes.fetch_sub(memory_bytes(&frame.key, &entry.pending.op), Ordering::Relaxed);
+            entry.pending = Arc::new(new_pending(entry.pending.is_newer_than_file()));
             // The batch in flight writes only the old frame, so the new one queues for a later batch.
-            if slot.in_flight {
-                slot.in_flight = false;
-                slot.since = number;
-                slots.waiting.push_back((number, frame.key.clone()));
+            if entry.is_in_flight {
+                entry.is_in_flight = false;
+                entry.first_unapplied_seq = seq;
+                state.waiting.push_back((seq, frame.key.clone()));
             }
             0
         } else {
-            let slot = KeySlot { pending: Arc::new(pending(false)), since: number, in_flight: false };
-            slots.by_key.insert(frame.key.clone(), slot);
-            slots.in_order.insert(frame.key.clone());
-            slots.waiting.push_back((number, frame.key.clone()));
+            let entry = KeyEntry { pending: Arc::new(new_pending(false)), first_unapplied_seq: seq, is_in_flight: false };
+            state.by_key.insert(frame.key.clone(), entry);
+            state.sorted_keys.insert(frame.key.clone());
+            state.waiting.push_back((seq, frame.key.clone()));
             1
         };
-        slots.last = number;
-        self.backlog.add(slots_added, memory_bytes(&frame.key, &frame.op));
+        state.last_frame_seq = seq;
+        self.backlog.add(entries_added, memory_bytes(&frame.key, &frame.op));
         true
     }
 
     /// Makes a local write visible to clients, and calls `under_lock` under the lock. Its version must be above everything in the
-    /// file. Returns false if the overlay has something as new.
+    /// file. Returns false if the overlay has this version of the key, or a newer one.
     pub(crate) fn add_local_write(&self, key: &Key, op: Op, upd: Ballot, under_lock: impl FnOnce()) -> bool {
-        let mut slots = self.slots.lock();
-        let committed = slots.by_key.get(key).map(|slot| slot.pending.upd);
-        if committed.max(slots.local_writes.get(key).map(|local| local.upd)).is_some_and(|newest| newest >= upd) {
+        let mut state = self.state.lock();
+        let committed = state.by_key.get(key).map(|entry| entry.pending.upd);
+        if committed.max(state.local_writes.get(key).map(|local| local.upd)).is_some_and(|newest| newest >= upd) {
             return false;
         }
         let pending = PendingFrame { op, upd, ballot: upd, is_newer_than_file: AtomicBool::new(true) };
-        slots.local_writes.insert(key.clone(), Arc::new(pending));
+        state.local_writes.insert(key.clone(), Arc::new(pending));
         under_lock();
         true
     }
 
-    /// Hides the key's local write if it still has version `upd`, and calls `under_lock` under the lock.
+    /// Removes the key's local write if it still has version `upd`, and calls `under_lock` under the lock.
     pub(crate) fn remove_local_write(&self, key: &Key, upd: Ballot, under_lock: impl FnOnce()) {
-        let mut slots = self.slots.lock();
-        if slots.local_writes.get(key).is_some_and(|local| local.upd == upd) {
-            slots.local_writes.remove(key);
+        let mut state = self.state.lock();
+        if state.local_writes.get(key).is_some_and(|local| local.upd == upd) {
+            state.local_writes.remove(key);
             under_lock();
         }
     }
 
     /// The version of the key's visible local write, if there is one.
     pub(crate) fn local_write_version(&self, key: &Key) -> Option<Ballot> {
-        self.slots.lock().local_writes.get(key).map(|local| local.upd)
+        self.state.lock().local_writes.get(key).map(|local| local.upd)
     }
 
     /// Whether any local write is visible.
     pub(crate) fn has_local_writes(&self) -> bool {
-        !self.slots.lock().local_writes.is_empty()
+        !self.state.lock().local_writes.is_empty()
     }
 
     pub(crate) fn get(&self, visibility: Visibility, key: &Key) -> Option<Arc<PendingFrame>> {
@@ -302,24 +309,24 @@ impl Overlay {
     }
 
     pub(crate) fn file_version(&self) -> FileVersion {
-        self.slots.lock().file_version
+        self.state.lock().file_version
     }
 
     /// The key's frame, and the file's version at the time of this lookup.
     pub(crate) fn lookup(&self, visibility: Visibility, key: &Key) -> (Option<Arc<PendingFrame>>, FileVersion) {
-        let slots = self.slots.lock();
-        let local = slots.local_writes.get(key).filter(|_| visibility == Visibility::Client);
-        let visible = local.or_else(|| slots.by_key.get(key).map(|slot| &slot.pending));
-        (visible.map(Arc::clone), slots.file_version)
+        let state = self.state.lock();
+        let local = state.local_writes.get(key).filter(|_| visibility == Visibility::Client);
+        let visible = local.or_else(|| state.by_key.get(key).map(|entry| &entry.pending));
+        (visible.map(Arc::clone), state.file_version)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.slots.lock().by_key.is_empty()
+        self.state.lock().by_key.is_empty()
     }
 
     /// Whether a batch is on its way into the file.
     pub(crate) fn is_being_written(&self) -> bool {
-        self.slots.lock().in_flight.is_some()
+        self.state.lock().in_flight_seq.is_some()
     }
 
     /// Copies at most `limit` frames from `start` on and before `end`, in key order; calls `under_lock` under the same lock.
@@ -331,15 +338,15 @@ impl Overlay {
         limit: usize,
         under_lock: impl FnOnce(),
     ) -> OverlayCopy {
-        let slots = self.slots.lock();
+        let state = self.state.lock();
         under_lock();
         if end.is_some_and(|end| end <= start) {
-            return OverlayCopy { frames: Vec::new(), complete: true, batch: slots.batch };
+            return OverlayCopy { frames: Vec::new(), complete: true, last_batch_number: state.last_batch_number };
         }
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        let keys = slots.in_order.range::<str, _>(bounds);
-        let mut committed = keys.filter_map(|key| Some((key, &slots.by_key.get(key)?.pending))).peekable();
-        let visible_local = (visibility == Visibility::Client).then(|| slots.local_writes.range::<str, _>(bounds));
+        let keys = state.sorted_keys.range::<str, _>(bounds);
+        let mut committed = keys.filter_map(|key| Some((key, &state.by_key.get(key)?.pending))).peekable();
+        let visible_local = (visibility == Visibility::Client).then(|| state.local_writes.range::<str, _>(bounds));
         let mut local = visible_local.into_iter().flatten().peekable();
         // Merges committed frames and local writes in key order. For the same key, the local write wins.
         let mut next = || match (committed.peek(), local.peek()) {
@@ -354,126 +361,148 @@ impl Overlay {
         {
             frames.push((key.clone(), Arc::clone(pending)));
         }
-        OverlayCopy { frames, complete: next().is_none(), batch: slots.batch }
+        OverlayCopy { frames, complete: next().is_none(), last_batch_number: state.last_batch_number }
+    }
+
+    /// Copies all frames that a read with this visibility can see.
+    pub(crate) fn copy_all(&self, visibility: Visibility) -> OverlayCopy {
+        self.copy_range(visibility, "", None, usize::MAX, || ())
     }
 
     /// Copies all committed frames, without local writes.
     pub(crate) fn copy_all_committed(&self) -> OverlayCopy {
-        self.copy_range(Visibility::Protocol, "", None, usize::MAX, || ())
+        self.copy_all(Visibility::Protocol)
     }
 
-    /// Learns the number of the last batch in the file.
-    pub(crate) fn resume_batches(&self, batch: u64) {
-        let mut slots = self.slots.lock();
-        slots.batch = slots.batch.max(batch);
+    /// Makes batch numbers continue after that of the last batch in the file.
+    pub(crate) fn resume_batch_numbers(&self, last_in_file: u64) {
+        let mut state = self.state.lock();
+        state.last_batch_number = state.last_batch_number.max(last_in_file);
     }
 
     /// Takes the oldest frames for one transaction; `None` if nothing waits. One batch is in flight at a time.
     pub(crate) fn take(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
-        let mut slots = self.slots.lock();
-        let slots = &mut *slots;
-        debug_assert!(slots.in_flight.is_none(), "one batch at a time");
-        let cache_generation = slots.file_version.cache_generation;
-        let mut batch = FrameBatch { number: slots.batch + 1, frames: Vec::new(), since: Vec::new(), cache_generation };
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        debug_assert!(state.in_flight_seq.is_none(), "one batch at a time");
+        let cache_generation = state.file_version.cache_generation;
+        let mut batch = FrameBatch { number: state.last_batch_number + 1, frames: Vec::new(), first_unapplied_seq: Vec::new(), cache_generation };
         let mut bytes = 0;
         while batch.frames.len() < frames_max && bytes < bytes_max {
-            slots.drop_stale();
-            let Some((since, key)) = slots.waiting.pop_front() else { break };
-            let Some(slot) = slots.by_key.get_mut(&key) else { continue };
-            slot.in_flight = true;
-            bytes += memory_bytes(&key, &slot.pending.op);
-            batch.frames.push((key, Arc::clone(&slot.pending)));
-            batch.since.push(since);
+            state.drop_stale();
+            let Some((first_unapplied_seq, key)) = state.waiting.pop_front() else { break };
+            let Some(entry) = state.by_key.get_mut(&key) else { continue };
+            entry.is_in_flight = true;
+            bytes += memory_bytes(&key, &entry.pending.op);
+            batch.frames.push((key, Arc::clone(&entry.pending)));
+            batch.first_unapplied_seq.push(first_unapplied_seq);
         }
-        slots.in_flight = Some(*batch.since.first()?);
-        slots.batch = batch.number;
+        state.in_flight_seq = Some(*batch.first_unapplied_seq.first()?);
+        state.last_batch_number = batch.number;
         Some(batch)
     }
 
-    /// The batch is in the file: its frames leave, except those replaced by a newer one meanwhile.
+    /// Call it once the batch is in the file. Moves its rows from the overlay to the row cache.
     pub(crate) fn finish(&self, batch: &FrameBatch) {
-        // Changing `file_version` keeps readers from caching a row that they read before this batch (see `cache_row`). Until the frames are
-        // removed below, they still take precedence over the cache.
-        let mut slots = self.slots.lock();
-        slots.file_version.batches_written += 1;
-        slots.file_version.is_empty = false;
-        let is_cache_valid = slots.file_version.cache_generation == batch.cache_generation;
-        if !is_cache_valid {
-            // The cache was invalidated after the batch was taken. Rows that were cached since then may be from before the batch.
-            slots.file_version.cache_generation = self.cache.new_generation();
+        // The cache is updated without the overlay's lock, but before the frames are removed. Until then they take precedence over the
+        // cache, so no read finds an older row in between.
+        let is_cache_valid = self.advance_file_version(batch);
+        if is_cache_valid {
+            self.cache_written_rows(batch);
         }
-        drop(slots);
-        // Update the cache before the frames leave the overlay, so that no read finds an older row in between.
-        for (key, pending) in batch.frames.iter().filter(|_| is_cache_valid) {
+        self.remove_written_frames(batch);
+        self.wake();
+    }
+
+    /// Changes the file's version, which keeps readers from caching a row that they read before this batch (see `cache_row`). Returns
+    /// false if the cache was invalidated after the batch was taken.
+    fn advance_file_version(&self, batch: &FrameBatch) -> bool {
+        let mut state = self.state.lock();
+        state.file_version.batches_written += 1;
+        state.file_version.is_empty = false;
+        let is_cache_valid = state.file_version.cache_generation == batch.cache_generation;
+        if !is_cache_valid {
+            // Rows that were cached since that invalidation may be from before the batch, so invalidate those too.
+            state.file_version.cache_generation = self.cache.new_generation();
+        }
+        is_cache_valid
+    }
+
+    fn cache_written_rows(&self, batch: &FrameBatch) {
+        for (key, pending) in &batch.frames {
             if pending.is_newer_than_file() {
                 self.cache.insert(batch.cache_generation, key, Some(pending.to_stored()));
             } else {
+                // The frame is not known to be the file's row now, so leave it to the next read to find out.
                 self.cache.remove(batch.cache_generation, key);
             }
         }
-        let mut slots = self.slots.lock();
+    }
+
+    /// Removes the batch's entries, except those whose frame was replaced by a newer one meanwhile.
+    fn remove_written_frames(&self, batch: &FrameBatch) {
+        let mut state = self.state.lock();
         for (key, pending) in &batch.frames {
-            if slots.by_key.get(key).is_some_and(|slot| slot.in_flight && slot.pending.ballot == pending.ballot) {
-                slots.by_key.remove(key);
-                slots.in_order.remove(key);
+            if state.by_key.get(key).is_some_and(|entry| entry.is_in_flight && entry.pending.ballot == pending.ballot) {
+                state.by_key.remove(key);
+                state.sorted_keys.remove(key);
                 self.backlog.frames.fetch_sub(1, Ordering::Relaxed);
                 self.backlog.bytes.fetch_sub(memory_bytes(key, &pending.op), Ordering::Relaxed);
             }
         }
-        slots.in_flight = None;
-        if slots.by_key.is_empty() {
-            slots.by_key.shrink_to_fit();
+        state.in_flight_seq = None;
+        if state.by_key.is_empty() {
+            state.by_key.shrink_to_fit();
         }
-        drop(slots);
-        self.wake();
     }
 
     /// Requeues a failed batch ahead of all other frames. It may or may not have reached the file.
     pub(crate) fn put_back(&self, batch: &FrameBatch) {
-        let mut slots = self.slots.lock();
-        let slots = &mut *slots;
-        slots.invalidate_cache(&self.cache);
-        for ((key, _), since) in batch.frames.iter().zip(&batch.since).rev() {
-            if let Some(slot) = slots.by_key.get_mut(key) {
-                slot.in_flight = false;
-                slot.since = *since;
-                slots.waiting.push_front((*since, key.clone()));
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        state.invalidate_cache(&self.cache);
+        for ((key, _), first_unapplied_seq) in batch.frames.iter().zip(&batch.first_unapplied_seq).rev() {
+            if let Some(entry) = state.by_key.get_mut(key) {
+                entry.is_in_flight = false;
+                entry.first_unapplied_seq = *first_unapplied_seq;
+                state.waiting.push_front((*first_unapplied_seq, key.clone()));
             }
         }
-        slots.in_flight = None;
+        state.in_flight_seq = None;
     }
 
     /// Wakes waiting threads and tasks, so that they recheck the shard's state.
     pub(crate) fn wake(&self) {
         // Taking the lock ensures that no thread is between its check and its wait, where it would miss the notification.
-        drop(self.slots.lock());
+        drop(self.state.lock());
         self.progress.notify_all();
         self.progress_async.notify_waiters();
     }
 
-    /// Number of the last frame that arrived here.
+    /// The sequence number of the last frame that was inserted.
     pub(crate) fn last(&self) -> u64 {
-        self.slots.lock().last
+        self.state.lock().last_frame_seq
     }
 
-    /// Whether every frame up to `number` is in the file.
-    pub(crate) fn is_applied_up_to(&self, number: u64) -> bool {
-        self.slots.lock().oldest_unapplied() > number
+    /// Whether every frame up to `seq` is in the file.
+    pub(crate) fn is_applied_up_to(&self, seq: u64) -> bool {
+        self.state.lock().oldest_unapplied() > seq
     }
 
-    /// Blocks until every frame up to `number` is in the file, or `check_can_continue` returns an error.
+    /// Blocks until every frame up to `seq` is in the file, or `check_can_continue` returns an error.
     pub(crate) fn wait_until_applied<E>(
         &self,
-        number: u64,
+        seq: u64,
         check_can_continue: impl Fn() -> Result<(), E>,
     ) -> Result<(), E> {
         /// The longest time between two calls of `check_can_continue`.
         const RECHECK_PAUSE: Duration = Duration::from_secs(1);
+        // While this guard lives, the appliers write without their usual delay.
         let _waiting = UrgentApply::new(&self.backlog);
-        let mut slots = self.slots.lock();
-        while slots.oldest_unapplied() <= number {
+        let mut state = self.state.lock();
+        while state.oldest_unapplied() <= seq {
             check_can_continue()?;
-            self.progress.wait_for(&mut slots, RECHECK_PAUSE);
+            self.progress.wait_for(&mut state, RECHECK_PAUSE);
         }
         Ok(())
     }
@@ -481,14 +510,15 @@ impl Overlay {
     /// [`Overlay::wait_until_applied`] without blocking a thread.
     pub(crate) async fn wait_until_applied_async<E>(
         &self,
-        number: u64,
+        seq: u64,
         check_can_continue: impl Fn() -> Result<(), E>,
     ) -> Result<(), E> {
+        // While this guard lives, the appliers write without their usual delay.
         let _waiting = UrgentApply::new(&self.backlog);
         loop {
             let mut progress = std::pin::pin!(self.progress_async.notified());
             progress.as_mut().enable();
-            if self.is_applied_up_to(number) {
+            if self.is_applied_up_to(seq) {
                 return Ok(());
             }
             check_can_continue()?;

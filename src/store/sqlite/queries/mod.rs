@@ -52,7 +52,7 @@ pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
 }
 
 /// The file format that a backup of these rows needs if they include streams or internal keys, and otherwise `None`.
-pub(crate) fn format_of_rows(conn: &Connection) -> rusqlite::Result<Option<i64>> {
+pub(crate) fn required_backup_format(conn: &Connection) -> rusqlite::Result<Option<i64>> {
     if conn.prepare("SELECT 1 FROM outrigger_type CROSS JOIN kv USING (key, upd) WHERE type = 'stream'")?.exists([])? {
         return Ok(Some(super::schema::FORMAT_STREAMS));
     }

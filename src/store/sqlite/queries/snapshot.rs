@@ -5,7 +5,8 @@
 //! of frames in between, the two do not fit together. So the file records the number of its last batch, and if that is too high, the
 //! snapshot starts over.
 //!
-//! A *live* row has a value, unlike a tombstone. A *pair* is a key and its version (`upd`).
+//! A *live* row has a value, unlike a tombstone. A *pair* is a key and its version (`upd`). Internal keys begin with a NUL, so the SQL
+//! condition `key >= char(1)` selects the keys of clients.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -29,6 +30,7 @@ use crate::types::{Ballot, Expiry, Key, Value};
 /// How many times a snapshot starts over before the shard counts as too busy.
 const SNAPSHOT_TRIES_MAX: usize = 64;
 
+// In these queries `kv` holds the live rows. The tables `outrigger_expiry` and `outrigger_type` add attributes to one version of a key.
 const ROWS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value, \
         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
@@ -36,7 +38,8 @@ const ROWS: &str = "\
 const KEYS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
     FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
-/// The bucket filter needs only the keys, which are in the index, so rows of other buckets are not read.
+/// `outrigger_in(key, buckets)` is our own SQL function: whether the key is in one of these digest buckets. It needs only the keys, which
+/// are in the index, so rows of other buckets are not read.
 const PAIRS: &str = "\
     SELECT key, upd, NULL FROM kv WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) \
     UNION ALL \
@@ -84,7 +87,7 @@ impl ScanFor<'_> {
 /// How a scan ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ScanEnd {
-    /// At the end of the range, or where the receiver broke it off.
+    /// At the end of the range, or where the caller stopped it.
     Complete,
     /// After this key: the copy of the overlay went no further.
     Truncated(Key),
@@ -117,7 +120,7 @@ impl<'a> Snapshot<'a> {
                 Ok((tx, u64::try_from(batch).unwrap_or(0), gc_floor))
             };
             let (tx, batch, gc_floor) = begin().map_err(Error::sqlite("reading", path))?;
-            if batch <= overlay_copy.batch {
+            if batch <= overlay_copy.last_batch_number {
                 return Ok(Self { conn: tx, overlay_copy, gc_floor, path, time });
             }
         }
@@ -141,10 +144,10 @@ impl<'a> Snapshot<'a> {
             ScanFor::Keys => KEYS,
             ScanFor::Pairs(_) => PAIRS,
         };
-        let failed = || Error::sqlite("listing", self.path);
-        let mut statement = self.conn.prepare_cached(sql).map_err(failed())?;
-        let mut rows = statement.query(params_from_iter(scan_for.parameters(range))).map_err(failed())?;
-        let mut next_file_row = || match rows.next().map_err(failed())? {
+        let to_error = || Error::sqlite("listing", self.path);
+        let mut statement = self.conn.prepare_cached(sql).map_err(to_error())?;
+        let mut rows = statement.query(params_from_iter(scan_for.parameters(range))).map_err(to_error())?;
+        let mut next_file_row = || match rows.next().map_err(to_error())? {
             Some(row) => self.decode(row, scan_for).map(Some),
             None => Ok(None),
         };
@@ -163,31 +166,20 @@ impl<'a> Snapshot<'a> {
                 (None, Some(_)) => Ordering::Greater,
                 (Some(found), Some((key, _))) => found.item.key.cmp(key),
             };
-            let item = if order == Ordering::Less {
+            let found = if order == Ordering::Less {
                 // Only the file has this key.
                 std::mem::replace(&mut file_row, next_file_row()?)
-            } else {
+            } else if let Some((key, pending)) = frames.next()
+                && scan_for.includes(key)
+            {
                 // The overlay has this key. If the file has it too, the newer of the two counts.
-                let same_key_in_file = if order == Ordering::Equal { file_row.take() } else { None };
-                let Some((key, pending)) = frames.next() else { continue };
-                if !scan_for.includes(key) {
-                    continue;
-                }
-                if same_key_in_file.is_some() {
-                    file_row = next_file_row()?;
-                }
-                // A scan for pairs may find both a row and a tombstone of this key. Skip both: one item per key.
-                let is_for_pairs = matches!(scan_for, ScanFor::Pairs(_));
-                while is_for_pairs && file_row.as_ref().is_some_and(|found| found.item.key == *key) {
-                    file_row = next_file_row()?;
-                }
-                if self.supersedes_file_row(key, pending)? {
-                    row_of_frame(key, pending, scan_for)
-                } else {
-                    same_key_in_file
-                }
+                let row_in_file = take_file_rows_of(key, &mut file_row, &mut next_file_row, scan_for)?;
+                if self.supersedes_file_row(key, pending)? { row_of_frame(key, pending, scan_for) } else { row_in_file }
+            } else {
+                // The frame's key is in a bucket that the scan leaves out, as the SQL does for the file's rows.
+                None
             };
-            if let Some(FoundRow { item, expires }) = item
+            if let Some(FoundRow { item, expires }) = found
                 && expires.is_none_or(|expires| !expires.is_past(self.time))
                 && emit(item).is_break()
             {
@@ -196,7 +188,7 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    /// Whether the frame is newer than the file's row. If so, the frame remembers that.
+    /// Whether the frame is newer than the file's row. If so, that result is cached in the frame.
     fn supersedes_file_row(&self, key: &Key, pending: &PendingFrame) -> Result<bool, Error> {
         if pending.is_newer_than_file() {
             return Ok(true);
@@ -211,35 +203,38 @@ impl<'a> Snapshot<'a> {
 
     /// Decodes a result row of `ROWS`, `KEYS` or `PAIRS`.
     fn decode(&self, row: &rusqlite::Row<'_>, scan_for: ScanFor<'_>) -> Result<FoundRow, Error> {
-        let failed = || Error::sqlite("listing", self.path);
-        let key = row.get_ref(0).map_err(failed())?;
+        let to_error = || Error::sqlite("listing", self.path);
+        let key = row.get_ref(0).map_err(to_error())?;
         let key = key.as_bytes().ok().and_then(|bytes| std::str::from_utf8(bytes).ok()).map(Key::parse_stored);
         let key = key
             .unwrap_or(Err(crate::types::InvalidInput::KeyNotUtf8))
             .map_err(|why| Error::UnreadableRow { path: self.path.to_owned(), why: why.to_string() })?;
-        let upd = version(row.get_ref(1).map_err(failed())?);
-        let expires = expires(row.get_ref(2).map_err(failed())?);
-        let value = matches!(scan_for, ScanFor::Rows | ScanFor::Committed)
-            .then(|| Ok(value(row.get_ref(3)?).of_kind(kind(row.get_ref(4)?)).expiring(expires)))
-            .transpose()
-            .map_err(failed())?;
+        let upd = version(row.get_ref(1).map_err(to_error())?);
+        let expires = expires(row.get_ref(2).map_err(to_error())?);
+        let value = if matches!(scan_for, ScanFor::Rows | ScanFor::Committed) {
+            let bytes = value(row.get_ref(3).map_err(to_error())?);
+            let stored_type = kind(row.get_ref(4).map_err(to_error())?);
+            Some(bytes.of_kind(stored_type).expiring(expires))
+        } else {
+            None
+        };
         Ok(FoundRow { item: Item { key, value, upd }, expires })
     }
 
-    /// Keys with a value that has not expired, and the highest version of any row.
+    /// The number of clients' keys with a value that has not expired, and the highest version of any row or tombstone.
     pub(crate) fn count(&self) -> Result<(u64, Ballot), Error> {
-        let failed = || Error::sqlite("counting the rows of", self.path);
-        let number_from = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed());
+        let to_error = || Error::sqlite("counting the rows of", self.path);
+        let query_number = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(to_error());
         let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
             WHERE e.expires <= ?1 AND e.key >= char(1)";
-        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(failed())?;
-        let mut keys = number_from(KEY_COUNT)? - expired;
+        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(to_error())?;
+        let mut keys = query_number(KEY_COUNT)? - expired;
         let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
-        let mut highest_version = number_from(
+        let mut highest_version = query_number(
             "SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))",
         )?;
         for (key, pending) in &self.overlay_copy.frames {
-            let stored = row_by_key(&self.conn, key).map_err(failed())?;
+            let stored = row_by_key(&self.conn, key).map_err(to_error())?;
             if pending.is_newer_than_file() || pending.supersedes(stored.as_ref(), self.gc_floor) {
                 let was_live = stored.is_some_and(|row| is_live(&row.op));
                 keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
@@ -249,18 +244,18 @@ impl<'a> Snapshot<'a> {
         Ok((u64::try_from(keys).unwrap_or(0), Ballot(highest_version)))
     }
 
-    /// Counts the clients' keys with a value that has not expired.
+    /// The number of clients' keys with a value that has not expired, how many of them have a time to live, and its mean.
     pub(crate) fn key_counts(&self) -> Result<KeyCounts, Error> {
-        let failed = || Error::sqlite("counting the rows of", self.path);
+        let to_error = || Error::sqlite("counting the rows of", self.path);
         // Three columns: the values with a time to live, those of them that have not expired, and the milliseconds that they have left.
         let sql = "SELECT count(*), count(*) FILTER (WHERE e.expires > ?1), total(max(e.expires / 1000000 - ?1 / 1000000, 0)) \
             FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd WHERE e.key >= char(1)";
         let (with_ttl, mut expiring, mut millis_left): (i64, i64, f64) =
-            self.conn.query_row(sql, [self.time], |row| row.try_into()).map_err(failed())?;
+            self.conn.query_row(sql, [self.time], |row| row.try_into()).map_err(to_error())?;
         let expired = with_ttl - expiring;
-        let mut keys = key_count(&self.conn).map_err(failed())?.cast_signed() - expired;
+        let mut keys = key_count(&self.conn).map_err(to_error())?.cast_signed() - expired;
         for (key, pending) in &self.overlay_copy.frames {
-            let stored = row_by_key(&self.conn, key).map_err(failed())?;
+            let stored = row_by_key(&self.conn, key).map_err(to_error())?;
             if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
                 continue;
             }
@@ -290,10 +285,30 @@ pub(crate) struct KeyCounts {
     pub(crate) mean_ttl: Duration,
 }
 
-/// A row that a scan came to, and when it expires.
+/// A row that a scan has found, and when it expires.
 struct FoundRow {
     item: Item,
     expires: Option<Expiry>,
+}
+
+/// Moves a scan of the file past `key`, and returns the file's row of that key if it has one. `file_row` is the row at which the scan
+/// stands.
+fn take_file_rows_of(
+    key: &Key,
+    file_row: &mut Option<FoundRow>,
+    mut next_file_row: impl FnMut() -> Result<Option<FoundRow>, Error>,
+    scan_for: ScanFor<'_>,
+) -> Result<Option<FoundRow>, Error> {
+    let is_at_key = |file_row: &Option<FoundRow>| file_row.as_ref().is_some_and(|found| found.item.key == *key);
+    if !is_at_key(file_row) {
+        return Ok(None);
+    }
+    let first = std::mem::replace(file_row, next_file_row()?);
+    // A scan for pairs may find both a row and a tombstone of one key, but returns one item per key.
+    while matches!(scan_for, ScanFor::Pairs(_)) && is_at_key(file_row) {
+        *file_row = next_file_row()?;
+    }
+    Ok(first)
 }
 
 /// What a scan returns for a frame. `None` for a deletion, unless the scan is for pairs.

@@ -2,7 +2,7 @@
 
 use rusqlite::TransactionBehavior;
 
-use super::wal::{WAL_BYTES_PER_FRAME, WAL_BYTES_SOFT_MAX};
+use super::wal::{WAL_BYTES_PER_ROW, WAL_BYTES_SOFT_MAX};
 use super::{DigestInFile, Writer};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::store::error::Error;
@@ -21,7 +21,7 @@ impl Writer {
     pub(crate) fn raise_floor(&mut self, floor: Ballot, missed_deletions: &[Key]) -> Result<Dropped, Error> {
         self.is_unsynced = true;
         let raised = self.try_raise_floor(floor, missed_deletions);
-        let (removed, dropped) = self.check_rows_written(raised)?;
+        let (removed, dropped) = self.forget_digest_if_fatal(raised)?;
         self.gc_floor = floor;
         self.digest.raise(floor, &removed);
         self.digest_in_file = DigestInFile::Absent;
@@ -48,7 +48,7 @@ impl Writer {
             schema::drop_digest(&tx)?;
         }
         schema::set_meta(&tx, "gc_floor", floor.0)?;
-        let dropped = deletions::drop_some(&tx, floor, "")?;
+        let dropped = deletions::drop_tombstone_chunk(&tx, floor, "")?;
         tx.commit().map(|()| (removed, dropped))
     }
 
@@ -57,11 +57,11 @@ impl Writer {
         self.is_unsynced = true;
         let mut run = || {
             let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let dropped = deletions::drop_some(&tx, self.gc_floor, after)?;
+            let dropped = deletions::drop_tombstone_chunk(&tx, self.gc_floor, after)?;
             tx.commit().map(|()| dropped)
         };
         let dropped = run().map_err(Error::sqlite("writing", &self.path))?;
-        self.wal_bytes += dropped.rows * WAL_BYTES_PER_FRAME;
+        self.wal_bytes += dropped.rows * WAL_BYTES_PER_ROW;
         if self.wal_bytes > WAL_BYTES_SOFT_MAX {
             self.checkpoint_passive()?;
         }
@@ -71,7 +71,7 @@ impl Writer {
     /// Releases the file's free pages if no row is left. A transient failure is ignored: the file is shrunk another time.
     pub(crate) fn shrink_if_empty(&mut self) -> Result<(), Error> {
         self.is_unsynced = true;
-        let is_shrunk = self.if_possible("making smaller", deletions::shrink_if_empty(&self.conn))?;
+        let is_shrunk = self.ignore_transient_error("making smaller", deletions::shrink_if_empty(&self.conn))?;
         if is_shrunk == Some(true) { self.checkpoint_passive() } else { Ok(()) }
     }
 }

@@ -13,7 +13,7 @@ use super::{FileFault, Writer};
 use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
 use crate::store::directory::files;
 use crate::store::error::Error;
-use crate::store::memory::cache::InFile;
+use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::upserts::FrameWithRowid;
 use crate::store::sqlite::{queries, schema};
@@ -47,7 +47,7 @@ struct PageUsage {
 
 /// The result of one step of shrinking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shrunk {
+pub(crate) enum ShrinkOutcome {
     /// There is no more to give back.
     Fully,
     /// There may be more.
@@ -62,7 +62,7 @@ impl Writer {
     pub(crate) fn apply_in_small_steps(
         &mut self,
         batch: &FrameBatch,
-        cached_row: impl Fn(&Key) -> InFile,
+        cached_row: impl Fn(&Key) -> CacheLookup,
         budget: &DiskBudget,
         may_use_margin: bool,
     ) -> Result<(), Error> {
@@ -114,7 +114,7 @@ impl Writer {
     }
 
     /// Whether the file still needs this frame, because its row is older or missing. The frame remembers the answer, for later reads.
-    fn needs_frame(&self, frame: FrameWithRowid<'_>, cached_row: impl Fn(&Key) -> InFile) -> Result<bool, Error> {
+    fn needs_frame(&self, frame: FrameWithRowid<'_>, cached_row: impl Fn(&Key) -> CacheLookup) -> Result<bool, Error> {
         let stored = cached_row(frame.key).or_read(|| queries::row_by_key(&self.conn, frame.key));
         let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
         let is_needed = frame.pending.supersedes(stored.as_ref(), self.gc_floor);
@@ -124,18 +124,18 @@ impl Writer {
 
     /// Releases some free pages to the disk. Also returns the bytes of the free pages that cannot be released one by one, because the file
     /// has no incremental vacuum. Only this file's future rows can use those.
-    pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(Shrunk, u64), Error> {
+    pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(ShrinkOutcome, u64), Error> {
         let PageUsage { page_bytes, used_bytes, free_bytes, has_incremental_vacuum } = self.page_usage()?;
         let reusable_bytes = if has_incremental_vacuum { 0 } else { free_bytes };
         let can_vacuum = has_incremental_vacuum && free_bytes > 0;
         let has_excess_free_pages = free_bytes > FREE_BYTES_KEPT.max(used_bytes / FREE_SHARE_KEPT);
         if budget.free_space() == FreeSpace::Plenty && !(can_vacuum && has_excess_free_pages) {
-            return Ok((Shrunk::Fully, reusable_bytes));
+            return Ok((ShrinkOutcome::Fully, reusable_bytes));
         }
         // Checkpoint first, so that the WAL's space is free for the work.
         match self.empty_wal() {
             Ok(true) => {}
-            Ok(false) => return Ok((Shrunk::NotNow, reusable_bytes)),
+            Ok(false) => return Ok((ShrinkOutcome::NotNow, reusable_bytes)),
             // The checkpoint failed for lack of space. It may need less after a vacuum, so go on with that.
             Err(error) if can_vacuum && FileFault::of(&*self.disk, &error) == FileFault::Full => {}
             Err(error) => return Err(error),
@@ -148,13 +148,13 @@ impl Writer {
         } else if is_worth_rewriting && budget.fits(used_bytes + STEP_BYTES) {
             schema::rewrite(&self.conn)
         } else {
-            return Ok((Shrunk::Fully, reusable_bytes));
+            return Ok((ShrinkOutcome::Fully, reusable_bytes));
         };
         self.is_unsynced = true;
         let shrunk = shrunk.map_err(Error::sqlite("making smaller", &self.path));
         self.end_step(shrunk)?;
         self.wal_bytes += STEP_BYTES;
-        Ok((if self.empty_wal()? { Shrunk::Partly } else { Shrunk::NotNow }, 0))
+        Ok((if self.empty_wal()? { ShrinkOutcome::Partly } else { ShrinkOutcome::NotNow }, 0))
     }
 
     fn page_usage(&self) -> Result<PageUsage, Error> {

@@ -24,7 +24,7 @@ use std::time::Duration;
 use rusqlite::{Connection, TransactionBehavior};
 
 pub(crate) use self::fault::FileFault;
-pub(crate) use self::low_space::Shrunk;
+pub(crate) use self::low_space::ShrinkOutcome;
 pub use self::repair::RowRepair;
 pub(crate) use self::wal::LeftoverWal;
 use super::queries;
@@ -33,14 +33,15 @@ use super::upserts::{self, FrameWithRowid, apply_one};
 use crate::disk::Disk;
 use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::error::Error;
-use crate::store::memory::cache::InFile;
+use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::{FrameBatch, OverlayCopy};
-use crate::store::memory::summaries::Tracked;
+use crate::store::memory::summaries::DigestState;
 use crate::types::{Ballot, Key, StorageId};
 
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
 /// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
+
 /// Whether the file holds a saved copy of the digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DigestInFile {
@@ -55,7 +56,7 @@ pub(crate) struct Writer {
     conn: Connection,
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// The busy timeout: how long to wait for another program's lock.
+    /// How long to wait for another program's lock.
     lock_timeout: Duration,
     /// Whether the connection is set to sync each commit (`synchronous = FULL`).
     syncs_commits: bool,
@@ -68,7 +69,7 @@ pub(crate) struct Writer {
     gc_floor: Ballot,
     /// The number of the last batch in the file.
     batch: u64,
-    digest: Tracked,
+    digest: DigestState,
     /// Unless it is absent, the next change of rows has to update or remove it.
     digest_in_file: DigestInFile,
     /// Whether the file's tables have rowids. Looked up on first use.
@@ -91,58 +92,58 @@ impl Writer {
             gc_floor: meta.gc_floor,
             batch: meta.batch,
             digest_in_file: if meta.is_digest_saved { DigestInFile::Current } else { DigestInFile::MaybeStale },
-            digest: meta.digest.map_or(Tracked::Unknown, Tracked::Known),
+            digest: meta.digest.map_or(DigestState::Unknown, DigestState::Known),
             has_rowids: None,
         }
     }
 
-    /// Applies a batch. A store without a journal sets `durable`, so that the batch is synced on return. `cached_row` looks up a key's row
-    /// in the row cache, which may save a read.
+    /// Applies a batch. A store without a journal sets `must_sync`, so that the batch is synced on return. A hit in `lookup_cached_row`
+    /// saves reading the key's row.
     pub(crate) fn apply(
         &mut self,
         batch: &FrameBatch,
-        cached_row: impl Fn(&Key) -> InFile,
-        durable: bool,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
+        must_sync: bool,
     ) -> Result<(), Error> {
         let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
         // Without a journal, nothing would complete a partly applied batch after a crash, so use one transaction.
-        let frames_max = if durable { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
+        let frames_max = if must_sync { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
         frames
             .chunks(frames_max)
-            .try_for_each(|frames| self.apply_in_one_transaction(batch.number, frames, &cached_row, durable))
+            .try_for_each(|frames| self.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, must_sync))
     }
 
     /// Applies frames of this batch in one transaction.
     fn apply_in_one_transaction(
         &mut self,
-        batch: u64,
+        batch_number: u64,
         frames: &[FrameWithRowid<'_>],
-        cached_row: impl Fn(&Key) -> InFile,
-        durable: bool,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
+        must_sync: bool,
     ) -> Result<(), Error> {
-        let applied = self.try_apply(batch, frames, &cached_row, durable);
-        let (changes, digest_in_file) = self.check_rows_written(applied)?;
+        let applied = self.try_apply(batch_number, frames, &lookup_cached_row, must_sync);
+        let (changes, digest_in_file) = self.forget_digest_if_fatal(applied)?;
         self.digest.change(&changes);
         self.digest_in_file = digest_in_file;
-        self.batch = batch;
-        if durable {
+        self.batch = batch_number;
+        if must_sync {
             self.sync_directories()?;
         }
-        self.count_wal_bytes(frames)
+        self.checkpoint_if_wal_is_long(frames)
     }
 
     /// Passes on the result of a change of rows. After a fatal error the change may or may not be in the file, so the
-    /// digest is unknown.
-    fn check_rows_written<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
+    /// digest becomes unknown.
+    fn forget_digest_if_fatal<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
         result.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
             if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                self.digest = Tracked::Unknown;
+                self.digest = DigestState::Unknown;
             }
         })
     }
 
     /// Passes on the result of optional work. Returns `None` after a transient failure.
-    fn if_possible<T>(&self, doing: &'static str, result: rusqlite::Result<T>) -> Result<Option<T>, Error> {
+    fn ignore_transient_error<T>(&self, doing: &'static str, result: rusqlite::Result<T>) -> Result<Option<T>, Error> {
         match result.map_err(Error::sqlite(doing, &self.path)) {
             Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
             result => Ok(result.ok()),
@@ -153,14 +154,14 @@ impl Writer {
     /// digest.
     fn try_apply(
         &mut self,
-        batch: u64,
+        batch_number: u64,
         frames: &[FrameWithRowid<'_>],
-        cached_row: impl Fn(&Key) -> InFile,
-        durable: bool,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
+        must_sync: bool,
     ) -> rusqlite::Result<(Vec<(u16, Sum)>, DigestInFile)> {
-        if self.syncs_commits != durable {
-            self.conn.pragma_update(None, "synchronous", if durable { "FULL" } else { "NORMAL" })?;
-            self.syncs_commits = durable;
+        if self.syncs_commits != must_sync {
+            self.conn.pragma_update(None, "synchronous", if must_sync { "FULL" } else { "NORMAL" })?;
+            self.syncs_commits = must_sync;
         }
         self.is_unsynced = true;
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -168,12 +169,13 @@ impl Writer {
         for &frame in frames {
             let FrameWithRowid { key, rowid, .. } = frame;
             // The key's current row: from the cache, else by its rowid, else by its key.
-            let stored = cached_row(key).or_read(|| {
+            let stored = lookup_cached_row(key).or_read(|| {
                 let by_rowid = rowid.map_or(Ok(None), |rowid| queries::row_by_rowid(&tx, key, rowid))?;
                 if by_rowid.is_some() { Ok(by_rowid) } else { queries::row_by_key(&tx, key) }
             })?;
             let change = apply_one(&tx, frame, stored, self.gc_floor)?;
-            // If the frame changed the row, record in the overlay that the file holds nothing newer.
+            // Record whether the frame has won against the file's row. If so, reads return it without a query while it is still in the
+            // overlay, and it goes into the row cache when the batch is finished.
             frame.pending.set_newer_than_file(change.is_some());
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
         }
@@ -188,7 +190,7 @@ impl Writer {
             }
             DigestInFile::Absent
         };
-        schema::set_meta(&tx, "batch", i64::try_from(batch).unwrap_or(i64::MAX))?;
+        schema::set_meta(&tx, "batch", i64::try_from(batch_number).unwrap_or(i64::MAX))?;
         tx.commit().map(|()| (changes, digest_in_file))
     }
 
@@ -212,11 +214,11 @@ impl Writer {
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.conn.busy_timeout(lock_timeout).map_err(Error::sqlite("writing", &self.path))?;
-        let before = std::mem::replace(&mut self.lock_timeout, lock_timeout);
-        let done = work(self);
-        self.lock_timeout = before;
-        self.conn.busy_timeout(before).map_err(Error::sqlite("writing", &self.path))?;
-        done
+        let previous_timeout = std::mem::replace(&mut self.lock_timeout, lock_timeout);
+        let result = work(self);
+        self.lock_timeout = previous_timeout;
+        self.conn.busy_timeout(previous_timeout).map_err(Error::sqlite("writing", &self.path))?;
+        result
     }
 
     pub(crate) fn gc_floor(&self) -> Ballot {
@@ -233,20 +235,20 @@ impl Writer {
         self.digest.known().map(Digest::summary)
     }
 
-    pub(crate) fn digest(&mut self) -> &mut Tracked {
+    pub(crate) fn digest(&mut self) -> &mut DigestState {
         &mut self.digest
     }
 
     /// The digest of the rows as reads see them: the file's, changed by the frames in `overlay_copy`. `None` while the
-    /// file's is not known. `cached_row` looks up a key's row in the cache.
+    /// file's is not known.
     pub(crate) fn digest_with_overlay(
         &self,
         overlay_copy: &OverlayCopy,
-        cached_row: impl Fn(&Key) -> InFile,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
     ) -> Result<Option<Digest>, Error> {
         let Some(mut digest) = self.digest.known().cloned() else { return Ok(None) };
         for (key, pending) in &overlay_copy.frames {
-            let stored = cached_row(key).or_read(|| queries::row_by_key(&self.conn, key));
+            let stored = lookup_cached_row(key).or_read(|| queries::row_by_key(&self.conn, key));
             let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
             if let Some(change) = pending.digest_change(key, stored.as_ref(), self.gc_floor) {
                 digest.add(bucket_of(key.as_str()), change);
@@ -255,15 +257,16 @@ impl Writer {
         Ok(Some(digest))
     }
 
-    /// Saves the digest in the file for the next process. A later change of rows removes it again.
+    /// Saves the digest in the file for the next process. A later change of rows updates or removes it.
     fn save_digest(&mut self) -> Result<(), Error> {
-        let Some(digest) = self.digest.known().filter(|_| self.digest_in_file != DigestInFile::Current) else {
+        if self.digest_in_file == DigestInFile::Current {
             return Ok(());
-        };
+        }
+        let Some(digest) = self.digest.known() else { return Ok(()) };
         let saved = schema::save_digest(&self.conn, digest);
         self.digest_in_file = DigestInFile::MaybeStale;
         // If the disk is full, the digest is rebuilt when it is needed.
-        if self.if_possible("writing", saved)?.is_some() {
+        if self.ignore_transient_error("writing", saved)?.is_some() {
             self.digest_in_file = DigestInFile::Current;
         }
         Ok(())

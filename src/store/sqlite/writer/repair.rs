@@ -5,7 +5,7 @@
 
 use rusqlite::TransactionBehavior;
 
-use super::wal::WAL_BYTES_PER_FRAME;
+use super::wal::WAL_BYTES_PER_ROW;
 use super::{DigestInFile, Writer};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::store::error::Error;
@@ -66,10 +66,10 @@ impl Writer {
         }
         self.is_unsynced = true;
         let repaired = self.try_repair(repair);
-        let Some(change) = self.check_rows_written(repaired)? else { return Ok(false) };
+        let Some(change) = self.forget_digest_if_fatal(repaired)? else { return Ok(false) };
         self.digest.change(&[(bucket_of(repair.key.as_str()), change)]);
         self.digest_in_file = DigestInFile::Absent;
-        self.wal_bytes += 2 * WAL_BYTES_PER_FRAME;
+        self.wal_bytes += 2 * WAL_BYTES_PER_ROW;
         Ok(true)
     }
 

@@ -1,6 +1,11 @@
 //! Checkpoints, syncs and closes a shard file.
 //!
 //! SQLite appends each transaction to the file's write-ahead log (*WAL*). A *checkpoint* copies the WAL's pages into the file.
+//!
+//! A *frame* here is one committed change of a row, as elsewhere in the store, and not SQLite's term for a page in the WAL. The applier
+//! writes frames in numbered *batches*.
+
+use std::path::Path;
 
 use rusqlite::config::DbConfig;
 
@@ -14,19 +19,19 @@ use crate::store::sqlite::upserts::FrameWithRowid;
 /// without shrinking.
 pub(super) const WAL_BYTES_SOFT_MAX: u64 = 4 * 1024 * 1024;
 /// A file that is evicted to open another keeps a WAL of up to this size, rather than wait for a checkpoint.
-const WAL_BYTES_LEFT_MAX: u64 = 256 * 1024;
+const LEFTOVER_WAL_BYTES_MAX: u64 = 256 * 1024;
 /// The page size, unless another program created the file.
 const PAGE_BYTES: u64 = 4096;
-/// What a frame or a commit adds to the WAL beside its value, roughly: a page of the table and one of its index.
-pub(super) const WAL_BYTES_PER_FRAME: u64 = 8 * 1024;
+/// What a changed row or a commit adds to the WAL beside its value, roughly: a page of the table and one of its index.
+pub(super) const WAL_BYTES_PER_ROW: u64 = 8 * 1024;
 
-/// A key in `outrigger_meta` that is written only to give the next checkpoint something to copy.
+/// A key in the table `outrigger_meta` that is written only to give the next checkpoint something to copy. Nothing reads it.
 const FORCE_SYNC_MARKER: &str = "brought_in";
 
 /// The write-ahead log that was left beside a closed shard file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum LeftoverWal {
-    /// Nothing, as far as is known.
+    /// No WAL was left, as far as is known.
     #[default]
     None,
     /// A durable WAL, with the number of the last batch of frames in it. Another program that is the last to close the file checkpoints and
@@ -38,10 +43,10 @@ pub(crate) enum LeftoverWal {
 
 impl Writer {
     /// Counts what these frames added to the WAL, and checkpoints it once it is long.
-    pub(super) fn count_wal_bytes(&mut self, frames: &[FrameWithRowid<'_>]) -> Result<(), Error> {
+    pub(super) fn checkpoint_if_wal_is_long(&mut self, frames: &[FrameWithRowid<'_>]) -> Result<(), Error> {
         let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.weight()).sum();
-        let writes = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_FRAME);
-        self.wal_bytes += writes * WAL_BYTES_PER_FRAME + u64::try_from(value_bytes).unwrap_or(0);
+        let writes = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_ROW);
+        self.wal_bytes += writes * WAL_BYTES_PER_ROW + u64::try_from(value_bytes).unwrap_or(0);
         if self.wal_bytes > WAL_BYTES_SOFT_MAX {
             // The estimate counts a page per row, but many rows may share one. Measure the real size.
             self.wal_bytes = self.uncopied_wal_bytes().unwrap_or(self.wal_bytes);
@@ -55,7 +60,7 @@ impl Writer {
     /// Records that another program has checkpointed the WAL, possibly without syncing.
     pub(crate) fn mark_unsynced(&mut self) {
         self.is_unsynced = true;
-        // `ensure_checkpoint_syncs` acts only if something was written since our own last checkpoint.
+        // Count as having written since our own last checkpoint, so that `ensure_checkpoint_syncs` acts.
         self.wal_bytes = self.wal_bytes.max(1);
     }
 
@@ -72,7 +77,7 @@ impl Writer {
     pub(super) fn checkpoint_passive(&mut self) -> Result<(), Error> {
         self.wal_bytes = 0;
         let done = self.conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
-        self.if_possible("checkpointing", done).map(drop)
+        self.ignore_transient_error("checkpointing", done).map(drop)
     }
 
     /// Empties the WAL into the file, waiting up to the busy timeout for readers. Returns false if a reader blocked it.
@@ -101,8 +106,10 @@ impl Writer {
     /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). If it left nothing to copy, this writes one
     /// more row, so that our next checkpoint syncs the whole file.
     pub(super) fn ensure_checkpoint_syncs(&self) -> Result<(), Error> {
-        let to_copy = self.uncopied_wal_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
-        if self.wal_bytes > 0 && to_copy == 0 {
+        let uncopied_bytes = self.uncopied_wal_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
+        let has_written_since_own_checkpoint = self.wal_bytes > 0;
+        let was_checkpointed_by_other_program = has_written_since_own_checkpoint && uncopied_bytes == 0;
+        if was_checkpointed_by_other_program {
             schema::set_meta(&self.conn, FORCE_SYNC_MARKER, 1).map_err(Error::sqlite("writing", &self.path))?;
         }
         Ok(())
@@ -110,7 +117,7 @@ impl Writer {
 
     /// Closes the file. A short WAL is left beside it, because a checkpoint takes several syncs.
     pub(crate) fn close_leaving_wal(mut self) -> Result<LeftoverWal, Error> {
-        let is_short = (1..=WAL_BYTES_LEFT_MAX).contains(&self.wal_bytes);
+        let is_short = (1..=LEFTOVER_WAL_BYTES_MAX).contains(&self.wal_bytes);
         if !is_short {
             return self.sync().map(|()| LeftoverWal::None);
         }
@@ -130,7 +137,9 @@ impl Writer {
     /// syncing.
     pub(super) fn sync_directories(&mut self) -> Result<(), Error> {
         if !self.is_directory_synced {
-            for directory in self.path.ancestors().skip(1).take(2) {
+            let org_directory = self.path.parent();
+            let data_directory = org_directory.and_then(Path::parent);
+            for directory in [org_directory, data_directory].into_iter().flatten() {
                 files::sync_directory(&*self.disk, directory)?;
             }
             self.is_directory_synced = true;
