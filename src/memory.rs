@@ -3,9 +3,16 @@
 //! The limit is divided into 64 parts. Some are set aside for the process, the store and replication. The rest is one pool for all memory
 //! that clients make a node hold. Each use of that pool has its own bound too. Those bounds add up to more than the pool, so that a single
 //! client can use much of it.
+//!
+//! Most bounds are written `share(part, count, max_mib)`: this many parts, but at most `max_mib` MiB. A node without a limit gets that
+//! maximum.
 
 const MIB: usize = 1024 * 1024;
 const PARTS: usize = 64;
+/// The parts that make up the clients' pool.
+const CLIENT_POOL_PARTS: usize = 29;
+/// Up to this size of a part, which is a limit of 256 MiB, the process itself takes a large share of the memory.
+const SMALL_PART_BYTES: usize = 4 * MIB;
 
 /// The lowest memory limit that a node can run with.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
@@ -48,17 +55,17 @@ pub struct MemoryBounds {
     /// The versions of a shard's rows while they are compared with a peer's. This is temporary, and has no parts set aside for it.
     pub compared_versions: usize,
 
-    /// The pool that the following share.
+    /// The clients' pool. The fields from `input` to `work` bound its uses.
     pub clients: usize,
     /// Requests on their way in.
     pub input: usize,
-    /// Large answers that are not sent yet.
+    /// Large values that were read for responses, and are not sent yet.
     pub answers: usize,
     /// One org's part of those.
     pub org_answers: usize,
-    /// The default of `socket.replies_total_size_max`.
+    /// Replies that wait for all clients to read them: the default of `socket.replies_total_size_max`.
     pub replies: usize,
-    /// The default of `socket.replies_size_max`.
+    /// Replies that wait for one client to read them: the default of `socket.replies_size_max`.
     pub connection_replies: usize,
     /// Channels and patterns of this node's clients.
     pub subscriptions: usize,
@@ -112,43 +119,45 @@ impl MemoryBounds {
             open_shards: min(part / (128 * 1024), 128),
             reader_cache: clamp(part / 128, 128 * 1024, MIB),
             reply_allowance: clamp(part / 1024, 16 * 1024, 256 * 1024),
-            // `parts(part, n, m)` is `n` parts, but at most `m` MiB.
-            cache: parts(part, 2, 32),
-            cache_extra: parts(part, 1, 96),
-            feed: parts(part, 2, 64),
-            undecided: parts(part, 5, 512),
-            journal: parts(part, 5, 256),
-            overlay: parts(part, 5, 256),
-            outbox: parts(part, 4, 64),
-            backup_changes: parts(part, 5, 96),
-            peer_queue: parts(part, 2, 96),
-            peer_messages: parts(part, 2, 32),
-            compared_versions: parts(part, 2, 32),
 
-            clients: part.saturating_mul(29),
-            input: parts(part, 9, 256),
-            answers: parts(part, 12, 320),
-            org_answers: parts(part, 8, 256),
-            replies: parts(part, 12, 256),
-            connection_replies: parts(part, 8, 128),
-            subscriptions: parts(part, 12, 512),
-            org_subscriptions: parts(part, 9, 256),
-            mailboxes: parts(part, 8, 256),
-            tracking: parts(part, 4, 128),
-            peer_subscriptions: parts(part, 8, 256),
+            // The store and replication.
+            cache: share(part, 2, 32),
+            cache_extra: share(part, 1, 96),
+            feed: share(part, 2, 64),
+            undecided: share(part, 5, 512),
+            journal: share(part, 5, 256),
+            overlay: share(part, 5, 256),
+            outbox: share(part, 4, 64),
+            backup_changes: share(part, 5, 96),
+            peer_queue: share(part, 2, 96),
+            peer_messages: share(part, 2, 32),
+            compared_versions: share(part, 2, 32),
+
+            // The clients' pool, and its uses.
+            clients: part.saturating_mul(CLIENT_POOL_PARTS),
+            input: share(part, 9, 256),
+            answers: share(part, 12, 320),
+            org_answers: share(part, 8, 256),
+            replies: share(part, 12, 256),
+            connection_replies: share(part, 8, 128),
+            subscriptions: share(part, 12, 512),
+            org_subscriptions: share(part, 9, 256),
+            mailboxes: share(part, 8, 256),
+            tracking: share(part, 4, 128),
+            peer_subscriptions: share(part, 8, 256),
             work: part.saturating_mul(20),
 
+            // Single requests, scripts and orgs.
             request_work: part.saturating_mul(18),
-            // The process itself needs a fixed amount, so a small limit leaves less than a proportional share.
-            held: parts((part / 4).saturating_add(part.saturating_sub(4 * MIB)), 20, 256),
-            transaction: parts(part, 4, 64),
-            script: parts(part, 4, 64),
-            script_first: parts(part / 4, 1, 64),
+            held: command_data_bytes(part),
+            transaction: share(part, 4, 64),
+            script: share(part, 4, 64),
+            script_first: share(part / 4, 1, 64),
             idle_scripts: part.saturating_mul(2),
             // Job queues load dozens of scripts, and expect them all to stay.
             script_cache: clamp(part, 4 * MIB, 16 * MIB),
             org_load: min(part / 2, 8 * MIB),
-            list_page: parts(part, 1, 16),
+            list_page: share(part, 1, 16),
         }
     }
 
@@ -159,23 +168,40 @@ impl MemoryBounds {
             return self;
         }
         // A value is in the read buffer and in its command at once.
-        let values = 2 * value_bytes_max + MIB;
-        let more = values.saturating_sub(self.input) + replies_bytes_max.saturating_sub(self.replies);
-        self.clients = self.clients.saturating_add(more);
-        for bound in [&mut self.input, &mut self.answers, &mut self.org_answers, &mut self.peer_queue] {
-            *bound = values.max(*bound);
+        let value_buffer_bytes = 2 * value_bytes_max + MIB;
+        // The pool grows by as much as the settings raise its uses.
+        let input_growth = value_buffer_bytes.saturating_sub(self.input);
+        let replies_growth = replies_bytes_max.saturating_sub(self.replies);
+        self.clients = self.clients.saturating_add(input_growth + replies_growth);
+        // Every buffer that a value passes through must hold the largest one.
+        for bound in [
+            &mut self.input,
+            &mut self.answers,
+            &mut self.org_answers,
+            &mut self.peer_queue,
+            &mut self.held,
+            &mut self.undecided,
+            &mut self.journal,
+            &mut self.overlay,
+        ] {
+            *bound = value_buffer_bytes.max(*bound);
         }
-        for bound in [&mut self.held, &mut self.undecided, &mut self.journal, &mut self.overlay] {
-            *bound = values.max(*bound);
-        }
-        self.transaction = self.transaction.max(values).min(Self::UNLIMITED.transaction);
+        self.transaction = self.transaction.max(value_buffer_bytes).min(Self::UNLIMITED.transaction);
         self
     }
 }
 
-/// `count` times the size of a part, capped at `unlimited_mib`: the bound, in MiB, of a node without a limit.
-const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
-    min(part.saturating_mul(count), unlimited_mib * MIB)
+/// The bound on the data that one command holds. The process itself needs a fixed amount of memory, so a small limit leaves less than a
+/// proportional share. The bound is 5 MiB with a limit of 64 MiB, 20 MiB with 256 MiB, 120 MiB with 512 MiB, and at most 256 MiB.
+const fn command_data_bytes(part: usize) -> usize {
+    // A quarter of a part always counts. Whatever a part has beyond the small size is added in full.
+    let usable_part = (part / 4).saturating_add(part.saturating_sub(SMALL_PART_BYTES));
+    share(usable_part, 20, 256)
+}
+
+/// `count` times the size of a part, capped at `max_mib` MiB.
+const fn share(part: usize, count: usize, max_mib: usize) -> usize {
+    min(part.saturating_mul(count), max_mib * MIB)
 }
 
 const fn clamp(bytes: usize, low: usize, high: usize) -> usize {
@@ -199,51 +225,52 @@ mod tests {
     #[test]
     fn all_bounds_together_fit_into_the_limit_with_one_lagging_peer() {
         for mib in (64..4_096).chain([1 << 16, 1 << 20]) {
-            let all = of_mib(mib);
-            let store = all.cache + all.cache_extra + all.feed + all.overlay + all.outbox + all.backup_changes;
-            let replication = all.undecided.max(all.journal) + all.peer_queue + all.peer_messages;
-            // The 7 parts are those of the process, its connections and the open shards.
-            assert!(7 * mib * MIB / PARTS + store + replication + all.clients <= mib * MIB, "{all:?}");
+            let bounds = of_mib(mib);
+            let store = bounds.cache + bounds.cache_extra + bounds.feed + bounds.overlay + bounds.outbox + bounds.backup_changes;
+            let replication = bounds.undecided.max(bounds.journal) + bounds.peer_queue + bounds.peer_messages;
+            // 7 parts are set aside for the process, its connections and the open shards.
+            let process = 7 * mib * MIB / PARTS;
+            assert!(process + store + replication + bounds.clients <= mib * MIB, "{bounds:?}");
         }
     }
 
     /// Without a limit, the bounds equal the constants that the other modules export, and no setting changes them.
     #[test]
-    fn without_a_limit_the_released_bounds_hold() {
-        let all = MemoryBounds::UNLIMITED;
-        assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, store::OPEN_SHARDS_MAX));
-        assert_eq!((all.input, all.list_page), (api::INPUT_BYTES_MAX, api::list::PAGE_BYTES_MAX));
-        assert_eq!((all.connection_replies, all.replies), (api::REPLIES_BYTES_MAX, api::REPLIES_TOTAL_BYTES_MAX));
-        assert_eq!((all.feed, all.peer_queue), (store::feed::FEED_BYTES_MAX, transport::LANE_BYTES_MAX));
-        assert_eq!((all.overlay as u64, all.clients), (store::APPLY_BACKLOG_BYTES_MAX, usize::MAX));
-        assert_eq!(all.with_settings(64 * MIB, 1 << 36), all);
+    fn without_a_limit_the_bounds_equal_the_exported_constants() {
+        let bounds = MemoryBounds::UNLIMITED;
+        assert_eq!((bounds.connections, bounds.open_shards), (api::CONNECTIONS_MAX, store::OPEN_SHARDS_MAX));
+        assert_eq!((bounds.input, bounds.list_page), (api::INPUT_BYTES_MAX, api::list::PAGE_BYTES_MAX));
+        assert_eq!((bounds.connection_replies, bounds.replies), (api::REPLIES_BYTES_MAX, api::REPLIES_TOTAL_BYTES_MAX));
+        assert_eq!((bounds.feed, bounds.peer_queue), (store::feed::FEED_BYTES_MAX, transport::LANE_BYTES_MAX));
+        assert_eq!((bounds.overlay as u64, bounds.clients), (store::APPLY_BACKLOG_BYTES_MAX, usize::MAX));
+        assert_eq!(bounds.with_settings(64 * MIB, 1 << 36), bounds);
     }
 
     #[test]
     fn a_limit_of_one_gibibyte_lowers_no_bound_of_a_single_client() {
-        let (all, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
-        let of_one = |all: MemoryBounds| [all.connections, all.connection_replies, all.outbox, all.org_load];
-        assert_eq!(of_one(all), of_one(unlimited));
-        let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script, all.script_cache];
-        assert_eq!(of_command(all), of_command(unlimited));
+        let (bounds, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
+        let of_one = |bounds: MemoryBounds| [bounds.connections, bounds.connection_replies, bounds.outbox, bounds.org_load];
+        assert_eq!(of_one(bounds), of_one(unlimited));
+        let of_command = |bounds: MemoryBounds| [bounds.held, bounds.transaction, bounds.script, bounds.script_cache];
+        assert_eq!(of_command(bounds), of_command(unlimited));
         // The input of waiting requests must leave enough of the pool for the largest request to run.
         assert!(
-            all.request_work + all.input <= all.clients,
+            bounds.request_work + bounds.input <= bounds.clients,
             "waiting input should leave enough for the largest request"
         );
         // The largest transaction fits into every buffer on its way: twice into the input, and with an eighth to spare into the last four.
-        assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
+        assert!(bounds.input > 2 * TRANSACTION_BYTES_MAX && bounds.org_answers > TRANSACTION_BYTES_MAX);
         assert!(
-            all.undecided.min(all.journal).min(all.overlay).min(all.backup_changes) > TRANSACTION_BYTES_MAX / 8 * 9
+            bounds.undecided.min(bounds.journal).min(bounds.overlay).min(bounds.backup_changes) > TRANSACTION_BYTES_MAX / 8 * 9
         );
     }
 
     #[test]
     fn larger_settings_raise_the_bounds() {
-        let all = of_mib(256);
-        assert_eq!(all.with_settings(MIB, all.replies), all);
-        let raised = all.with_settings(64 * MIB, all.replies + 100 * MIB);
+        let bounds = of_mib(256);
+        assert_eq!(bounds.with_settings(MIB, bounds.replies), bounds);
+        let raised = bounds.with_settings(64 * MIB, bounds.replies + 100 * MIB);
         assert!(raised.input > 128 * MIB && raised.org_answers > 64 * MIB);
-        assert_eq!(raised.clients - all.clients, raised.input - all.input + 100 * MIB);
+        assert_eq!(raised.clients - bounds.clients, raised.input - bounds.input + 100 * MIB);
     }
 }

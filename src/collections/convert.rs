@@ -1,8 +1,10 @@
 //! Converts between the *flat* form of a collection (one value) and the *paged* form (a tree of rows), and decides when it changes form.
-//! It also splits a large collection into flat chunks, and puts chunks together again.
+//! It also splits a large collection into flat chunks, and puts chunks together again. A `RawCollection` is a collection in either form.
 //!
 //! - The flat form is a sequence of byte strings, called *cells*: one for each element, and two for a field of a hash.
-//! - A paged collection gathers its changes in its key's own row, the *head*. When that is full, a *flush* writes them into the pages.
+//! - A paged collection buffers its changes in its key's own row, the *head*. A *flush* writes them into the pages. It is due once the head
+//!   is full: it holds many changes, or has been written many times.
+//! - An element's `name` is a hash's field, a list's element or a set's member.
 
 use std::ops::{ControlFlow, Range};
 
@@ -35,7 +37,7 @@ const CONTENDED_HEAD_FACTOR: usize = 4;
 pub struct Storing {
     /// The limit on the size of one stored value.
     pub value_bytes_max: usize,
-    /// Whether this is the first of the changes that go into one write. A head is flushed after enough writes, and only the first counts.
+    /// Whether to count one more write of the head towards its flush. Several changes may share one write, so only the first sets this.
     pub is_first_change: bool,
     /// Other nodes write the key too.
     pub is_contended: bool,
@@ -46,6 +48,15 @@ impl Form {
     /// It differs from `len` only for a stream, where `len` also counts the records that are not entries.
     pub fn count(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
+    }
+
+    /// The size of the longest field, value, element, member or entry of a flat collection.
+    pub fn longest(&self, kind: ValueType) -> usize {
+        if kind == ValueType::Stream {
+            return Stream(self.clone()).largest_entry_bytes();
+        }
+        let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
+        elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)
     }
 
     /// Whether the collection is flat, and too large to stay flat.
@@ -75,7 +86,7 @@ impl Form {
                 if !paged.is_head_full(limit_factor) {
                     return (paged.to_head(options.is_first_change), None);
                 }
-                // Go back to the flat form if the collection has become small. Its length rules out most without reading a page.
+                // Go back to the flat form if the collection has become small. If it has too many elements for that, no page is read.
                 let flat_bytes_max = FLAT_BYTES_MAX.min(options.value_bytes_max) / 2;
                 let may_fit = paged.len() * CELL_OVERHEAD_BYTES <= flat_bytes_max;
                 if may_fit && let Some(flat) = self.flattened(kind, flat_bytes_max) {
@@ -97,14 +108,14 @@ impl Form {
         (bytes <= bytes_max).then(|| into_flat_order(kind, cells))
     }
 
-    /// A flat chunk with the elements from the index `start` on, until they take more than `bytes`. Also returns the index after the
-    /// chunk.
-    pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
+    /// A flat chunk with the elements from the index `start` on, until they take more than `bytes_max`. Also returns the index after
+    /// the chunk.
+    pub fn portion(&self, kind: ValueType, start: usize, bytes_max: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
-            let (Stream(chunk), next_index) = Stream(self.clone()).chunk(start, bytes);
+            let (Stream(chunk), next_index) = Stream(self.clone()).chunk(start, bytes_max);
             return (chunk, next_index);
         }
-        let (cells, _) = self.gather(kind, start..self.len(kind), bytes);
+        let (cells, _) = self.gather(kind, start..self.len(kind), bytes_max);
         let next_index = start + Self::Flat(cells.clone()).len(kind);
         (into_flat_order(kind, cells), next_index)
     }
@@ -125,10 +136,10 @@ impl Form {
         (cells.finish(), bytes)
     }
 
-    /// Whether the collection already contains the chunk `more`, as it does after [`extended`](Self::extended). A list must end with it.
-    /// This recognizes a chunk that is sent a second time.
-    pub fn ends_with(self, kind: ValueType, more: &Self) -> bool {
-        let mut elements = (0..more.len(kind)).map(|index| more.element(kind, index));
+    /// Whether the collection already contains `chunk`, as it does after [`extended`](Self::extended). A list must end with it. This
+    /// recognizes a chunk that is sent a second time.
+    pub fn ends_with(self, kind: ValueType, chunk: &Self) -> bool {
+        let mut elements = (0..chunk.len(kind)).map(|index| chunk.element(kind, index));
         match kind {
             ValueType::Hash => {
                 let hash = Hash(self);
@@ -143,26 +154,26 @@ impl Form {
                 elements.map(|member| Some(member.score)).eq(scores)
             }
             ValueType::Stream => {
-                let would_change = Stream(self).merged(&Stream(more.clone())).is_some();
+                let would_change = Stream(self).merged(&Stream(chunk.clone())).is_some();
                 !would_change
             }
             ValueType::List | ValueType::String => {
-                let Some(start) = self.len(kind).checked_sub(more.len(kind)) else { return false };
+                let Some(start) = self.len(kind).checked_sub(chunk.len(kind)) else { return false };
                 elements.eq((start..self.len(kind)).map(|index| self.element(kind, index)))
             }
         }
     }
 
-    /// A copy with the elements of `more`. A list appends them. In the other types they replace elements of the same name.
-    pub fn extended(self, kind: ValueType, more: &Self) -> Self {
-        let elements = (0..more.len(kind)).map(|index| more.element(kind, index));
+    /// A copy with the elements of `chunk`. A list appends them. In the other types they replace elements of the same name.
+    pub fn extended(self, kind: ValueType, chunk: &Self) -> Self {
+        let elements = (0..chunk.len(kind)).map(|index| chunk.element(kind, index));
         match kind {
             ValueType::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
             ValueType::Set => Set(self).with(elements.map(|member| member.name)).0,
             ValueType::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
             ValueType::Stream => {
                 let stream = Stream(self);
-                stream.merged(&Stream(more.clone())).unwrap_or(stream).0
+                stream.merged(&Stream(chunk.clone())).unwrap_or(stream).0
             }
             ValueType::List | ValueType::String => {
                 let list = List(self);
@@ -175,6 +186,7 @@ impl Form {
 /// Puts gathered cells into the order of the flat form. Pages order a hash or a set by the names' checksums, the flat form by name.
 fn into_flat_order(kind: ValueType, cells: Cells) -> Form {
     match kind {
+        // Adding the elements to an empty flat collection sorts them.
         ValueType::Hash | ValueType::Set => Form::default().extended(kind, &Form::Flat(cells)),
         ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => Form::Flat(cells),
     }

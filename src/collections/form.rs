@@ -11,6 +11,7 @@ use super::element::Element;
 use super::paged::{NoPages, PageSource, Paged};
 use crate::types::{Value, ValueType};
 
+/// A collection of any type, in either form. It does not know its type, so most methods take that as `kind`.
 #[derive(Debug, Clone)]
 pub enum Form {
     /// One value holds the whole collection.
@@ -51,7 +52,7 @@ impl Form {
         }
     }
 
-    /// The number of elements. For a stream this counts all of its records; `count` gives its entries.
+    /// The number of elements. For a stream this counts all of its records; `count` (in `convert.rs`) gives its entries.
     pub fn len(&self, kind: ValueType) -> usize {
         match self {
             Self::Flat(cells) if kind == ValueType::Hash => cells.len() / 2,

@@ -2,7 +2,7 @@
 //!
 //! Commands use the types only through their methods. A small collection is *flat*: it is stored as one value, a sequence of byte
 //! strings called *cells* (`cells.rs`). A large collection is *paged*: it is stored as trees of pages (`paged/`). Opening a collection
-//! reads only its header. A change returns a new collection.
+//! reads only its header. A change returns a new collection. Each type wraps a `RawCollection`, which is one of those two *forms*.
 //!
 //! Bytes from outside are validated by [`check`]. Invalid bytes that were not checked yield wrong elements, but never a panic.
 
@@ -15,7 +15,7 @@ mod json;
 mod json_bytes;
 mod list;
 pub mod paged;
-mod portions;
+mod chunks;
 pub mod rdb;
 mod set;
 mod sorted_set;
@@ -45,6 +45,7 @@ pub trait Collection: Default + Clone + 'static {
     /// The type tag of its stored value.
     const KIND: ValueType;
 
+    /// Treats `form` as a collection of this type.
     fn of(form: Form) -> Self;
 
     fn form(&self) -> &Form;
@@ -58,7 +59,7 @@ pub trait Collection: Default + Clone + 'static {
         matches!(self.form(), Form::Paged(_))
     }
 
-    /// The number of fields, elements or members. For a stream, the number of cells.
+    /// The number of fields, elements or members. For a stream, the number of cells, which include its header and its groups.
     fn len(&self) -> usize {
         self.form().len(Self::KIND)
     }
@@ -72,11 +73,12 @@ pub trait Collection: Default + Clone + 'static {
         self.form().element(Self::KIND, index)
     }
 
-    /// The field, element or member at `index`.
+    /// The *name* of the element at `index`: a hash's field, a list's element, or a set's member.
     fn name(&self, index: usize) -> &[u8] {
         self.element(index).name
     }
 
+    /// The names of all elements, in index order.
     fn names(&self) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator + Clone {
         (0..self.len()).map(|index| self.name(index))
     }
@@ -100,12 +102,12 @@ pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
     }
 }
 
-/// The [count](Form::count) of a flat collection.
+/// The number of fields, elements, members or stream entries in the stored bytes of a flat collection.
 pub fn len(kind: ValueType, bytes: &Bytes) -> usize {
     Form::Flat(Cells::or_empty(bytes)).count(kind)
 }
 
-/// The [count](Form::count) of a collection of either form.
+/// The number of fields, elements, members or stream entries in a collection of either form. Reads no page.
 pub fn len_of(value: &Value) -> Result<usize, Malformed> {
     Ok(Form::without_pages(value)?.count(value.value_type()))
 }
@@ -120,18 +122,26 @@ pub fn stored_bytes(value: &Value) -> usize {
 
 /// The encoding that Redis 7.2 would use for such a collection by default, for `OBJECT ENCODING`.
 pub fn redis_encoding(value: &Value) -> &'static str {
+    // The defaults of Redis' settings `*-max-listpack-*`. A larger collection loses the compact encoding, the listpack.
+    const LIST_BYTES_MAX: usize = 8 * 1024;
+    const HASH_FIELDS_MAX: usize = 512;
+    const MEMBERS_MAX: usize = 128;
+    const ITEM_BYTES_MAX: usize = 64;
+
     let cells = Cells::or_empty(&value.clone().into_bytes());
-    // Redis' default limits for its compact encodings: this many cells (two for a field of a hash), each of at most `length` bytes.
-    let fits =
-        |count, length| !value.is_paged() && cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
+    let fits = |cells_max, cell_bytes_max| {
+        !value.is_paged() && cells.len() <= cells_max && cells.iter().all(|cell| cell.len() <= cell_bytes_max)
+    };
     match value.value_type() {
         ValueType::String => "raw",
         ValueType::Stream => "stream",
-        ValueType::List if value.is_paged() || value.as_bytes().len() > 8 * 1024 => "quicklist",
-        ValueType::Hash if !fits(2 * 512, 64) => "hashtable",
+        ValueType::List if value.is_paged() || value.as_bytes().len() > LIST_BYTES_MAX => "quicklist",
+        // A field and its value are two cells.
+        ValueType::Hash if !fits(2 * HASH_FIELDS_MAX, ITEM_BYTES_MAX) => "hashtable",
         ValueType::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",
-        ValueType::Set if !fits(128, 64) => "hashtable",
-        ValueType::SortedSet if !fits(128, size_of::<f64>() + 64) => "skiplist",
+        ValueType::Set if !fits(MEMBERS_MAX, ITEM_BYTES_MAX) => "hashtable",
+        // A sorted set's cell holds the score as well as the member.
+        ValueType::SortedSet if !fits(MEMBERS_MAX, size_of::<f64>() + ITEM_BYTES_MAX) => "skiplist",
         _ => "listpack",
     }
 }

@@ -6,8 +6,11 @@ use super::cells::{Cells, Malformed, Splice, require, search};
 use super::form::Form;
 use crate::types::ValueType;
 
-/// Redis keeps a set of up to this many integers in numeric order.
-const FEW_INTEGERS_MAX: usize = 512;
+/// Redis keeps a set of up to this many integers in numeric order, as an *intset*.
+const INTSET_MEMBERS_MAX: usize = 512;
+const CELLS_PER_MEMBER: usize = 1;
+/// A paged set is stored like a hash whose values are all empty.
+const EMPTY_VALUE: &[u8] = &[];
 
 #[derive(Debug, Clone, Default)]
 pub struct Set(pub(super) Form);
@@ -32,24 +35,28 @@ impl Set {
         }
     }
 
+    /// A copy with these members added.
     pub fn with<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let members = members.into_iter();
         Self(match &self.0 {
             Form::Flat(cells) => {
+                // The members that are not in the set yet, each with the index at which it belongs.
                 let mut new: Vec<_> = members.filter_map(|member| Some((find(cells, member).err()?, member))).collect();
                 new.sort_unstable();
                 new.dedup();
                 Form::Flat(cells.spliced(new.iter().map(|(index, member)| Splice::insert(*index, member))))
             }
-            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, Some(&[][..])))).into_form(),
+            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, Some(EMPTY_VALUE)))).into_form(),
         })
     }
 
+    /// A copy with these members removed.
     pub fn without<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let members = members.into_iter();
         Self(match &self.0 {
             Form::Flat(cells) => {
-                Form::Flat(cells.without(members.filter_map(|member| find(cells, member).ok()).collect(), 1))
+                let indexes = members.filter_map(|member| find(cells, member).ok()).collect();
+                Form::Flat(cells.without(indexes, CELLS_PER_MEMBER))
             }
             Form::Paged(paged) => paged.with_entries(members.map(|member| (member, None))).into_form(),
         })
@@ -58,11 +65,12 @@ impl Set {
     /// The members' indexes in numeric order, or `None` unless this is a small set of integers. Redis lists such a set in that order, and
     /// programs rely on it.
     pub fn as_few_integers(&self) -> Option<Vec<usize>> {
-        if self.len() > FEW_INTEGERS_MAX {
+        if self.len() > INTSET_MEMBERS_MAX {
             return None;
         }
+        let members = self.names();
         let mut numbers: Vec<_> =
-            self.names().zip(0..).map(|(name, index)| Some((integer(name)?, index))).collect::<Option<_>>()?;
+            members.enumerate().map(|(index, member)| Some((parse_integer(member)?, index))).collect::<Option<_>>()?;
         numbers.sort_unstable();
         Some(numbers.into_iter().map(|(_, index)| index).collect())
     }
@@ -78,7 +86,7 @@ pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
 }
 
 /// Parses an integer, if the text is its shortest form.
-fn integer(text: &[u8]) -> Option<i64> {
+fn parse_integer(text: &[u8]) -> Option<i64> {
     let is_shortest = text.len() <= 20 && matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     std::str::from_utf8(is_shortest.then_some(text)?).ok()?.parse().ok()
 }

@@ -5,8 +5,10 @@
 //! down. So one written page carries many changes, however scattered they are. Changes refer to cells by index, in a sorted tree too: each
 //! is a *splice*, which replaces a range of cells (`changes.rs`).
 //!
-//! In a sorted tree each node has a *separator* key, and no cell of the node is less. The *top* is the node above the root. It is stored in
-//! the row of the collection's own key.
+//! In a sorted tree each node has a *separator* key, and no cell of the node is less.
+//!
+//! The *top* is an extra node above the root, with the root as its only child. It is not a page, but is stored in the row of the
+//! collection's own key (the *head*). It buffers the newest changes, so that most writes touch only that row.
 //!
 //! A flush works from the root down. It loads a node and adds its parent's changes (`load_child`). It rebalances the node, which does the
 //! same to the children whose changes move down. Then it encodes the resulting nodes (`write`). Nothing is stored here: the caller writes
@@ -18,7 +20,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::changes::{Changes, ChangesBuilder, IndexedSplice};
-use super::names::Generation;
+use super::keys::Generation;
 use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
 
@@ -65,6 +67,7 @@ impl ChildShare {
         self.changes.remove(self.local_index(removed.start)..self.local_index(removed.end));
     }
 
+    /// Inserts a cell at `index`, or at the nearer end of this child if `index` is outside it.
     fn insert(&mut self, index: usize, cell: &[u8]) {
         self.changes.keep_to(self.local_index(index));
         self.changes.push(cell);
@@ -95,7 +98,7 @@ impl Flush<'_> {
     /// top.
     pub(super) fn flush_tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
         // Load the root, which is the top's only child, and add the changes to it. A new tree begins as an empty leaf.
-        let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
+        let old = top.map(|top| self.read(top.root_pointer(), top.height.saturating_sub(1))).unwrap_or_default();
         let mut level = self.rebalance(DraftNode { changes: old.changes.followed_by(changes), ..old });
         // Grow or shrink the tree until its highest level is a single node, the root.
         let root_node = loop {
@@ -127,11 +130,12 @@ impl Flush<'_> {
 
     /// Loads a node, from this flush's pages if it has written that page. A missing page reads as empty, and the source records the miss.
     fn read(&self, pointer: PagePointer, height: u8) -> DraftNode {
-        let wanted = WantedPage { life: self.generation, pointer, height };
+        let page_ref = WantedPage { life: self.generation, pointer, height };
+        // A pinned page stays in memory as long as the collection.
+        let is_pinned = true;
         let node = match self.written.get(&pointer.page) {
-            Some(page) => wanted.open(page),
-            // With `true`, the source keeps the page in memory as long as the collection.
-            None => self.source.page(wanted, true),
+            Some(page) => page_ref.open(page),
+            None => self.source.page(page_ref, is_pinned),
         };
         let node = node.unwrap_or_default();
         DraftNode { separator: Bytes::new(), height, children: node.all_children(), changes: node.changes }
@@ -230,6 +234,9 @@ impl Flush<'_> {
     }
 
     /// Divides a node's buffered changes among its children, with indexes relative to each child.
+    ///
+    /// All indexes count the cells as the children hold them, before any buffered change. Each splice removes the range `removed`, and
+    /// inserts its cells where that range began.
     fn divide_changes(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
         let mut shares = Vec::with_capacity(children.len());
         let mut start = 0;
@@ -246,6 +253,7 @@ impl Flush<'_> {
             }
             // `take` bounds the loop even if the page is corrupt.
             for cell in inserted.take(changes.cells.len()).map(|index| changes.cells.get(index)) {
+                // A sorted tree must respect the separators. In a list, the cell goes where the removal began.
                 let child = if self.is_sorted { child_for_cell(&children, cell) } else { first_child };
                 if let Some(share) = shares.get_mut(child) {
                     share.insert(removed.start, cell);
@@ -264,7 +272,7 @@ impl Flush<'_> {
     /// they fit into the buffer.
     fn select_due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
         let with_due = |slot: ChildSlot| {
-            let is_due = frees_much(&slot.changes, slot.pointer);
+            let is_due = removes_a_quarter(&slot.changes, slot.pointer);
             (slot, is_due)
         };
         let mut slots: Vec<_> = slots.into_iter().map(with_due).collect();
@@ -343,7 +351,7 @@ impl Flush<'_> {
 }
 
 /// Whether the changes remove at least a quarter of a child's cells, so that its space should be freed now.
-pub(super) fn frees_much(changes: &Changes, child: PagePointer) -> bool {
+pub(super) fn removes_a_quarter(changes: &Changes, child: PagePointer) -> bool {
     4 * changes.removed_count() >= child.len
 }
 

@@ -13,16 +13,19 @@
 //! A change rewrites only the head. When the head is full it is *flushed*: one transaction writes the head and the pages that change.
 //!
 //! A *cell* is the byte string of one element. Every node counts the cells below it, so an index is found in one descent. A list has one
-//! tree in list order, and a hash or a set has one by name. A sorted set has one by score and one by name. A stream has one that is sorted
-//! by the bytes of its cells.
+//! tree in list order, and a hash or a set has one *by name*: sorted by the CRC-32C of each field or member. A sorted set has one by
+//! score and one by name. A stream has one that is sorted by the bytes of its cells.
 //!
 //! Pages are overwritten in place. A pointer includes the *page version*, so a reader detects any other version of the page. All pages
-//! of a collection belong to one *generation*, whose number is part of their keys (`names.rs`).
+//! of a collection belong to one *generation*, whose number is part of their keys (`keys.rs`).
+//!
+//! A flush does not read a subtree whose cells are all removed. It *detaches* the subtree: it writes a marker row, which tells the garbage
+//! collector to delete those pages later.
 
 mod changes;
 mod flush;
-mod named;
-mod names;
+mod named_cells;
+mod keys;
 mod node;
 mod scores;
 mod stream;
@@ -37,9 +40,9 @@ use std::rc::Rc;
 use bytes::{Buf as _, Bytes};
 
 use self::changes::{Changes, ChangesBuilder};
-use self::flush::{Flush, NodeBounds, frees_much};
-use self::named::{name_and_value, named_cell};
-pub use self::names::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
+use self::flush::{Flush, NodeBounds, removes_a_quarter};
+use self::named_cells::{name_and_value, named_cell};
+pub use self::keys::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
 pub use self::node::{ChildPage, PageSource, TreeNode, WantedPage, children_of};
 use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
@@ -49,7 +52,7 @@ use crate::types::{Key, Value, ValueType};
 
 // The former name of `Generation`, kept because a release has exported it.
 #[doc(hidden)]
-pub use self::names::Generation as Life;
+pub use self::keys::Generation as Life;
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
 /// The size of the head's fixed fields: format, generation, next page and rewritten bytes.
@@ -235,7 +238,7 @@ impl Paged {
         let is_full = |Tree { top, .. }: &Tree| {
             top.changes.bytes() > limit_factor * HEAD_CHANGES_BYTES_MAX
                 || top.changes.removed_count() > limit_factor * HEAD_REMOVED_MAX
-                || frees_much(&top.changes, top.pointer(0))
+                || removes_a_quarter(&top.changes, top.root_pointer())
         };
         // A buffer that grows to n times the size is also written n times as often, so this limit grows with the square of the factor.
         let rewritten_bytes_max = limit_factor * limit_factor * REWRITTEN_BYTES_MAX * self.trees().count();
@@ -308,7 +311,7 @@ impl Paged {
 }
 
 fn approximate_bytes_of(Tree { top, .. }: &Tree) -> usize {
-    (top.pointer(0).bytes as usize).saturating_add(top.changes.bytes())
+    (top.root_pointer().bytes as usize).saturating_add(top.changes.bytes())
 }
 
 fn element_of(kind: ValueType, cell: &[u8]) -> Element<'_> {
@@ -359,12 +362,12 @@ fn finish_flush<'a>(
     let Flush { generation, next_page, written, free, detached, .. } = flush;
     let written = written.into_iter().map(|(page, bytes)| (generation.page_key(page), Some(bytes)));
     let freed = free.into_iter().map(|page| (generation.page_key(page), None));
-    // A note on each detached subtree lets the garbage collector delete its pages later.
-    let notes = detached
-        .into_iter()
-        .map(|top| (generation.cut_off_key(top.page), Some(top.page_version.to_be_bytes().to_vec().into())));
-    let rows = written.chain(freed).chain(notes).collect();
-    (encode_head(generation, next_page, 0, tops.into_iter(), stream_header), PageWrites { life: generation, rows })
+    let markers = detached.into_iter().map(|subtree_root| {
+        (generation.cut_off_key(subtree_root.page), Some(subtree_root.page_version.to_be_bytes().to_vec().into()))
+    });
+    let rows = written.chain(freed).chain(markers).collect();
+    let rewritten_bytes = 0;
+    (encode_head(generation, next_page, rewritten_bytes, tops.into_iter(), stream_header), PageWrites { life: generation, rows })
 }
 
 /// Encodes a head, in the layout at the top of this file.

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use bytes::{Buf as _, Bytes};
 
 use super::changes::Changes;
-use super::names::Generation;
+use super::keys::Generation;
 use crate::collections::cells::{Cells, CellsBuilder, to_u32};
 use crate::types::Key;
 
@@ -96,6 +96,11 @@ impl TreeNode {
 
     pub(super) fn child_count(&self) -> usize {
         self.loaded.len()
+    }
+
+    /// For the top of a tree: the pointer to its only child, the root.
+    pub(super) fn root_pointer(&self) -> PagePointer {
+        self.pointer(0)
     }
 
     pub(super) fn pointer(&self, child: usize) -> PagePointer {

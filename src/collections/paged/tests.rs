@@ -58,7 +58,7 @@ impl MemoryPageStore {
     }
 
     /// Whether no page is leaked or shared: each is reachable exactly once, from a root or from a *detached* page. That is the top of a
-    /// removed subtree, which a row of its own lists for the garbage collector (`names.rs`).
+    /// removed subtree, which a row of its own lists for the garbage collector (`keys.rs`).
     fn has_no_leaked_pages(&self) -> bool {
         let rows = self.rows.borrow();
         let detached =

@@ -9,7 +9,7 @@ use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 
 use super::changes::{CellRun, Changes};
-use super::names::Generation;
+use super::keys::Generation;
 use super::node::{PageSource, TreeNode, WantedPage};
 use crate::collections::cells::partition;
 
@@ -55,7 +55,7 @@ impl WalkedPath {
 impl Tree {
     /// The tree below `top`. Reads no page.
     pub(super) fn new(generation: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
-        Self { generation, source, len: top.changes.len_after(top.pointer(0).len), top }
+        Self { generation, source, len: top.changes.len_after(top.root_pointer().len), top }
     }
 
     pub(in crate::collections) fn len(&self) -> usize {

@@ -19,7 +19,7 @@ use self::input::RdbInput;
 pub use self::input::Unreadable;
 use self::output::{write_number, write_string};
 use self::packed::Unpacked;
-use self::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
+use self::stream::{STREAM, STREAM_LISTPACKS_3, STREAM_LISTPACKS_2};
 use super::cells::Cells;
 use super::stream::Stream;
 use super::{Collection, Form, Hash, List, Set, SortedSet};
@@ -37,16 +37,16 @@ const LIST_ZIPLIST: u8 = 10;
 const SET_INTSET: u8 = 11;
 const ZSET_ZIPLIST: u8 = 12;
 const HASH_ZIPLIST: u8 = 13;
-const LIST_ZIPLISTS: u8 = 14;
+const LIST_QUICKLIST: u8 = 14;
 const HASH_LISTPACK: u8 = 16;
 const ZSET_LISTPACK: u8 = 17;
-const LIST_LISTPACKS: u8 = 18;
+const LIST_QUICKLIST_2: u8 = 18;
 const SET_LISTPACK: u8 = 20;
 const HASH_EXPIRING_OF_VALKEY: u8 = 22;
 const HASH_EXPIRING: u8 = 24;
 const HASH_LISTPACK_EXPIRING: u8 = 25;
 
-/// What a node of `LIST_LISTPACKS` holds.
+/// What a node of `LIST_QUICKLIST_2` holds.
 const ONE_ELEMENT: usize = 1;
 const ONE_LISTPACK: usize = 2;
 
@@ -59,7 +59,7 @@ pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
         ValueType::List => LIST,
         ValueType::Set => SET,
         ValueType::SortedSet => ZSET,
-        ValueType::Stream => STREAM_ACTIVE,
+        ValueType::Stream => STREAM_LISTPACKS_3,
     });
     if kind == ValueType::String {
         write_string(bytes, &mut out);
@@ -84,7 +84,7 @@ pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
 
 /// Whether the object is a stream in a form that can be read.
 pub fn is_stream(object: &[u8]) -> bool {
-    matches!(object, [STREAM | STREAM_COUNTED | STREAM_ACTIVE, ..])
+    matches!(object, [STREAM | STREAM_LISTPACKS_2 | STREAM_LISTPACKS_3, ..])
 }
 
 /// Decodes the value in an object. `bytes_max` bounds time and memory, whatever lengths the object claims.
@@ -100,7 +100,7 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
         STRING => ValueType::String,
         HASH | HASH_ZIPLIST | HASH_LISTPACK | HASH_LISTPACK_EXPIRING => ValueType::Hash,
         HASH_EXPIRING | HASH_EXPIRING_OF_VALKEY => return Err(Unreadable::ExpiringFields),
-        LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => ValueType::List,
+        LIST | LIST_ZIPLIST | LIST_QUICKLIST | LIST_QUICKLIST_2 => ValueType::List,
         SET | SET_INTSET | SET_LISTPACK => ValueType::Set,
         ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => ValueType::SortedSet,
         _ if is_stream(object) => ValueType::Stream,
@@ -125,18 +125,18 @@ fn unpack(type_byte: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Resul
     // The number of entries that follow. A collection that is packed into a single string has one.
     let count = match type_byte {
         HASH => input.length()?.saturating_mul(2),
-        LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
+        LIST | SET | ZSET | ZSET_TEXT | LIST_QUICKLIST | LIST_QUICKLIST_2 => input.length()?,
         // The listpack follows the earliest expiry time of the fields.
         HASH_LISTPACK_EXPIRING => input.take(size_of::<i64>()).map(|_| 1)?,
         _ => 1,
     };
     for _ in 0..count {
-        let node = if type_byte == LIST_LISTPACKS { Some(input.length()?) } else { None };
+        let node = if type_byte == LIST_QUICKLIST_2 { Some(input.length()?) } else { None };
         let string = input.string(items.packed_bytes_max())?;
         match (type_byte, node) {
             (HASH | LIST | SET | ZSET | ZSET_TEXT, _) | (_, Some(ONE_ELEMENT)) => items.push(&string)?,
             (HASH_LISTPACK | SET_LISTPACK | ZSET_LISTPACK, _) | (_, Some(ONE_LISTPACK)) => items.listpack(&string)?,
-            (HASH_ZIPLIST | LIST_ZIPLIST | LIST_ZIPLISTS | ZSET_ZIPLIST, _) => items.ziplist(&string)?,
+            (HASH_ZIPLIST | LIST_ZIPLIST | LIST_QUICKLIST | ZSET_ZIPLIST, _) => items.ziplist(&string)?,
             (HASH_LISTPACK_EXPIRING, _) => items.listpack_with_times(&string)?,
             (SET_INTSET, _) => items.intset(&string)?,
             _ => return Err(Unreadable::Malformed),

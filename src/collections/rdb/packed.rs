@@ -10,7 +10,8 @@ use crate::types::ValueType;
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
 
-/// A score as text takes up to this many times its stored size.
+/// An item takes up to this many times as much in a dump as in a stored collection. The worst case is a score: it is stored in eight
+/// bytes, but dumped as text.
 const TEXT_EXPANSION_MAX: usize = 3;
 /// More than the header and the end of any packed form take.
 const PACKED_OVERHEAD_BYTES: usize = 16;
@@ -21,7 +22,7 @@ pub(super) struct Unpacked {
     /// The offset at which each string begins, and at which the last one ends.
     bounds: Vec<u32>,
     kind: ValueType,
-    /// The minimum size of the strings as a stored collection.
+    /// The size that the items so far would have as a stored collection.
     stored_bytes: usize,
     bytes_max: usize,
     items_max: usize,
@@ -38,14 +39,21 @@ impl Unpacked {
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
 
-    /// The largest listpack, ziplist or intset that may still be read.
+    /// An empty list that is limited only by its size.
+    pub(super) fn with_size_limit(bytes_max: usize) -> Self {
+        Self::with_limits(ValueType::List, bytes_max, usize::MAX)
+    }
+
+    /// The largest listpack, ziplist or intset that may still be read. This only bounds the memory for reading it, so it is generous: it
+    /// assumes the worst expansion, for the items so far and for the new ones. `end_item` checks the exact limit.
     pub(super) fn packed_bytes_max(&self) -> usize {
-        let free_bytes = self.bytes_max.saturating_sub(self.stored_bytes_of_text());
+        let free_bytes = self.bytes_max.saturating_sub(self.stored_bytes_by_text_length());
         free_bytes.saturating_mul(TEXT_EXPANSION_MAX).saturating_add(PACKED_OVERHEAD_BYTES)
     }
 
-    /// The least stored size that the items' text is counted as. It bounds the memory, even if scores have absurdly long texts.
-    fn stored_bytes_of_text(&self) -> usize {
+    /// An estimate of the stored size from the length of the text alone. It exceeds `stored_bytes` only if scores have absurdly long
+    /// texts, and then it keeps those from filling the memory.
+    fn stored_bytes_by_text_length(&self) -> usize {
         self.bytes.len() / TEXT_EXPANSION_MAX
     }
 
@@ -75,7 +83,7 @@ impl Unpacked {
         let is_score = self.kind == ValueType::SortedSet && item_count.is_multiple_of(2);
         self.stored_bytes +=
             if is_score { size_of::<f64>() } else { self.bytes.len() - item_start + CELL_OVERHEAD_BYTES };
-        let bytes = self.stored_bytes.max(self.stored_bytes_of_text());
+        let bytes = self.stored_bytes.max(self.stored_bytes_by_text_length());
         let too_large = Unreadable::TooLarge { bytes };
         if bytes > self.bytes_max || item_count > self.items_max {
             return Err(too_large);
@@ -125,7 +133,7 @@ impl Unpacked {
     /// Reads the listpack of a hash in which a field has ever had a time to live: triples of field, value and time. A time of 0 means
     /// none.
     pub(super) fn listpack_with_times(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
-        let mut all = Self::with_limits(ValueType::List, self.bytes_max.saturating_mul(2), usize::MAX);
+        let mut all = Self::with_size_limit(self.bytes_max.saturating_mul(2));
         all.listpack(packed)?;
         if !all.iter().len().is_multiple_of(3) {
             return Err(Unreadable::Malformed);
@@ -153,6 +161,7 @@ impl Unpacked {
                 [0xfe] => _ = input.take(4)?,
                 _ => {}
             }
+            // A string's tag and length are encoded like a length elsewhere in a dump.
             if let [..0xc0, ..] = input.0 {
                 self.push(input.length_prefixed()?)?;
                 continue;

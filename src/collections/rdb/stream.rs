@@ -2,12 +2,13 @@
 //! then its header and its consumer groups.
 //!
 //! ```text
-//!   listpack   entries │ deleted entries │ n │ n fields │ 0 │ the entries
-//!   entry      flags │ id, as two differences to the listpack's │ n values, or m │ m fields and values │ how many items that was
+//!   listpack                     live count │ deleted count │ n │ n field names │ 0 │ entry │ entry │ …
+//!   entry with those fields      flags │ ms delta │ seq delta │ n values                  │ item count
+//!   entry with other fields      flags │ ms delta │ seq delta │ m │ m fields with values  │ item count
 //! ```
 //!
-//! A listpack begins with the counts of its live and deleted entries, and the `n` field names of its first entry. An entry with the same
-//! fields stores only its `n` values; any other stores its `m` fields with their values. `type_byte` is the RDB type byte.
+//! The `n` field names are those of the listpack's first entry. An entry's id is stored as two deltas to the listpack's base id. The item
+//! count says how many items the entry has before it, for reading backward. `type_byte` is the RDB type, which names the format's version.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +20,15 @@ use super::packed::Unpacked;
 use crate::collections::Collection as _;
 use crate::collections::stream::{
     ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
-    unless_minus_one,
+    none_if_minus_one,
 };
-use crate::types::ValueType;
 
 /// The stream type of Redis 5 and 6.
 pub(super) const STREAM: u8 = 15;
 /// Redis 7.0 adds the counts of entries.
-pub(super) const STREAM_COUNTED: u8 = 19;
+pub(super) const STREAM_LISTPACKS_2: u8 = 19;
 /// Redis 7.2 adds when a consumer was active.
-pub(super) const STREAM_ACTIVE: u8 = 21;
+pub(super) const STREAM_LISTPACKS_3: u8 = 21;
 
 /// Flags of an entry.
 const IS_DELETED: i64 = 1;
@@ -38,17 +38,17 @@ const HAS_SAME_FIELDS: i64 = 2;
 const LISTPACK_ENTRIES_MAX: usize = 100;
 const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
 
-/// Writes a flat stream (one that is a single value, not in pages) as [`STREAM_ACTIVE`].
+/// Writes a flat stream (one that is a single value, not in pages) as [`STREAM_LISTPACKS_3`].
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     let (header, mut listpacks, mut bytes) = (stream.header(), Vec::<Vec<StreamEntry<'_>>>::new(), 0);
     for entry in stream.entries().map(|index| stream.entry(index)) {
-        let more: usize = entry.fields_and_values().map(<[u8]>::len).sum();
-        bytes += more;
+        let entry_bytes: usize = entry.fields_and_values().map(<[u8]>::len).sum();
+        bytes += entry_bytes;
         match listpacks.last_mut().filter(|last| last.len() < LISTPACK_ENTRIES_MAX && bytes < LISTPACK_BYTES_SOFT_MAX) {
             Some(last) => last.push(entry),
             None => {
                 listpacks.push(vec![entry]);
-                bytes = more;
+                bytes = entry_bytes;
             }
         }
     }
@@ -69,7 +69,8 @@ fn write_id(id: StreamId, out: &mut Vec<u8>) {
 fn write_listpack(entries: &[StreamEntry<'_>], out: &mut Vec<u8>) {
     let (first, mut items) = (entries.first().copied().unwrap_or_default(), ListpackWriter::default());
     let fields = first.fields_and_values().step_by(2);
-    [entries.len(), 0, fields.clone().count()].into_iter().for_each(|count| items.integer(count as i64));
+    let deleted_count = 0;
+    [entries.len(), deleted_count, fields.clone().count()].into_iter().for_each(|count| items.integer(count as i64));
     fields.clone().for_each(|field| items.string(field));
     items.integer(0);
     for entry in entries {
@@ -81,7 +82,7 @@ fn write_listpack(entries: &[StreamEntry<'_>], out: &mut Vec<u8>) {
             entry.fields_and_values().skip(1).step_by(2).for_each(|value| items.string(value));
         } else {
             items.integer(entry.fields_and_values().count() as i64 / 2);
-            entry.fields_and_values().for_each(|word| items.string(word));
+            entry.fields_and_values().for_each(|item| items.string(item));
         }
         items.integer((items.len() - before) as i64);
     }
@@ -110,8 +111,8 @@ fn write_group(stream: &Stream, group: &ConsumerGroup, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads a stream of one of the three forms, and validates it. The entries are finished first, because the oldest form lacks a group's
-/// count of entries read, which is then derived from them.
+/// Reads a stream in any of the three versions, and validates it. It first builds a stream of the entries alone, and then adds the groups:
+/// the oldest version lacks a group's count of entries read, which has to be derived from the entries.
 pub(super) fn read(type_byte: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Bytes, Unreadable> {
     let empty = Stream::default();
     let mut reader = StreamReader { type_byte, input, edit: empty.edit(), bytes_max };
@@ -164,36 +165,36 @@ impl StreamReader<'_, '_> {
         let mut bytes_left = self.bytes_max.saturating_mul(2);
         for _ in 0..self.input.length()? {
             // Each listpack is preceded by its base id, as a string of 16 bytes.
-            let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
-            let (listpack, mut items) =
-                (self.input.string(bytes_left)?, Unpacked::with_limits(ValueType::List, bytes_left, 0));
+            let base_id = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
+            let listpack = self.input.string(bytes_left)?;
+            let mut items = Unpacked::with_size_limit(bytes_left);
             items.listpack(&listpack)?;
             bytes_left = bytes_left.saturating_sub(listpack.len());
-            self.listpack(StreamId::from_bytes(first), &items.iter().collect::<Vec<_>>())?;
+            self.listpack(StreamId::from_bytes(base_id), &items.iter().collect::<Vec<_>>())?;
         }
         Ok(())
     }
 
-    /// Adds the entries among one listpack's items, in the layout at the top of this file. Their ids are relative to `first`.
-    fn listpack(&mut self, first: StreamId, mut items: &[&[u8]]) -> Result<(), Unreadable> {
-        let [_, _, count] = integers(&mut items)?;
-        let fields = take(&mut items, count)?;
-        let [_] = integers(&mut items)?;
+    /// Adds the entries among one listpack's items, in the layout at the top of this file. Their ids are relative to `base_id`.
+    fn listpack(&mut self, base_id: StreamId, mut items: &[&[u8]]) -> Result<(), Unreadable> {
+        let [_live_count, _deleted_count, field_count] = integers(&mut items)?;
+        let fields = take(&mut items, field_count)?;
+        let [_terminator] = integers(&mut items)?;
         while !items.is_empty() {
             let [flags, millis, sequence] = integers(&mut items)?;
             let id = StreamId {
-                millis: first.millis.wrapping_add_signed(millis),
-                sequence: first.sequence.wrapping_add_signed(sequence),
+                millis: base_id.millis.wrapping_add_signed(millis),
+                sequence: base_id.sequence.wrapping_add_signed(sequence),
             };
-            let words: Vec<_> = if flags & HAS_SAME_FIELDS == 0 {
-                let [count] = integers(&mut items)?;
-                take(&mut items, count.saturating_mul(2))?.to_vec()
+            let fields_and_values: Vec<_> = if flags & HAS_SAME_FIELDS == 0 {
+                let [own_field_count] = integers(&mut items)?;
+                take(&mut items, own_field_count.saturating_mul(2))?.to_vec()
             } else {
-                fields.iter().zip(take(&mut items, count)?).flat_map(|(field, value)| [*field, *value]).collect()
+                fields.iter().zip(take(&mut items, field_count)?).flat_map(|(field, value)| [*field, *value]).collect()
             };
-            let [_] = integers(&mut items)?;
+            let [_item_count] = integers(&mut items)?;
             if flags & IS_DELETED == 0 {
-                let is_new = self.edit.set_entry(id, words.into_iter());
+                let is_new = self.edit.set_entry(id, fields_and_values.into_iter());
                 self.check_added(is_new)?;
             }
         }
@@ -203,7 +204,7 @@ impl StreamReader<'_, '_> {
     fn header(&mut self) -> Result<(), Unreadable> {
         let (_length, last_id) = (self.number()?, self.id()?);
         self.edit.header.last_id = last_id;
-        if self.type_byte >= STREAM_COUNTED {
+        if self.type_byte >= STREAM_LISTPACKS_2 {
             let (_first_id, max_deleted_id, added) = (self.id()?, self.id()?, self.number()?);
             (self.edit.header.max_deleted_id, self.edit.header.entries_added) = (max_deleted_id, added.cast_signed());
         }
@@ -215,8 +216,8 @@ impl StreamReader<'_, '_> {
     fn group(&mut self, entries: &Stream) -> Result<(), Unreadable> {
         let (group, last_delivered_id) = (self.name()?, self.id()?);
         let entries_read = match self.type_byte {
-            STREAM => entries.added_up_to(last_delivered_id),
-            _ => unless_minus_one(self.number()?.cast_signed()),
+            STREAM => entries.entries_added_up_to(last_delivered_id),
+            _ => none_if_minus_one(self.number()?.cast_signed()),
         };
         let mut unowned = BTreeMap::new();
         for _ in 0..self.input.length()? {
@@ -226,7 +227,7 @@ impl StreamReader<'_, '_> {
         for _ in 0..self.input.length()? {
             let (name, seen_at) = (self.name()?, self.input.integer(8)?);
             let active_at =
-                if self.type_byte >= STREAM_ACTIVE { unless_minus_one(self.input.integer(8)?) } else { Some(seen_at) };
+                if self.type_byte >= STREAM_LISTPACKS_3 { none_if_minus_one(self.input.integer(8)?) } else { Some(seen_at) };
             for _ in 0..self.input.length()? {
                 let id = StreamId::from_bytes(self.input.array()?);
                 let (delivered_at, deliveries) = unowned.remove(&id).ok_or(Unreadable::Malformed)?;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use super::id::StreamId;
 use super::read::Stream;
 use super::records::{
-    CellKey, ConsumerGroup, PendingEntry, Section, StreamConsumer, StreamHeader, StreamRecord, write_words,
+    CellKey, ConsumerGroup, PendingEntry, Section, StreamConsumer, StreamHeader, StreamRecord, write_fields_and_values,
 };
 use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
@@ -17,13 +17,19 @@ use crate::collections::form::Form;
 /// cell is both set and in a range that is removed.
 pub struct StreamEdit<'a> {
     before: &'a Stream,
-    /// The new header. Its length field is computed when the edit ends.
+    /// The new header. `trim` lowers its `length` at once. Entries that are set or deleted are counted when the edit ends.
     pub header: StreamHeader,
     /// The new values, by cell key. `None` removes the cell.
     cells: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The ranges of cells to remove. Their pages need not be read.
     removed: Vec<Range<usize>>,
     bytes: usize,
+}
+
+/// Replaces a range of the stream's cells, which may be empty, by one cell or by none.
+struct CellReplacement {
+    old_cells: Range<usize>,
+    new_cell: Option<Vec<u8>>,
 }
 
 impl Stream {
@@ -49,10 +55,10 @@ impl StreamEdit<'_> {
         self.set(record.key(), Some(record.value()))
     }
 
-    /// `words` are alternating fields and values. Like the other setters, returns false if the edit had already set that item.
-    pub fn set_entry<'w>(&mut self, id: StreamId, words: impl Iterator<Item = &'w [u8]>) -> bool {
+    /// Fields and values alternate. Like the other setters, returns false if the edit had already set that item.
+    pub fn set_entry<'w>(&mut self, id: StreamId, fields_and_values: impl Iterator<Item = &'w [u8]>) -> bool {
         let mut value = Vec::new();
-        write_words(words, &mut value);
+        write_fields_and_values(fields_and_values, &mut value);
         self.header.last_id = self.header.last_id.max(id);
         self.set(CellKey::of(Section::Entries).id(id), Some(value))
     }
@@ -80,9 +86,9 @@ impl StreamEdit<'_> {
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8]) {
-        // `PendingByConsumer` is the index of pending entries by consumer. `with_prefix` gives the range of the cells whose keys have a prefix.
+        // `PendingByConsumer` is the index of pending entries by consumer.
         let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::PendingByConsumer];
-        self.removed.extend(sections.map(|section| self.before.with_prefix(CellKey::of(section).name(name))));
+        self.removed.extend(sections.map(|section| self.before.range_of_prefix(CellKey::of(section).name(name))));
     }
 
     pub fn set_consumer(&mut self, group: &[u8], consumer: StreamConsumer) -> bool {
@@ -129,42 +135,42 @@ impl StreamEdit<'_> {
 
     /// The stream after the edit. None if it is the same.
     pub fn changed(self) -> Option<Stream> {
-        let Self { before, mut header, cells, removed, .. } = self;
-        // Turn the edit into splices, each a range of old cells and the cell that replaces them, if any. The removed ranges come first.
-        let mut splices: Vec<_> =
-            removed.into_iter().filter(|range| !range.is_empty()).map(|range| (range, None)).collect();
-        // Then one splice for each key whose value changes. `next` is the key of the highest id so far.
-        let (entries, next) = (before.entries(), CellKey::of(Section::Entries).id(before.header().last_id));
-        for (key, value) in cells {
-            let (is_entry, key) = (key.first() == Some(&(Section::Entries as u8)), CellKey(key));
-            // An entry with a higher id goes after all entries. That needs no search, so adding an entry reads no page.
-            let (index, old) = if is_entry && key.0 > next.0 { (entries.end, None) } else { before.seek(&key) };
-            if old == value.as_deref() {
-                continue;
-            }
-            if is_entry {
-                header.length =
-                    (header.length + usize::from(value.is_some())).saturating_sub(usize::from(old.is_some()));
-            }
-            splices.push((index..index + usize::from(old.is_some()), value.map(|value| [key.0, value].concat())));
-        }
-        header.entries_added = header.entries_added.max(header.length as i64);
-        if splices.is_empty() && header == before.header() && !before.is_empty() {
+        let before = self.before;
+        let (header, replacements) = self.into_replacements();
+        if replacements.is_empty() && header == before.header() && !before.is_empty() {
             return None;
         }
-        // Apply the splices in index order, together with the new header, which is cell 0.
-        splices.sort_by_key(|(range, _)| (range.start, range.end));
-        let splices =
-            splices.iter().map(|(range, cell)| Splice { range: range.clone(), score: None, cell: cell.as_deref() });
-        let header = StreamRecord::Header(header);
-        let header = [header.key().0, header.value()].concat();
-        Some(Stream(match &before.0 {
-            Form::Flat(cells) => {
-                let first = Splice { range: 0..1, score: None, cell: Some(&header) };
-                Form::Flat(cells.spliced([first].into_iter().chain(splices)))
+        Some(apply(before, header, replacements))
+    }
+
+    /// The final header, and a replacement for each removed range and for each key whose value changes.
+    fn into_replacements(self) -> (StreamHeader, Vec<CellReplacement>) {
+        let Self { before, mut header, cells, removed, .. } = self;
+        let removed = removed.into_iter().filter(|range| !range.is_empty());
+        let mut replacements: Vec<_> = removed.map(|old_cells| CellReplacement { old_cells, new_cell: None }).collect();
+        let entries = before.entries();
+        let last_entry_key = CellKey::of(Section::Entries).id(before.header().last_id);
+        for (key_bytes, new_value) in cells {
+            let is_entry = key_bytes.first() == Some(&(Section::Entries as u8));
+            let key = CellKey(key_bytes);
+            // An entry with a higher id goes after all entries. That needs no search, so adding an entry reads no page.
+            let is_appended = is_entry && key.0 > last_entry_key.0;
+            let (index, old_value) = if is_appended { (entries.end, None) } else { before.seek(&key) };
+            if old_value == new_value.as_deref() {
+                continue;
             }
-            Form::Paged(paged) => paged.with_cells(header.clone().into(), splices).into_form(),
-        }))
+            if is_entry && old_value.is_none() {
+                header.length += 1;
+            } else if is_entry && new_value.is_none() {
+                header.length = header.length.saturating_sub(1);
+            }
+            let old_cells = if old_value.is_some() { index..index + 1 } else { index..index };
+            let new_cell = new_value.map(|value| [key.0, value].concat());
+            replacements.push(CellReplacement { old_cells, new_cell });
+        }
+        // It is up to the caller to count the entries ever added. If it has not, there were at least as many as there are now.
+        header.entries_added = header.entries_added.max(header.length as i64);
+        (header, replacements)
     }
 
     /// The stream after the edit.
@@ -172,4 +178,24 @@ impl StreamEdit<'_> {
         let before = self.before;
         self.changed().unwrap_or_else(|| before.clone())
     }
+}
+
+/// A copy of `stream` with this header and these replacements.
+fn apply(stream: &Stream, header: StreamHeader, mut replacements: Vec<CellReplacement>) -> Stream {
+    replacements.sort_by_key(|replacement| (replacement.old_cells.start, replacement.old_cells.end));
+    let splices = replacements.iter().map(|CellReplacement { old_cells, new_cell }| Splice {
+        range: old_cells.clone(),
+        score: None,
+        cell: new_cell.as_deref(),
+    });
+    let header_record = StreamRecord::Header(header);
+    let header_cell = [header_record.key().0, header_record.value()].concat();
+    Stream(match &stream.0 {
+        Form::Flat(cells) => {
+            // The header is cell 0.
+            let header_splice = Splice { range: 0..1, score: None, cell: Some(&header_cell) };
+            Form::Flat(cells.spliced([header_splice].into_iter().chain(splices)))
+        }
+        Form::Paged(paged) => paged.with_cells(header_cell.clone().into(), splices).into_form(),
+    })
 }

@@ -17,7 +17,7 @@ impl Stream {
         }
         // The group's counter is usable only if no entry was deleted from its position on. Otherwise derive the count from the id.
         let counted = group.entries_read.filter(|_| !self.has_deletion_from(group.last_delivered_id));
-        let read = counted.or_else(|| self.added_up_to(group.last_delivered_id));
+        let read = counted.or_else(|| self.entries_added_up_to(group.last_delivered_id));
         read.map(|read| header.entries_added.saturating_sub(read))
     }
 
@@ -27,11 +27,11 @@ impl Stream {
         // Counting on by one is right only if no entry was trimmed or deleted since the previous delivery.
         let has_no_gap = |_: &i64| before >= self.first_entry_id() && !self.has_deletion_from(before);
         let counted = group.entries_read.filter(has_no_gap).map(|read| read.saturating_add(1));
-        (group.entries_read, group.last_delivered_id) = (counted.or_else(|| self.added_up_to(id)), id);
+        (group.entries_read, group.last_delivered_id) = (counted.or_else(|| self.entries_added_up_to(id)), id);
     }
 
     /// How many entries had been added when the stream reached `id`, if that can be derived from the stream's first and last ids.
-    pub(in crate::collections) fn added_up_to(&self, id: StreamId) -> Option<i64> {
+    pub(in crate::collections) fn entries_added_up_to(&self, id: StreamId) -> Option<i64> {
         let header = self.header();
         if header.entries_added == 0 || id == header.last_id || (header.length == 0 && id < header.last_id) {
             return Some(header.entries_added);

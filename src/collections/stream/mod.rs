@@ -11,7 +11,7 @@ mod edit;
 mod id;
 mod json;
 mod lag;
-mod portions;
+mod chunks;
 mod read;
 mod records;
 #[cfg(test)]
@@ -20,7 +20,7 @@ mod tests;
 pub use self::edit::StreamEdit;
 pub use self::id::StreamId;
 pub use self::read::Stream;
-pub(super) use self::records::unless_minus_one;
+pub(super) use self::records::none_if_minus_one;
 pub use self::records::{
     ConsumerGroup, PendingEntry, STREAM_FIELDS_MAX, STREAM_NAME_BYTES_MAX, StreamConsumer, StreamEntry, StreamHeader,
 };

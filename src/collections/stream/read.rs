@@ -65,7 +65,7 @@ impl Stream {
     }
 
     /// The indexes of the keys that begin with `prefix`.
-    pub(super) fn with_prefix(&self, prefix: CellKey) -> Range<usize> {
+    pub(super) fn range_of_prefix(&self, prefix: CellKey) -> Range<usize> {
         self.between(&prefix.clone(), prefix)
     }
 
@@ -76,7 +76,7 @@ impl Stream {
     }
 
     /// The indexes of the keys that consist of `prefix` and an id in `ids`.
-    fn with_ids(&self, prefix: CellKey, ids: &RangeInclusive<StreamId>) -> Range<usize> {
+    fn range_of_ids(&self, prefix: CellKey, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         self.between(&prefix.clone().id(*ids.start()), prefix.id(*ids.end()))
     }
 }
@@ -156,7 +156,7 @@ impl Stream {
 impl Stream {
     /// The indexes of the groups, sorted by name.
     pub fn groups(&self) -> Range<usize> {
-        self.with_prefix(CellKey::of(Section::Groups))
+        self.range_of_prefix(CellKey::of(Section::Groups))
     }
 
     pub fn group_at(&self, index: usize) -> ConsumerGroup {
@@ -169,7 +169,7 @@ impl Stream {
 
     /// The indexes of a group's consumers, sorted by name.
     pub fn consumers(&self, group: &[u8]) -> Range<usize> {
-        self.with_prefix(CellKey::of(Section::Consumers).name(group))
+        self.range_of_prefix(CellKey::of(Section::Consumers).name(group))
     }
 
     pub fn consumer_at(&self, index: usize) -> StreamConsumer {
@@ -188,8 +188,8 @@ impl Stream {
     /// Like `pending`, but only those whose id is in `ids`.
     pub fn pending_in(&self, group: &[u8], consumer: Option<&[u8]>, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         match consumer {
-            Some(consumer) => self.with_ids(CellKey::of(Section::PendingByConsumer).name(group).name(consumer), ids),
-            None => self.with_ids(CellKey::of(Section::Pending).name(group), ids),
+            Some(consumer) => self.range_of_ids(CellKey::of(Section::PendingByConsumer).name(group).name(consumer), ids),
+            None => self.range_of_ids(CellKey::of(Section::Pending).name(group), ids),
         }
     }
 

@@ -112,13 +112,13 @@ impl<'a> StreamEntry<'a> {
     /// Whether the entry consists of complete pairs, not too many, and nothing else.
     pub(super) fn has_valid_fields(&self) -> bool {
         let (count, mut stored) = (self.fields_and_values().count(), Vec::with_capacity(self.fields_and_values.len()));
-        write_words(self.fields_and_values(), &mut stored);
+        write_fields_and_values(self.fields_and_values(), &mut stored);
         (1..=2 * STREAM_FIELDS_MAX).contains(&count) && count.is_multiple_of(2) && stored == self.fields_and_values
     }
 }
 
 /// Encodes an entry's fields and values (its *words*), each behind its length in LEB128.
-pub(super) fn write_words<'a>(words: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
+pub(super) fn write_fields_and_values<'a>(words: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     for word in words {
         let mut length = word.len();
         while length >= 0x80 {
@@ -182,14 +182,14 @@ impl<'a> StreamRecord<'a> {
             Section::Groups => Self::Group(ConsumerGroup {
                 name: input.name()?,
                 last_delivered_id: input.id()?,
-                entries_read: unless_minus_one(input.number()?),
+                entries_read: none_if_minus_one(input.number()?),
             }),
             Section::Consumers => Self::Consumer(
                 input.name()?,
                 StreamConsumer {
                     name: input.name()?,
                     seen_at: input.number()?,
-                    active_at: unless_minus_one(input.number()?),
+                    active_at: none_if_minus_one(input.number()?),
                 },
             ),
             Section::Pending => Self::Pending(
@@ -239,7 +239,7 @@ impl<'a> StreamRecord<'a> {
 }
 
 /// Decodes an optional number, for which -1 stands for none.
-pub(in crate::collections) fn unless_minus_one(number: i64) -> Option<i64> {
+pub(in crate::collections) fn none_if_minus_one(number: i64) -> Option<i64> {
     (number != -1).then_some(number)
 }
 
@@ -280,7 +280,7 @@ impl<'a> CellInput<'a> {
         None
     }
 
-    /// Reads one field or value, as `write_words` wrote it.
+    /// Reads one field or value, as `write_fields_and_values` wrote it.
     fn word(&mut self) -> Option<&'a [u8]> {
         let mut length = 0;
         for shift in (0..32).step_by(7) {

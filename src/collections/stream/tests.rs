@@ -17,7 +17,7 @@ fn id() -> impl Strategy<Value = StreamId> {
     (number(), number()).prop_map(|(millis, sequence)| StreamId { millis, sequence })
 }
 
-/// A stream with entries, groups, consumers and pending entries. `unless_minus_one` turns -1 into `None`, so optional fields are sometimes absent.
+/// A stream with entries, groups, consumers and pending entries. `none_if_minus_one` turns -1 into `None`, so optional fields are sometimes absent.
 fn stream() -> impl Strategy<Value = Stream> {
     let word = prop_oneof![8 => name(), 1 => (0..5_000_usize).prop_map(|length| vec![b'7'; length])];
     let entries = prop::collection::vec((id(), prop::collection::vec([word.clone(), word], 1..3)), 0..30);
@@ -31,11 +31,11 @@ fn stream() -> impl Strategy<Value = Stream> {
             edit.set_group(ConsumerGroup {
                 name: group.clone(),
                 last_delivered_id: id,
-                entries_read: unless_minus_one(time % 3),
+                entries_read: none_if_minus_one(time % 3),
             });
             edit.set_consumer(
                 &group,
-                StreamConsumer { name: consumer.clone(), seen_at: time, active_at: unless_minus_one(time % 2) },
+                StreamConsumer { name: consumer.clone(), seen_at: time, active_at: none_if_minus_one(time % 2) },
             );
             edit.set_pending(&group, PendingEntry { id, consumer, delivered_at: time, deliveries: time % 9 });
         }

@@ -9,7 +9,7 @@ use super::parts::{Omission, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
 use crate::collections::rdb::{
     HASH, HASH_EXPIRING, HASH_EXPIRING_OF_VALKEY, HASH_LISTPACK, HASH_LISTPACK_EXPIRING, HASH_ZIPLIST, LIST,
-    LIST_LISTPACKS, LIST_ZIPLIST, LIST_ZIPLISTS, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
+    LIST_QUICKLIST_2, LIST_ZIPLIST, LIST_QUICKLIST, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
     Unreadable, ZSET, ZSET_LISTPACK, ZSET_TEXT, ZSET_ZIPLIST,
 };
 use crate::types::ValueType;
@@ -50,8 +50,8 @@ impl<R: Read> ObjectReader<'_, R> {
             (STRING, _) => self.plain(ValuePart::Text),
             (LIST, _) => self.counted(|this| this.plain(ValuePart::Item)),
             (LIST_ZIPLIST, _) => self.packed(Unpacked::ziplist, ValuePart::Item),
-            (LIST_ZIPLISTS, _) => self.counted(|this| this.packed(Unpacked::ziplist, ValuePart::Item)),
-            (LIST_LISTPACKS, _) => self.counted(|this| match usize::try_from(this.input.number()?) {
+            (LIST_QUICKLIST, _) => self.counted(|this| this.packed(Unpacked::ziplist, ValuePart::Item)),
+            (LIST_QUICKLIST_2, _) => self.counted(|this| match usize::try_from(this.input.number()?) {
                 Ok(ONE_ELEMENT) => this.plain(ValuePart::Item),
                 Ok(ONE_LISTPACK) => this.packed(Unpacked::listpack, ValuePart::Item),
                 _ => Err(DecodeError::Malformed),

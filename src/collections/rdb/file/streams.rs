@@ -10,7 +10,7 @@ use super::input::{DecodeError, FileInput};
 use super::object::{ObjectReader, parsed};
 use super::parts::{EntryId, Omission, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
-use crate::collections::rdb::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
+use crate::collections::rdb::stream::{STREAM, STREAM_LISTPACKS_3, STREAM_LISTPACKS_2};
 
 /// The stream types of Redis 8. Each has everything that the previous one has, plus what it is named after.
 const STREAM_PRODUCERS: u8 = 26;
@@ -24,12 +24,12 @@ const SAME_FIELDS: i64 = 2;
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 
 pub(super) fn is_stream(type_byte: u8) -> bool {
-    [STREAM, STREAM_COUNTED, STREAM_ACTIVE, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&type_byte)
+    [STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&type_byte)
 }
 
 /// The type of the dump that is kept of an object. A stream's dump leaves out what was added after Redis 7.2.
 pub(super) fn dump_type_byte(type_byte: u8) -> u8 {
-    if is_stream(type_byte) { type_byte.min(STREAM_ACTIVE) } else { type_byte }
+    if is_stream(type_byte) { type_byte.min(STREAM_LISTPACKS_3) } else { type_byte }
 }
 
 /// A pending entry: one that was delivered `count` times, last at `at`, and is not acknowledged.
@@ -52,7 +52,7 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> 
     // Skip the stream's length.
     reader.input.number()?;
     let (last_id, mut counters) = (id(reader.input)?, None);
-    if type_byte >= STREAM_COUNTED {
+    if type_byte >= STREAM_LISTPACKS_2 {
         let (_first, max_deleted) = (id(reader.input)?, id(reader.input)?);
         counters = Some((reader.input.number()?, max_deleted));
     }
@@ -116,7 +116,7 @@ fn entries<'a, R: Read>(
 /// The pending entries are emitted last, once their owners are known.
 fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(), DecodeError> {
     let (name, last_id) = (reader.input.string()?, id(reader.input)?);
-    let entries_read = if type_byte >= STREAM_COUNTED { reader.input.number()? } else { u64::MAX };
+    let entries_read = if type_byte >= STREAM_LISTPACKS_2 { reader.input.number()? } else { u64::MAX };
     reader.emit(ValuePart::Group {
         name,
         last_id,
@@ -135,7 +135,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(),
     for _ in 0..reader.input.number()? {
         let name = reader.input.string()?;
         // Skip when the consumer was last seen and, since Redis 7.2, last active: 8 bytes each.
-        reader.input.bytes(if type_byte >= STREAM_ACTIVE { 16 } else { 8 })?;
+        reader.input.bytes(if type_byte >= STREAM_LISTPACKS_3 { 16 } else { 8 })?;
         let count = reader.input.number()?;
         for _ in 0..count {
             let id = raw_id(reader.input.array()?);

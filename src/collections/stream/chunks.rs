@@ -9,25 +9,32 @@ use std::ops::ControlFlow;
 use super::edit::StreamEdit;
 use super::read::Stream;
 use super::records::{CellKey, Section, StreamRecord};
-use crate::collections::Collection as _;
+use crate::collections::{Collection as _, Element};
 
 impl Stream {
-    /// A chunk with the cells from the index `start` on, until they take more than `bytes`. Also returns the index after the chunk. If
-    /// a cell is unreadable, the chunk has no cells, and so fails every check.
-    pub(in crate::collections) fn chunk(&self, start: usize, bytes: usize) -> (Self, usize) {
+    /// A chunk with the cells from the index `start` on, until they take more than `bytes_max`. Also returns the index at which the next
+    /// chunk starts, or `self.len()` after the last one. If a cell is unreadable, the chunk has no cells, and so fails every check.
+    pub(in crate::collections) fn chunk(&self, start: usize, bytes_max: usize) -> (Self, usize) {
         // Stop before the last section, `PendingByConsumer`. It indexes the pending entries by consumer, and copying those rebuilds it.
-        let (empty, end) = (Self::default(), self.rank(&CellKey::of(Section::PendingByConsumer)));
+        let end = self.rank(&CellKey::of(Section::PendingByConsumer));
+        let empty = Self::default();
         let (mut chunk, mut next_index, mut is_all_readable) = (empty.edit(), start, true);
         // The chunk has the stream's header, but counts only its own entries.
         chunk.header = self.header();
         chunk.header.length = 0;
-        self.walk(start..end, false, |cell| {
+        let is_reverse = false;
+        self.walk(start..end, is_reverse, |Element { name: cell, .. }| {
             next_index += 1;
-            is_all_readable &= StreamRecord::read(cell.name).map(|record| self.copy(record, &mut chunk)).is_some();
-            if chunk.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            match StreamRecord::read(cell) {
+                Some(record) => self.copy(record, &mut chunk),
+                None => is_all_readable = false,
+            }
+            if chunk.bytes() > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let chunk = if is_all_readable { chunk.finish() } else { Self::default() };
-        (chunk, if next_index < end && next_index > start { next_index } else { self.len() })
+        // Without progress this counts as the last chunk, so that the caller's loop ends.
+        let has_more = start < next_index && next_index < end;
+        (chunk, if has_more { next_index } else { self.len() })
     }
 
     /// Copies one record, together with the records that it depends on.
@@ -41,23 +48,24 @@ impl Stream {
             consumer.into_iter().for_each(|consumer| _ = to.set_consumer(&group.name, consumer));
             to.set_group(group);
         }
-        set(record, to);
+        add_record(record, to);
     }
 
-    /// A copy with everything in `more`, which replaces entries, groups and consumers of the same ids and names. `None` if nothing
+    /// A copy with everything in `other`, which replaces entries, groups and consumers of the same ids and names. `None` if nothing
     /// changes.
-    pub(in crate::collections) fn merged(&self, more: &Self) -> Option<Self> {
-        let (mut both, theirs) = (self.edit(), more.header());
-        both.header.last_id = both.header.last_id.max(theirs.last_id);
-        both.header.max_deleted_id = both.header.max_deleted_id.max(theirs.max_deleted_id);
-        both.header.entries_added = both.header.entries_added.max(theirs.entries_added);
-        more.names().filter_map(StreamRecord::read).for_each(|record| set(record, &mut both));
-        both.changed()
+    pub(in crate::collections) fn merged(&self, other: &Self) -> Option<Self> {
+        let (mut merged, other_header) = (self.edit(), other.header());
+        merged.header.last_id = merged.header.last_id.max(other_header.last_id);
+        merged.header.max_deleted_id = merged.header.max_deleted_id.max(other_header.max_deleted_id);
+        merged.header.entries_added = merged.header.entries_added.max(other_header.entries_added);
+        let other_cells = other.names();
+        other_cells.filter_map(StreamRecord::read).for_each(|record| add_record(record, &mut merged));
+        merged.changed()
     }
 }
 
 /// Adds a record to an edit. The edit derives the header and the `PendingByConsumer` index itself.
-fn set(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
+fn add_record(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
     match record {
         StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.fields_and_values()),
         StreamRecord::Group(group) => _ = to.set_group(group),

@@ -1,12 +1,18 @@
-//! The internal keys of paged collections: large ones, which are stored as trees of rows called *pages*. Numbers are in hexadecimal.
-//! Anchors let the garbage collector find the pages that no collection uses any more.
+//! The internal keys of paged collections: large ones, which are stored as trees of rows called *pages*.
 //!
-//! | key, after a NUL | value |
-//! | --- | --- |
-//! | `p<generation>.<page>` | a page |
-//! | `a<generation>` | the *anchor*: the key whose collection has this generation, or had it last |
-//! | `a<generation>.<page>` | the version of this page, which was detached from its tree together with the pages below it |
-//! | `s<token>` | a collection that is being uploaded |
+//! - A *generation* is a random number that all pages of one collection share.
+//! - An *anchor* is a row that says which collection owns a generation. If that collection now has another generation or none, the garbage
+//!   collector deletes the pages.
+//! - A *detached* page is the root of a subtree that was removed from its tree as a whole. A *marker* row tells the garbage collector to
+//!   delete that subtree.
+//! - An *upload* builds a large collection chunk by chunk under a temporary key, and then moves it to its real key.
+//!
+//! | key, after a NUL, with numbers in hexadecimal | row | value |
+//! | --- | --- | --- |
+//! | `p<generation>.<page>` | a page | a node of the tree |
+//! | `a<generation>` | an anchor | the collection's key |
+//! | `a<generation>.<page>` | a marker | the version of the detached page |
+//! | `s<upload id>` | an upload | the collection so far |
 
 use crate::types::Key;
 
@@ -14,7 +20,7 @@ use crate::types::Key;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
-/// The key prefix of anchors, and of the notes on detached pages.
+/// The key prefix of anchors, and of the markers of detached pages.
 pub const ANCHORS_PREFIX: &str = "\0a";
 /// The key prefix of all pages.
 pub const PAGES_PREFIX: &str = "\0p";
@@ -33,7 +39,7 @@ impl Generation {
         Key::internal(format_args!("a{:016x}", self.0))
     }
 
-    /// The key of the note that this page, with all pages below it, was detached from its tree.
+    /// The key of the marker which says that this page is detached.
     pub fn cut_off_key(self, page: u64) -> Key {
         Key::internal(format_args!("a{:016x}.{page:x}", self.0))
     }
@@ -44,7 +50,7 @@ impl Generation {
         u64::from_str_radix(generation, 16).ok().map(Self)
     }
 
-    /// The generation that an anchor's key names. For the note on a detached page, also the page's number.
+    /// Parses the key of an anchor or of a marker. Returns its generation and, for a marker, the page's number.
     pub fn of_anchor(key: &Key) -> Option<(Self, Option<u64>)> {
         let mut numbers = key.as_str().strip_prefix(ANCHORS_PREFIX)?.split('.').map(|hex| u64::from_str_radix(hex, 16));
         Some((Self(numbers.next()?.ok()?), numbers.next().transpose().ok()?))
@@ -52,6 +58,6 @@ impl Generation {
 }
 
 /// The key under which an upload collects its chunks.
-pub fn upload_key(token: u128) -> Key {
-    Key::internal(format_args!("s{token:032x}"))
+pub fn upload_key(upload_id: u128) -> Key {
+    Key::internal(format_args!("s{upload_id:032x}"))
 }

@@ -1,8 +1,9 @@
-//! Splits a large collection into chunks, each small enough for one transaction to add it to another collection. A chunk is itself a *flat*
-//! collection: one value, without pages.
+//! Splits a large collection into chunks, each small enough for one transaction to add it to another collection.
+//!
+//! A `RawCollection` is a collection of any type (`kind`). It is *flat*, which is one value, or *paged*, which is a tree of rows. A chunk
+//! is always flat. An element's `name` is a hash's field, a list's element or a set's member.
 
 use super::form::Form;
-use super::stream::Stream;
 use super::{Collection as _, Hash, Set};
 use crate::types::ValueType;
 
@@ -18,18 +19,24 @@ impl Form {
         self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_CHUNK_BYTES } else { CHUNK_BYTES })
     }
 
-    /// All chunks of a flat collection. A hash or a set is split in the order of the CRC-32C of its names, which is the order of a paged
-    /// one. In the order of the names themselves, adding each chunk would rewrite all pages.
+    /// All chunks of a flat collection.
     pub fn portions(&self, kind: ValueType) -> Vec<Self> {
-        let (mut portions, mut start) = (Vec::new(), 0);
-        if !matches!(kind, ValueType::Hash | ValueType::Set) {
-            while start < self.len(kind) {
-                let (portion, next_index) = self.next_portion(kind, start);
-                portions.push(portion);
-                start = next_index;
-            }
-            return portions;
+        if matches!(kind, ValueType::Hash | ValueType::Set) {
+            return self.split_in_checksum_order(kind);
         }
+        let (mut chunks, mut start) = (Vec::new(), 0);
+        while start < self.len(kind) {
+            let (chunk, next_index) = self.next_portion(kind, start);
+            chunks.push(chunk);
+            start = next_index;
+        }
+        chunks
+    }
+
+    /// Splits a hash or a set in the order of the CRC-32C of its names, which is the order of a paged one. If chunks were cut in name order,
+    /// each would touch every page of the collection that it is added to.
+    fn split_in_checksum_order(&self, kind: ValueType) -> Vec<Self> {
+        let mut chunks = Vec::new();
         let mut indexes: Vec<_> = (0..self.len(kind)).collect();
         indexes.sort_by_cached_key(|index| crc32c::crc32c(self.element(kind, *index).name));
         let mut elements = indexes.into_iter().map(|index| self.element(kind, index)).peekable();
@@ -39,20 +46,11 @@ impl Form {
                 bytes += element.name.len() + element.value.len() + 2 * super::CELL_OVERHEAD_BYTES;
                 pairs.push((element.name, element.value));
             }
-            portions.push(match kind {
+            chunks.push(match kind {
                 ValueType::Hash => Hash::default().with(pairs).form().clone(),
                 _ => Set::default().with(pairs.into_iter().map(|(member, _)| member)).form().clone(),
             });
         }
-        portions
-    }
-
-    /// The size of the longest field, value, element, member or entry of a flat collection.
-    pub fn longest(&self, kind: ValueType) -> usize {
-        if kind == ValueType::Stream {
-            return Stream(self.clone()).largest_entry_bytes();
-        }
-        let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
-        elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)
+        chunks
     }
 }
