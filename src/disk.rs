@@ -332,6 +332,8 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 /// Replaces the content of `path` atomically and durably: after a power failure it has either all these bytes or its old content.
 /// They are first written to `temp_path`, which is in the same directory.
+///
+/// This uses the real file system directly, not a `Disk`.
 pub fn replace_file(path: &Path, temp_path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = fs::File::create(temp_path)?;
     file.write_all_at(bytes, 0)?;

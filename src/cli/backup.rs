@@ -1,5 +1,8 @@
 //! `outrigger backup` to a plain directory: this process fetches a copy of every shard over the socket, and writes it as its own user.
 //! If the destination is a repository instead, `repository.rs` does the work.
+//!
+//! With `--consistency local` (`is_local`) a backup may be incomplete. A shard that cannot be copied at all is *left out*. One that is
+//! copied, but may lack rows, has a *flaw*. The manifest lists both.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -61,31 +64,31 @@ const FINISHING_MAX: usize = 16;
 pub(super) const INCOMPLETE: u8 = 3;
 
 /// Why a shard is not in the backup.
-enum Unsaved {
+enum FetchError {
     /// The node cannot provide this shard, but may provide the others.
-    Shard(Failure),
+    ShardOnly(Failure),
     /// The node is gone, or the directory cannot be written.
-    All(Failure),
+    Fatal(Failure),
 }
 
-impl From<Failure> for Unsaved {
+impl From<Failure> for FetchError {
     fn from(failure: Failure) -> Self {
-        Self::All(failure)
+        Self::Fatal(failure)
     }
 }
 
-impl From<client::Error> for Unsaved {
+impl From<client::Error> for FetchError {
     fn from(error: client::Error) -> Self {
         match &error {
-            client::Error::Problem(problem) if problem.status >= 500 => Self::Shard(error.into()),
-            _ => Self::All(error.into()),
+            client::Error::Problem(problem) if problem.status >= 500 => Self::ShardOnly(error.into()),
+            _ => Self::Fatal(error.into()),
         }
     }
 }
 
 /// The progress of a backup.
 #[derive(Default)]
-struct Done {
+struct BackupProgress {
     shards: AtomicU64,
     bytes: AtomicU64,
 }
@@ -106,75 +109,88 @@ impl Backup {
         let selection = Selection::of(global)?;
         let client = global.client()?.build();
         let is_local = global.is_local();
-        let listed = client.copyable(selection.org()).await;
-        let Copyable { cluster, node, version, shards } = listed.map_err(|error| advise(error.into(), is_local))?;
+        let listing = client.copyable(selection.org()).await;
+        let Copyable { cluster, node, version, shards } = listing.map_err(|error| with_local_hint(error.into(), is_local))?;
         let shards = selection.to_back_up(shards)?;
         let directory = &self.dir;
-        make_empty(directory)?;
+        create_empty_directory(directory)?;
         let consistency = if is_local { "local" } else { "quorum" };
         let mut manifest = Manifest::new(version, cluster, node, consistency);
         manifest.began = rfc3339(began.wall);
 
-        let (count, done) = (shards.len(), Done::default());
-        // `download_permits` limits the downloads to `--jobs`. Up to `FINISHING_MAX` more shards may be in the sync and check that follow.
-        let download_permits = Semaphore::new(usize::from(self.jobs));
-        let copy = async |shard: ShardId| {
-            (shard.clone(), fetch(&client, directory, shard, is_local, &done, &download_permits).await)
-        };
-        let at_once = usize::from(self.jobs) + FINISHING_MAX;
-        let mut entries = futures_util::stream::iter(shards).map(copy).buffer_unordered(at_once);
-        let all = async {
-            while let Some((shard, entry)) = entries.next().await {
-                match entry {
-                    Ok(entry) => manifest.shards.push(entry),
-                    Err(Unsaved::Shard(why)) if is_local => {
-                        let ShardId { org, namespace } = shard;
-                        manifest.left_out.push(LeftOut { org, namespace, why: why.message().to_owned() });
-                    }
-                    Err(why) => return Err(advise(why, is_local).map(|why| format!("shard {shard}: {why}"))),
-                }
-            }
-            Ok(())
-        };
-        let line = || {
-            let (shards, bytes) = (done.shards.load(Ordering::Relaxed), done.bytes.load(Ordering::Relaxed));
-            format!("backup: {shards} of {}, {}", output::count(count as u64, "shard"), output::bytes(bytes))
-        };
-        progress::show(line, all).await.map_err(|failure| unfinished(directory, failure))?;
+        let fetched = self.fetch_all(&client, shards, is_local, &mut manifest).await;
+        fetched.map_err(|failure| note_unfinished(directory, failure))?;
         manifest.shards.sort_by_key(Entry::shard);
         manifest.ended = rfc3339(clock.now().wall);
-        manifest.write(directory).map_err(|failure| unfinished(directory, failure))?;
+        manifest.write(directory).map_err(|failure| note_unfinished(directory, failure))?;
+
         let took = clock.monotonic().saturating_sub(began.monotonic);
         let printed = output::print(&summary(&manifest, directory, took, global.client.json));
-        if is_local && client.cluster().await.is_ok_and(|now| !holds_all(&now)) {
+        if is_local && client.cluster().await.is_ok_and(|status| !replicates_all_shards(&status)) {
             output::print_stderr(
                 "note: this node need not have every shard; take a backup of each node that is left\n",
             );
         }
-        let lacks = manifest.lacks();
-        if lacks.is_empty() {
+        let warnings = manifest.lacks();
+        if warnings.is_empty() {
             return Ok(printed?);
         }
-        print_error(&format!("the backup is finished and can be restored, but:\n{}", lacks.join("\n")));
+        print_error(&format!("the backup is finished and can be restored, but:\n{}", warnings.join("\n")));
         Err(Failure::Command(INCOMPLETE))
+    }
+
+    /// Fetches the shards into the directory, several at a time, and records each in `manifest`. Shows the progress.
+    async fn fetch_all(
+        &self,
+        client: &Client,
+        shards: Vec<ShardId>,
+        is_local: bool,
+        manifest: &mut Manifest,
+    ) -> Result<(), Failure> {
+        let (shard_count, done) = (shards.len(), BackupProgress::default());
+        // `download_permits` limits the downloads to `--jobs`. Up to `FINISHING_MAX` more shards may be in the sync and check that follow.
+        let download_permits = Semaphore::new(usize::from(self.jobs));
+        let fetch_shard = async |shard: ShardId| {
+            (shard.clone(), fetch(client, &self.dir, shard, is_local, &done, &download_permits).await)
+        };
+        let at_once = usize::from(self.jobs) + FINISHING_MAX;
+        let mut results = futures_util::stream::iter(shards).map(fetch_shard).buffer_unordered(at_once);
+        let record_results = async {
+            while let Some((shard, result)) = results.next().await {
+                match result {
+                    Ok(entry) => manifest.shards.push(entry),
+                    Err(FetchError::ShardOnly(failure)) if is_local => {
+                        let ShardId { org, namespace } = shard;
+                        manifest.left_out.push(LeftOut { org, namespace, why: failure.message().to_owned() });
+                    }
+                    Err(error) => return Err(with_local_hint(error, is_local).map(|message| format!("shard {shard}: {message}"))),
+                }
+            }
+            Ok(())
+        };
+        let progress_line = || {
+            let (shards, bytes) = (done.shards.load(Ordering::Relaxed), done.bytes.load(Ordering::Relaxed));
+            format!("backup: {shards} of {}, {}", output::count(shard_count as u64, "shard"), output::bytes(bytes))
+        };
+        progress::show(progress_line, record_results).await
     }
 }
 
 /// Whether the queried node is sure to replicate every shard: it votes, no change is under way, and all voters replicate all shards.
-fn holds_all(now: &ClusterStatus) -> bool {
-    let votes = now.nodes.iter().any(|node| node.me && node.role != Role::Observer);
-    votes && !now.joint && now.replication_factor.is_none_or(|factor| factor >= now.voters.len() as u64)
+fn replicates_all_shards(status: &ClusterStatus) -> bool {
+    let is_voter = status.nodes.iter().any(|node| node.me && node.role != Role::Observer);
+    is_voter && !status.joint && status.replication_factor.is_none_or(|factor| factor >= status.voters.len() as u64)
 }
 
 /// The failure to report, with a hint to try `--consistency local` if that could help.
-fn advise(why: Unsaved, is_local: bool) -> Failure {
-    match why {
-        Unsaved::Shard(failure) if !is_local => failure.with("; `--consistency local` saves what this node has"),
-        Unsaved::Shard(failure) | Unsaved::All(failure) => failure,
+fn with_local_hint(error: FetchError, is_local: bool) -> Failure {
+    match error {
+        FetchError::ShardOnly(failure) if !is_local => failure.with("; `--consistency local` saves what this node has"),
+        FetchError::ShardOnly(failure) | FetchError::Fatal(failure) => failure,
     }
 }
 
-fn unfinished(directory: &Path, failure: Failure) -> Failure {
+fn note_unfinished(directory: &Path, failure: Failure) -> Failure {
     let about = format!("{} holds an unfinished backup without {MANIFEST}: remove it", directory.display());
     failure.map(|message| format!("{message}; {about}"))
 }
@@ -202,7 +218,7 @@ fn rfc3339(nanos: i64) -> String {
 }
 
 /// Creates the directory. If it exists, it must be empty.
-fn make_empty(directory: &Path) -> Result<(), Failure> {
+fn create_empty_directory(directory: &Path) -> Result<(), Failure> {
     match fs::read_dir(directory) {
         Ok(mut entries) => match entries.next() {
             None => Ok(()),
@@ -224,8 +240,8 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
 
 /// Whether the directory holds only org directories with shard files, as an interrupted backup leaves it.
 fn is_unfinished(directory: &Path) -> bool {
-    fn has_only(directory: &Path, is: impl Fn(&Path) -> bool) -> bool {
-        fs::read_dir(directory).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is(&entry.path()))))
+    fn has_only(directory: &Path, predicate: impl Fn(&Path) -> bool) -> bool {
+        fs::read_dir(directory).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| predicate(&entry.path()))))
     }
     has_only(directory, |org| has_only(org, |file| file.extension().is_some_and(|end| end == "db" || end == "partial")))
 }
@@ -237,34 +253,34 @@ async fn fetch(
     directory: &Path,
     shard: ShardId,
     is_local: bool,
-    done: &Done,
+    done: &BackupProgress,
     download_permits: &Semaphore,
-) -> Result<Entry, Unsaved> {
-    let turn = download_permits.acquire().await.map_err(Failure::other)?;
+) -> Result<Entry, FetchError> {
+    let permit = download_permits.acquire().await.map_err(Failure::other)?;
     // `salvage` takes whatever this node has, even from a damaged file. `flaw` then says what is wrong with the copy.
     let copy = if is_local { client.salvage(&shard).await? } else { client.copy(&shard).await? };
-    let mut copy = copy.ok_or_else(|| Unsaved::Shard(Failure::other("it is gone")))?;
+    let mut copy = copy.ok_or_else(|| FetchError::ShardOnly(Failure::other("it is gone")))?;
     let flaw = copy.flaw();
     let file = manifest::file_of(&shard);
     let path = directory.join(&file);
-    let unfinished = directory.join(format!("{file}.partial"));
-    let failed = |error| cannot("write", &unfinished, error);
+    let partial_path = directory.join(format!("{file}.partial"));
+    let failed = |error| cannot("write", &partial_path, error);
     let parent = directory.join(shard.org.as_str());
     fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, error))?;
-    let mut out = File::options().write(true).create_new(true).open(&unfinished).map_err(failed)?;
+    let mut out = File::options().write(true).create_new(true).open(&partial_path).map_err(failed)?;
     let (mut hash, mut bytes) = (Hash::new(), 0);
-    while let Some(piece) = copy.next().await? {
-        out.write_all(&piece).map_err(failed)?;
-        hash.update(&piece);
-        bytes += piece.len() as u64;
-        done.bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
+    while let Some(chunk) = copy.next().await? {
+        out.write_all(&chunk).map_err(failed)?;
+        hash.update(&chunk);
+        bytes += chunk.len() as u64;
+        done.bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
     }
-    drop((copy, turn));
+    drop((copy, permit));
     let checked = tokio::task::spawn_blocking(move || {
-        out.sync_all().map_err(|error| cannot("write", &unfinished, error))?;
-        let figures = check(&unfinished).map_err(Unsaved::Shard)?;
-        fs::rename(&unfinished, &path).map_err(|error| cannot("write", &path, error))?;
-        Ok::<_, Unsaved>(figures)
+        out.sync_all().map_err(|error| cannot("write", &partial_path, error))?;
+        let keys_and_version = check(&partial_path).map_err(FetchError::ShardOnly)?;
+        fs::rename(&partial_path, &path).map_err(|error| cannot("write", &path, error))?;
+        Ok::<_, FetchError>(keys_and_version)
     });
     let (keys, last_upd) = checked.await.map_err(Failure::other)??;
     done.shards.fetch_add(1, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! `backup` and `restore` for a backup repository: a bucket, or a directory that was written through `[backup]` or a `file://` URL.
 //!
 //! A repository holds backups, and the changes that were recorded between them. They are grouped in *histories*, one for each cluster, as
-//! several clusters may have written to it.
+//! several clusters may have written to it. In this file, *the store* is the object store that holds the repository, such as S3.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -68,7 +68,7 @@ pub(super) fn parse_destination(argument: &Path) -> Result<Option<Location>, Fai
 
 fn check_for_typo(argument: &Path) -> Result<(), Failure> {
     let Some(expected) = argument.to_str().and_then(location_typo) else { return Ok(()) };
-    Err(Failure::Usage(format!("that is no place: want {expected}; a folder of just that name takes ./ before it")))
+    Err(Failure::Usage(format!("that is not a backup location: want {expected}; a folder of just that name takes ./ before it")))
 }
 
 /// `None` if `argument` is a path.
@@ -76,7 +76,7 @@ fn parse_url(argument: &Path) -> Result<Option<Location>, Failure> {
     let Some(text) = argument.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
     Location::parse(text)
         .map(Some)
-        .ok_or_else(|| Failure::Usage(format!("that is no place: want {}", Location::WANTED)))
+        .ok_or_else(|| Failure::Usage(format!("that is not a backup location: want {}", Location::WANTED)))
 }
 
 /// The repository to read from: a URL, or a directory that holds a repository. `None` for any other path.
@@ -162,22 +162,24 @@ impl RepositoryOptions {
     /// Adds a backup of the selected shards to the repository.
     pub(super) async fn back_up(&self, location: &Location, jobs: usize, global: &Global) -> Result<(), Failure> {
         if global.is_local() {
-            return Err(Failure::Usage("--consistency local saves to a plain directory alone: name one".to_owned()));
+            return Err(Failure::Usage("--consistency local works only with a plain directory: name one".to_owned()));
         }
-        let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location, None)?);
-        let (client, scratch, began, date_began) =
-            (global.client()?.build(), self.scratch(), clock.monotonic(), now_ms());
+        let clock = OsClock::shared();
+        let selection = Selection::of(global)?;
+        let repository = self.open(location, None)?;
+        let client = global.client()?.build();
+        let scratch = self.scratch();
+        let (began, start_date) = (clock.monotonic(), now_ms());
         let shards = selection.to_back_up(client.copyable(selection.org()).await?.shards)?;
-        // The template describes the cluster, and what the backup covers.
         let template = Maker::of(client.cluster().await?, selection.name());
         let shard_count = shards.len() as u64;
-        let beginning = BackupRun::begin(Arc::clone(&repository), template, scratch.clone(), date_began);
-        let run = with_progress(&repository, || "backup: checking the backup before".to_owned(), beginning).await?;
-        let saved = futures_util::stream::iter(shards).map(async |shard| {
+        let begin_backup = BackupRun::begin(Arc::clone(&repository), template, scratch.clone(), start_date);
+        let run = with_progress(&repository, || "backup: checking the previous backup".to_owned(), begin_backup).await?;
+        let saves = futures_util::stream::iter(shards).map(async |shard| {
             let saved = save(&client, &run, &shard, &scratch).await;
-            saved.map_err(|why| why.map(|why| format!("shard {shard}: {why}")))
+            saved.map_err(|failure| failure.map(|message| format!("shard {shard}: {message}")))
         });
-        let line = || {
+        let progress_line = || {
             let RunFigures { shards, uploaded_bytes, .. } = run.figures();
             format!(
                 "backup: {shards} of {}, {} uploaded",
@@ -185,8 +187,8 @@ impl RepositoryOptions {
                 output::bytes(uploaded_bytes)
             )
         };
-        with_progress(&repository, line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
-        let BackupName { history, ended, .. } = with_progress(&repository, line, run.finish(now_ms())).await?;
+        with_progress(&repository, progress_line, saves.buffer_unordered(jobs).try_collect::<()>()).await?;
+        let BackupName { history, ended, .. } = with_progress(&repository, progress_line, run.finish(now_ms())).await?;
         let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
         let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
@@ -205,37 +207,40 @@ impl RepositoryOptions {
     /// Downloads and checks the objects of `plan`, and collects (*stages*) the rows to restore in a scratch file.
     pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<Staged, Failure> {
         let (percent, scratch) = (AtomicU64::new(0), self.scratch());
-        let line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
-        Ok(with_progress(repository, line, Staged::read(repository, plan, &scratch, &percent)).await?)
+        let progress_line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
+        Ok(with_progress(repository, progress_line, Staged::read(repository, plan, &scratch, &percent)).await?)
     }
 }
 
 /// Shows the progress of `work`, and why it waits for the store if it does.
 pub(super) fn with_progress<T>(
     repository: &Repository,
-    line: impl Fn() -> String,
+    progress_line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
-    let line = move || repository.retry_reason().map_or_else(&line, |why| format!("{}; trying again: {why}", line()));
-    progress::show(line, Box::pin(work))
+    let progress_line = move || repository.retry_reason().map_or_else(&progress_line, |why| format!("{}; trying again: {why}", progress_line()));
+    progress::show(progress_line, Box::pin(work))
 }
 
-/// Checks every row of `staged`, and prints what a restore would bring.
-pub(super) async fn verify(staged: Staged, about: &str, json: bool) -> Result<(), Failure> {
-    for missing_data in &staged.lacks {
-        super::failure::print_error(&format!("in this backup, {missing_data}"));
+/// Checks every row of `staged`, and prints what a restore would bring. `description` names the backup.
+pub(super) async fn verify(staged: Staged, description: &str, json: bool) -> Result<(), Failure> {
+    for warning in &staged.lacks {
+        super::failure::print_error(&format!("in this backup, {warning}"));
     }
-    let (shards, moment, checked) = (staged.shards.len() as u64, show_date(staged.moment), Arc::new(AtomicU64::new(0)));
-    let (rows, counted) = (staged.shards.iter().map(|(_, keys)| keys).sum(), Arc::clone(&checked));
+    let shards = staged.shards.len() as u64;
+    let rows = staged.shards.iter().map(|(_, keys)| keys).sum();
+    let restored_to_date = show_date(staged.moment);
+    let checked = Arc::new(AtomicU64::new(0));
+    let checked_by_task = Arc::clone(&checked);
     let line = || format!("restore: checking {} of {}", checked.load(Ordering::Relaxed), output::count(rows, "row"));
-    progress::show(line, tokio::task::spawn_blocking(move || staged.check(&counted)))
+    progress::show(line, tokio::task::spawn_blocking(move || staged.check(&checked_by_task)))
         .await
         .map_err(Failure::other)??;
     if json {
-        return output::print_json(&json!({ "verified": true, "moment": moment, "shards": shards, "rows": rows }));
+        return output::print_json(&json!({ "verified": true, "moment": restored_to_date, "shards": shards, "rows": rows }));
     }
     output::print_line(&format!(
-        "{}, {} can be restored: {about}",
+        "{}, {} can be restored: {description}",
         output::count(shards, "shard"),
         output::count(rows, "row")
     ))
@@ -321,8 +326,9 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
                 "changes_until": until, "keys": keys, "bytes": bytes });
             output::print_json(&line)?;
         } else {
-            let only = manifest.only.as_ref().map_or_else(String::new, |only| format!(", {only} alone"));
-            let cluster = super::escape::one_line(&format!("{}{only}", manifest.cluster)).to_string();
+            // A backup may be limited to one org or shard.
+            let scope = manifest.only.as_ref().map_or_else(String::new, |org_or_shard| format!(", {org_or_shard} alone"));
+            let cluster = super::escape::one_line(&format!("{}{scope}", manifest.cluster)).to_string();
             let until = until.unwrap_or_else(|| "-".to_owned());
             rows.push((vec![history, cluster, ended, until, keys.to_string(), output::bytes(bytes)], Tone::Plain));
         }

@@ -1,7 +1,7 @@
 //! One of the concurrent jobs of a restore. It reads the current values from the cluster, and writes the rows that differ.
 //!
-//! A *round* here is one such read and write of a chunk of rows, not a Paxos round. The HTTP statuses that matter are 400 (invalid), 412
-//! (the condition failed) and 413 (too large).
+//! An *attempt* is one such read and write of a batch of rows. The client's methods that end in `_any` work on values of any type, not only
+//! on strings.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,9 +15,16 @@ use outrigger::types::{Expiry, ShardId, ValueType};
 use super::{Counts, Row};
 use crate::cli::failure::Failure;
 
-/// The initial and maximum back-off before a round is retried.
+/// The initial and maximum back-off before an attempt is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The HTTP statuses that a restore tells apart.
+const INVALID: u16 = 400;
+const CONDITION_FAILED: u16 = 412;
+const TOO_LARGE: u16 = 413;
+const INTERNAL_ERROR: u16 = 500;
+const UNAVAILABLE: u16 = 503;
 
 /// The settings and counters that all jobs share.
 pub(super) struct RestoreJob {
@@ -72,24 +79,23 @@ impl RestoreJob {
         let (client, mut waiting) = (self.client(shard)?, vec![rows]);
         while let Some(mut rows) = waiting.pop() {
             let Some(refused) = self.retry_until_done(&client, shard, &mut rows).await? else { continue };
-            let half = rows.split_off(rows.len() / 2);
-            if !rows.is_empty() {
-                waiting.extend([half, rows]);
+            if rows.len() > 1 {
+                let second_half = rows.split_off(rows.len() / 2);
+                waiting.extend([second_half, rows]);
                 continue;
             }
-            // The first half is empty, so `half` is the one refused row.
-            for row in half {
+            let Some(row) = rows.pop() else { continue };
+            if row.kind.is_string() || row.needs_own_request {
+                self.counts.leave_out(shard, row.key, refused.to_string());
+            } else {
                 // A collection gets one more try in a request of its own, which may be larger than a batch.
-                match row.kind.is_string() || row.needs_own_request {
-                    true => self.counts.leave_out(shard, row.key, refused.to_string()),
-                    false => waiting.push(vec![Row { needs_own_request: true, ..row }]),
-                }
+                waiting.push(vec![Row { needs_own_request: true, ..row }]);
             }
         }
         Ok(())
     }
 
-    /// Repeats rounds until every row is done. If a remaining row is refused for its key or value, returns the reason.
+    /// Makes attempts until every row is done. If a remaining row is refused for its key or value, returns the reason.
     async fn retry_until_done(
         &self,
         client: &Client,
@@ -99,8 +105,8 @@ impl RestoreJob {
         let mut backoff = self.backoff();
         while !rows.is_empty() {
             let before = rows.len();
-            let Err(error) = self.round(client, rows).await else { continue };
-            if is_about_a_row(&error) {
+            let Err(error) = self.attempt(client, rows).await else { continue };
+            if is_caused_by_row(&error) {
                 return Ok(Some(error));
             }
             // Progress restarts the retry timeout.
@@ -112,20 +118,18 @@ impl RestoreJob {
         Ok(None)
     }
 
-    /// One round: reads the current values, writes the rows that need it, and removes the finished ones from `rows`. Returns the first
+    /// One attempt: reads the current values, writes the rows that need it, and removes the finished ones from `rows`. Returns the first
     /// error that left rows unfinished.
-    async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
+    async fn attempt(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
         let found = client.batch_any(&gets, &[]).await?;
-        // Sort the rows: finished, to be written (`writes`), or to be retried (`left`). `first` keeps the first error.
-        let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
+        // Each row is finished, or is to be written (`writes`), or has to be retried (`unfinished`).
+        let (mut unfinished, mut writes, mut first_error) = (Vec::new(), Vec::new(), None);
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
-            match value_of(client, &row.key, found).await {
-                Ok(Some((kind, value, expires)))
-                    if kind == row.kind && value == row.value && is_same_expiry(expires, row.expires) =>
-                {
+            match current_value(client, &row.key, found).await {
+                Ok(Some(current)) if current.matches(&row) => {
                     // The value is there. If an earlier write had an unknown outcome, that write counts as the cause.
-                    let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
+                    let count = if row.may_be_written { &self.counts.written } else { &self.counts.unchanged };
                     count.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(Some(_)) if self.if_absent => {
@@ -133,8 +137,8 @@ impl RestoreJob {
                 }
                 Ok(_) => writes.push(row),
                 Err(error) => {
-                    first = first.and(Err(error));
-                    left.push(row);
+                    first_error.get_or_insert(error);
+                    unfinished.push(row);
                 }
             }
         }
@@ -145,62 +149,72 @@ impl RestoreJob {
                 Ok(PutResult::Written) => {
                     self.counts.written.fetch_add(1, Ordering::Relaxed);
                 }
-                // Another client wrote first. The next round reads its value.
-                Ok(PutResult::Mismatch) => left.push(row),
+                // Another client wrote first. The next attempt reads its value.
+                Ok(PutResult::Mismatch) => unfinished.push(row),
                 Err(error) => {
-                    row.tried |= may_have_happened(&error);
-                    first = first.and(Err(error));
-                    left.push(row);
+                    row.may_be_written |= may_have_happened(&error);
+                    first_error.get_or_insert(error);
+                    unfinished.push(row);
                 }
             }
         }
-        *rows = left;
-        first
+        *rows = unfinished;
+        first_error.map_or(Ok(()), Err)
     }
 }
 
 /// Whether the error is caused by a key or value, so that a retry would fail in the same way.
-fn is_about_a_row(error: &client::Error) -> bool {
+fn is_caused_by_row(error: &client::Error) -> bool {
     match error {
-        client::Error::Problem(problem) => matches!(problem.status, 400 | 413),
+        client::Error::Problem(problem) => matches!(problem.status, INVALID | TOO_LARGE),
         client::Error::Invalid(_) => true,
         _ => false,
     }
 }
 
 /// Whether both expire at the same time, within the error of passing an expiry as a time to live.
-fn is_same_expiry(there: Option<Expiry>, here: Option<Expiry>) -> bool {
+fn is_same_expiry(in_cluster: Option<Expiry>, in_backup: Option<Expiry>) -> bool {
     const NANOS_LOST_MAX: u64 = 1_000_000_000;
-    match (there, here) {
-        (Some(there), Some(here)) => there.0.abs_diff(here.0) <= NANOS_LOST_MAX,
-        (there, here) => there == here,
+    match (in_cluster, in_backup) {
+        (Some(in_cluster), Some(in_backup)) => in_cluster.0.abs_diff(in_backup.0) <= NANOS_LOST_MAX,
+        (in_cluster, in_backup) => in_cluster == in_backup,
     }
 }
 
-/// The value that a batch found at a key, with its expiry. A value that did not fit into the response is read separately.
-async fn value_of(
+/// What the cluster has at a key.
+struct CurrentValue {
+    kind: ValueType,
+    value: Bytes,
+    expires: Option<Expiry>,
+}
+
+impl CurrentValue {
+    fn matches(&self, row: &Row) -> bool {
+        self.kind == row.kind && self.value == row.value && is_same_expiry(self.expires, row.expires)
+    }
+}
+
+/// The value that a batch found at a key. A value that did not fit into the response is read separately.
+async fn current_value(
     client: &Client,
     key: &str,
     found: Result<(ValueType, BatchDone), Problem>,
-) -> Result<Option<(ValueType, Bytes, Option<Expiry>)>, client::Error> {
+) -> Result<Option<CurrentValue>, client::Error> {
     let problem = match found {
-        Ok((kind, BatchDone { value, expires, .. })) => return Ok(value.map(|value| (kind, value, expires))),
-        Err(problem) if problem.status == 413 => match client.get_any(key).await {
+        Ok((kind, BatchDone { value, expires, .. })) => return Ok(value.map(|value| CurrentValue { kind, value, expires })),
+        Err(problem) if problem.status == TOO_LARGE => match client.get_any(key).await {
             Err(client::Error::Problem(problem)) => problem,
-            read => return Ok(read?.map(|(kind, row)| (kind, row.value, row.expires))),
+            read => return Ok(read?.map(|(kind, row)| CurrentValue { kind, value: row.value, expires: row.expires })),
         },
         Err(problem) => problem,
     };
     // A collection that is too large to read, or has lost a page, must be replaced. It is reported with an empty value, which differs
     // from the JSON of any collection in the backup.
-    if matches!(problem.status, 413 | 500)
+    if matches!(problem.status, TOO_LARGE | INTERNAL_ERROR)
         && let Some(found) = client.describe(key).await?.filter(|found| !found.kind.is_string())
     {
-        return Ok(Some((
-            if found.is_stream { ValueType::Stream } else { found.kind.into() },
-            Bytes::new(),
-            found.expires,
-        )));
+        let kind = if found.is_stream { ValueType::Stream } else { found.kind.into() };
+        return Ok(Some(CurrentValue { kind, value: Bytes::new(), expires: found.expires }));
     }
     Err(client::Error::Problem(problem))
 }
@@ -214,7 +228,7 @@ enum PutResult {
 async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
     if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.needs_own_request) {
-        // Write the rows one by one. They are a single chunk at most, which `rows.rs` ends as soon as it is full, so there are few.
+        // Write the rows one by one. They are a single batch at most, which `rows.rs` ends as soon as it is full, so there are few.
         let mut results = Vec::new();
         for row in rows {
             results.push(put_one(client, row, expect).await);
@@ -235,29 +249,29 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
         Ok(results) => results.into_iter().map(to_put_result).collect(),
         Err(error) => {
             // No row has its own result. The error is reported once, and applies to all rows.
-            let unknown = may_have_happened(&error);
-            let mut results: Vec<_> = rows.iter().skip(1).map(|_| Err(no_result(unknown))).collect();
+            let may_be_written = may_have_happened(&error);
+            let mut results: Vec<_> = rows.iter().skip(1).map(|_| Err(no_result(may_be_written))).collect();
             results.insert(0, Err(error));
             results
         }
     }
 }
 
-/// The error of a row whose whole batch failed. `unknown` says that the batch may have been written.
-fn no_result(unknown: bool) -> client::Error {
+/// The error of a row whose whole batch failed.
+fn no_result(may_be_written: bool) -> client::Error {
     client::Error::Problem(Problem {
         kind: "about:blank".to_owned(),
         title: "its batch had no result".to_owned(),
-        status: 503,
+        status: UNAVAILABLE,
         detail: String::new(),
-        written: Some(if unknown { Written::Unknown } else { Written::No }),
+        written: Some(if may_be_written { Written::Unknown } else { Written::No }),
     })
 }
 
 fn to_put_result(result: Result<(ValueType, BatchDone), Problem>) -> Result<PutResult, client::Error> {
     match result {
         Ok(_) => Ok(PutResult::Written),
-        Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
+        Err(problem) if problem.status == CONDITION_FAILED => Ok(PutResult::Mismatch),
         Err(problem) => Err(client::Error::Problem(problem)),
     }
 }

@@ -200,8 +200,8 @@ struct Row {
     /// The value. For a collection, its JSON.
     value: Bytes,
     expires: Option<Expiry>,
-    /// An earlier round has tried to write the row, and may have succeeded.
-    tried: bool,
+    /// An earlier attempt has tried to write the row, and may have succeeded.
+    may_be_written: bool,
     /// The row was refused as part of a batch, so it is sent in a request of its own, which accepts a larger collection.
     needs_own_request: bool,
 }

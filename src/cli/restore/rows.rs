@@ -137,7 +137,7 @@ impl<'a> Chunker<'a> {
             }
             Ok(Sent::Whole(kind, value)) => {
                 self.bytes += value.len();
-                self.rows.push(Row { key, kind, value, expires, tried: false, needs_own_request: false });
+                self.rows.push(Row { key, kind, value, expires, may_be_written: false, needs_own_request: false });
             }
             Err(why) => self.counts.leave_out(&self.shard, key, why),
         }

@@ -20,7 +20,8 @@ const TTL_SECONDS: &[u8] = b"86400";
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     /// Identifies the source and the target. A run between other servers ignores the checkpoint.
-    source: String,
+    #[serde(rename = "source")]
+    run_identity: String,
     /// A cursor of `SCAN`, or an offset in a file. All keys before it are done.
     position: u64,
     /// The database had no keys when the first run began.
@@ -29,59 +30,75 @@ struct Checkpoint {
     has_problems: bool,
 }
 
-/// The checkpoints of one run. With `--check` (`to.is_check`), none is read or written.
+/// The checkpoints of one run. With `--check` (`is_dry_run`), none is read or written.
 pub(super) struct Checkpoints<'a> {
-    to: &'a Destination,
+    destination: &'a Destination,
     /// Identifies the source and the target. None if a later run could not recognize the source.
-    source: Option<String>,
+    run_identity: Option<String>,
     /// By database, the checkpoints of an interrupted run that this one resumes.
     earlier: BTreeMap<u64, Checkpoint>,
     /// The databases with keys that may not be from the source.
-    pub(super) databases_with_foreign_keys: BTreeSet<u64>,
+    pub(super) databases_with_other_data: BTreeSet<u64>,
     /// No database that is copied had keys when this run began.
     pub(super) is_target_empty: bool,
     /// The databases that have a checkpoint.
     written: RefCell<BTreeSet<u64>>,
-    in_flight: RefCell<BatchesUnderWay>,
+    in_flight: RefCell<BatchesInFlight>,
 }
 
 /// The key that holds a database's checkpoint.
-fn name() -> Vec<u8> {
+fn checkpoint_key() -> Vec<u8> {
     format!("{OWN_PREFIX}checkpoint").into_bytes()
 }
 
 impl<'a> Checkpoints<'a> {
-    /// Reads the checkpoints of the databases that `is_selected` selects. Their positions are used only if `resumes` is set.
+    /// Reads the checkpoints of the databases that `is_selected` selects. Their positions are used only if `resumes` is set. `source`
+    /// identifies the source, if a later run can recognize it.
     pub(super) async fn load(
-        to: &'a Destination,
+        destination: &'a Destination,
         source: Option<String>,
         is_selected: impl Fn(u64) -> bool,
         resumes: bool,
     ) -> Result<Self, Failure> {
         // Include the target's identity: a target that restarts can lose keys, and then be given a checkpoint that counts them as done.
-        let source = source.map(|source| format!("{source} to {}", to.server.identity.as_deref().unwrap_or_default()));
-        let mut databases_with_foreign_keys: BTreeSet<_> =
-            to.server.key_counts().await?.into_keys().filter(|n| is_selected(*n)).collect();
-        let (is_target_empty, mut link) = (databases_with_foreign_keys.is_empty(), to.server.listing_link());
-        let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
-        for database in databases_with_foreign_keys.clone().into_iter().filter(|_| !to.is_check) {
+        let target = destination.server.identity.as_deref().unwrap_or_default();
+        let run_identity = source.map(|source| format!("{source} to {target}"));
+        let non_empty: BTreeSet<_> = destination.server.key_counts().await?.into_keys().filter(|database| is_selected(*database)).collect();
+        let mut checkpoints = Self {
+            destination,
+            run_identity,
+            earlier: BTreeMap::new(),
+            databases_with_other_data: non_empty.clone(),
+            is_target_empty: non_empty.is_empty(),
+            written: RefCell::default(),
+            in_flight: RefCell::default(),
+        };
+        if destination.is_check {
+            return Ok(checkpoints);
+        }
+        let mut link = destination.server.listing_link();
+        for database in non_empty {
             link.database = database;
-            let found = link.ask(&[b"GET", &name()]).await?;
-            let Some(found) = found.text().and_then(|text| serde_json::from_slice::<Checkpoint>(text).ok()) else {
+            let reply = link.ask(&[b"GET", &checkpoint_key()]).await?;
+            let Some(found) = reply.text().and_then(|text| serde_json::from_slice::<Checkpoint>(text).ok()) else {
                 continue;
             };
-            written.insert(database);
-            if Some(&found.source) == source.as_ref() {
-                // A database that was empty before the first run holds only keys from the source.
-                databases_with_foreign_keys.retain(|other| *other != database || !found.was_empty);
-                earlier.extend(resumes.then_some((database, found)));
+            checkpoints.written.get_mut().insert(database);
+            if Some(&found.run_identity) != checkpoints.run_identity.as_ref() {
+                continue;
+            }
+            // A database that was empty before the first run holds only keys from the source.
+            if found.was_empty {
+                checkpoints.databases_with_other_data.remove(&database);
+            }
+            if resumes {
+                checkpoints.earlier.insert(database, found);
             }
         }
-        if !earlier.is_empty() {
-            to.tally.warn_once("going on from where an earlier run stopped; use --restart if keys have changed since");
+        if !checkpoints.earlier.is_empty() {
+            destination.tally.warn_once("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
-        let (written, in_flight) = (RefCell::new(written), RefCell::default());
-        Ok(Self { to, source, earlier, databases_with_foreign_keys, is_target_empty, written, in_flight })
+        Ok(checkpoints)
     }
 
     /// Where to begin in a database.
@@ -100,20 +117,22 @@ impl<'a> Checkpoints<'a> {
 
     /// Marks a batch as done, and writes its database's checkpoint if the position has advanced.
     pub(super) async fn end(&self, batch: u64, link: &mut Link<'_>) -> Result<(), Failure> {
-        let reached = self.in_flight.borrow_mut().end(batch);
-        let reached = reached.filter(|(database, _)| !self.to.is_check && self.to.server.has_database(*database));
-        let Some(((database, position), source)) = reached.zip(self.source.clone()) else { return Ok(()) };
-        let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
+        let Some((database, position)) = self.in_flight.borrow_mut().end(batch) else { return Ok(()) };
+        let Some(run_identity) = self.run_identity.clone() else { return Ok(()) };
+        if self.destination.is_check || !self.destination.server.has_database(database) {
+            return Ok(());
+        }
+        let has_problems = self.destination.tally.problems.get() > 0 || self.had_problems();
         let checkpoint = Checkpoint {
-            source,
+            run_identity,
             position,
-            was_empty: !self.databases_with_foreign_keys.contains(&database),
+            was_empty: !self.databases_with_other_data.contains(&database),
             has_problems,
         };
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
         link.database = database;
-        if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", TTL_SECONDS]).await?.error() {
-            self.to.tally.warn_once(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+        if let Some(line) = link.ask(&[b"SET", &checkpoint_key(), &checkpoint, b"EX", TTL_SECONDS]).await?.error() {
+            self.destination.tally.warn_once(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
         } else {
             self.written.borrow_mut().insert(database);
         }
@@ -122,10 +141,10 @@ impl<'a> Checkpoints<'a> {
 
     /// Deletes the checkpoints, once all keys are done.
     pub(super) async fn remove(&self) -> Result<(), Failure> {
-        let mut link = self.to.server.link();
+        let mut link = self.destination.server.link();
         for database in self.written.take() {
             link.database = database;
-            if let Some(line) = link.ask(&[b"DEL", &name()]).await?.error() {
+            if let Some(line) = link.ask(&[b"DEL", &checkpoint_key()]).await?.error() {
                 return Err(link.step_failure(line).into_failure());
             }
         }
@@ -135,7 +154,7 @@ impl<'a> Checkpoints<'a> {
 
 /// Tracks the batches that have begun and not ended, to find the position before which all keys are done.
 #[derive(Default)]
-struct BatchesUnderWay {
+struct BatchesInFlight {
     /// The database and position of each batch, by its number.
     batches: BTreeMap<u64, (u64, u64)>,
     /// For each database, the position of the last batch that began.
@@ -143,7 +162,7 @@ struct BatchesUnderWay {
     begun: u64,
 }
 
-impl BatchesUnderWay {
+impl BatchesInFlight {
     fn begin(&mut self, database: u64, position: u64) -> u64 {
         self.begun += 1;
         self.batches.insert(self.begun, (database, position));
@@ -170,8 +189,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_never_passes_a_batch_that_is_under_way() {
-        let mut in_flight = BatchesUnderWay::default();
+    fn a_checkpoint_never_passes_a_batch_in_flight() {
+        let mut in_flight = BatchesInFlight::default();
         // Pairs of database and position. Cursors of `SCAN` are not ordered, so only the order of the batches counts.
         let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| in_flight.begin(db, at));
         // `b` ends before the older `a`, which changes nothing. The end of `a` advances to the start of `c`, and the end of `c` to the

@@ -261,7 +261,7 @@ impl<'a> Follow<'a> {
         let spared_databases = if self.deletes_foreign_keys {
             BTreeSet::new()
         } else {
-            self.checkpoints.databases_with_foreign_keys.clone()
+            self.checkpoints.databases_with_other_data.clone()
         };
         let task = Task::Sweep {
             spared_databases: &spared_databases,

@@ -77,7 +77,7 @@ impl Scanner<'_> {
     }
 }
 
-/// Does `task` for every key. `endpoints` holds the two servers: `source`, and `target`, the target. A sweep scans the target, and other tasks
+/// Does `task` for every key. `endpoints` holds the source and the target. A sweep scans the target, and other tasks scan
 /// the source. With `checkpoints`, the pass resumes from the saved cursors and records its progress.
 pub(super) async fn run(
     endpoints: &Endpoints,

@@ -4,6 +4,9 @@
 //! Small values are written many to a pipeline, each by one `SET` or `RESTORE` (`Writer::write`). A large value is *staged*: built in
 //! chunks under a temporary key, and then renamed, so that no client sees a part of it (`Writer::write_chunks`).
 //!
+//! A value may have an *unsupported part*, such as expiry times on the fields of a hash. A minor one is left out with a warning. Any other
+//! means that the key cannot be copied.
+//!
 //! A key that cannot be copied is reported as a *problem*, and the transfer goes on. Transient failures are retried. Only a fatal error or
 //! a long outage is returned as a `Failure`, which ends the transfer.
 
@@ -26,7 +29,7 @@ pub(super) const BATCH_KEYS_MAX: usize = 512;
 
 /// The state that all writers of a transfer share.
 pub(super) struct Destination {
-    /// The target: an Outrigger node (`is_node`) or another Redis server, with its limits.
+    /// The target: an Outrigger node or another Redis server, with its limits.
     pub(super) server: Server,
     /// The counters, and the keys with problems.
     pub(super) tally: Tally,
@@ -41,8 +44,8 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(to: &'a Destination) -> Self {
-        Self { to, link: to.server.link() }
+    pub(super) fn new(destination: &'a Destination) -> Self {
+        Self { to: destination, link: destination.server.link() }
     }
 
     /// Reports that `key`, in the selected database, could not be copied.
@@ -50,14 +53,20 @@ impl<'a> Writer<'a> {
         self.to.tally.problem(self.link.database, key, why);
     }
 
-    /// Checks that the target has the selected database, and accepts an element of `longest` bytes. With 0, only the database is checked.
-    /// The error is a message for the user.
-    fn check_limits(&self, longest: usize) -> Result<(), String> {
+    /// Checks that the target has the selected database. The error is a message for the user.
+    fn check_database(&self) -> Result<(), String> {
         let server = &self.to.server;
-        if !server.has_database(self.link.database) {
-            let advice = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
-            return Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)));
+        if server.has_database(self.link.database) {
+            return Ok(());
         }
+        let advice = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
+        Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)))
+    }
+
+    /// Like `check_database`, and also checks that the target accepts an element of `longest` bytes.
+    fn check_limits(&self, longest: usize) -> Result<(), String> {
+        self.check_database()?;
+        let server = &self.to.server;
         match server.element_bytes_max.filter(|max| longest > *max) {
             None => Ok(()),
             Some(max) => Err(format!(
@@ -67,20 +76,20 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Checks that a record can be copied, and is within the target's limits.
+    fn check_record(&self, record: &Record) -> Result<(), String> {
+        self.to.tally.check_omission(self.link.database, &record.key, record.omission.as_ref())?;
+        self.check_limits(record.longest)
+    }
+
     /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
     pub(super) async fn write(&mut self, mut records: Vec<Record>) -> Result<(), Failure> {
-        let (database, to) = (self.link.database, self.to);
-        // Report and drop the records that have something that cannot be copied (an omission), or exceed the target's limits.
-        records.retain(|record| {
-            let fits = to.tally.check_omission(database, &record.key, record.omission.as_ref());
-            fits.and_then(|()| self.check_limits(record.longest))
-                .inspect_err(|why| self.report_problem(&record.key, why))
-                .is_ok()
-        });
+        records.retain(|record| self.check_record(record).inspect_err(|why| self.report_problem(&record.key, why)).is_ok());
         let mut commands = Pipeline::default();
-        records.iter().for_each(|record| self.command(record, &mut commands));
-        // This retries transient errors. The 0 is the budget for long strings in the replies: these commands return none.
-        let replies = self.link.ask_all(&commands, 0).await?;
+        records.iter().for_each(|record| self.push_command(record, &mut commands));
+        // These commands return no long strings, so the replies need no memory budget. `ask_all` retries transient errors.
+        let reply_bytes_max = 0;
+        let replies = self.link.ask_all(&commands, reply_bytes_max).await?;
         drop(commands);
         for (record, reply) in records.into_iter().zip(replies) {
             // An error that concerns only this key is a refusal. Any other ends the transfer.
@@ -91,29 +100,29 @@ impl<'a> Writer<'a> {
             };
             match (record.payload, refusal) {
                 // The pipeline only probed this key. Its value is written now.
-                (Payload::Large(value), None) if !to.is_check => {
+                (Payload::Large(value), None) if !self.to.is_check => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, value)).await?;
                 }
                 // `RESTORE` was refused: the target cannot read this encoding, or not so much at once. Ordinary commands may still work.
-                (Payload::Whole(dump), Some(_)) if !to.is_check => {
+                (Payload::Whole(dump), Some(_)) if !self.to.is_check => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, Encoded::Dump(dump))).await?;
                 }
                 (_, Some(why)) => self.report_problem(&record.key, &why),
-                (_, None) => self.count(record.bytes, &reply),
+                (_, None) => self.count_copied(record.bytes, &reply),
             }
         }
         Ok(())
     }
 
     /// Counts a copied key. With `--check`, `reply` is that of `TYPE`, and shows whether the key would be replaced.
-    fn count(&self, bytes: usize, reply: &Frame) {
+    fn count_copied(&self, bytes: usize, reply: &Frame) {
         self.to.tally.copied.add(1);
         self.to.tally.bytes.add(bytes);
         self.to.tally.existing.add((self.to.is_check && reply.text() != Some(b"none")).into());
     }
 
     /// Adds the command that writes a record. For `--check` and large values it is `TYPE`, which shows whether the target accepts the key.
-    fn command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
+    fn push_command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
         // For `RESTORE`, 0 means no expiry.
         let at = expires_at.map(|millis| decimal_arg(&millis.max(1)));
         match (payload, at.as_deref()) {
@@ -127,7 +136,7 @@ impl<'a> Writer<'a> {
 
     /// Deletes keys on the target. A database that the target lacks has none to delete.
     pub(super) async fn delete(&mut self, keys: &[&[u8]]) -> Result<(), Failure> {
-        if self.to.is_check || self.check_limits(0).is_err() {
+        if self.to.is_check || self.check_database().is_err() {
             return Ok(());
         }
         // Try one `UNLINK` for all keys: a node deletes one command's keys concurrently, but runs a connection's commands in turn.
@@ -165,36 +174,47 @@ impl<'a> Writer<'a> {
         key: &[u8],
         mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<bool, Failure> {
-        if let Err(why) = self.check_limits(0) {
+        if let Err(why) = self.check_database() {
             self.report_problem(key, &why);
             return Ok(false);
         }
         let mut backoff = Backoff::default();
         loop {
-            // Read and stage concurrently. Each attempt has a new temporary key.
-            let (mut staging, (sender, receiver)) = (Staging::new(&self.to.server), mpsc::channel(1));
-            let (metadata, staged) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(&mut staging, receiver)));
-            // If both succeeded, move the value to its real key.
-            let ended = match staged.and_then(|bytes| Ok((bytes, metadata?))) {
-                Ok((bytes, metadata)) => {
-                    self.finish(key, &mut staging, bytes, &metadata).await.map(|()| metadata.has_changed)
+            // Each attempt has a new temporary key, which is deleted afterwards unless it was renamed.
+            let mut staging = Staging::new(&self.to.server);
+            match self.try_write_chunks(key, &mut staging, &mut read).await {
+                Ok(metadata) => {
+                    staging.discard(&mut self.link).await?;
+                    return Ok(metadata.has_changed);
                 }
-                Err(step_failure) => Err(step_failure),
-            };
-            if let Err(StepFailure::Fatal(failure)) = ended {
-                return Err(failure);
-            }
-            // Delete the temporary key, unless it was renamed.
-            staging.discard(&mut self.link).await?;
-            match ended {
-                Err(StepFailure::Transient(why)) => backoff.wait(&why).await?,
+                Err(StepFailure::Transient(why)) => {
+                    staging.discard(&mut self.link).await?;
+                    backoff.wait(&why).await?;
+                }
                 Err(StepFailure::KeyError(why)) => {
+                    staging.discard(&mut self.link).await?;
                     self.report_problem(key, &why);
                     return Ok(false);
                 }
-                ended => return ended.map_err(StepFailure::into_failure),
+                Err(StepFailure::Fatal(failure)) => return Err(failure),
             }
         }
+    }
+
+    /// One attempt of `write_chunks`: reads and stages the value concurrently, and then moves it to `key`.
+    async fn try_write_chunks(
+        &mut self,
+        key: &[u8],
+        staging: &mut Staging,
+        read: &mut impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
+    ) -> Result<ValueMetadata, StepFailure> {
+        let (sender, receiver) = mpsc::channel(1);
+        let (metadata, staged_bytes) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(staging, receiver)));
+        // If both have failed, the error of staging is the one that is returned.
+        let staged_bytes = staged_bytes?;
+        let metadata = metadata?;
+        self.finish(key, staging, staged_bytes, &metadata).await?;
+        Ok(metadata)
     }
 
     /// Appends the received chunks to the temporary key, and returns the total size of their elements. After an element that is too long it
@@ -224,7 +244,6 @@ impl<'a> Writer<'a> {
         bytes: usize,
         metadata: &ValueMetadata,
     ) -> Result<(), StepFailure> {
-        // Fails if the value has something without which it must not be copied.
         self.to
             .tally
             .check_omission(self.link.database, key, metadata.omission.as_ref())
@@ -243,7 +262,7 @@ impl<'a> Writer<'a> {
             // The temporary key is gone, so there is nothing to discard.
             staging.is_begun = false;
         }
-        self.count(bytes, &reply);
+        self.count_copied(bytes, &reply);
         Ok(())
     }
 }
