@@ -45,8 +45,9 @@ const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// The characters that are escaped in the path of a SQLite URI: all except letters, digits and these five.
-const URI_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// The characters that are escaped in the path of a SQLite URI: all except letters, digits and these four. Slashes are escaped
+/// too, because two at the start of a path would name a host.
+const URI_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The manifest of a finished backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -284,7 +285,6 @@ impl Hash {
 /// Opens a file of a backup read-only, without creating any file next to it.
 pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     let path = path.to_str().ok_or_else(|| rusqlite::Error::InvalidPath(path.to_owned()))?;
-    // An absolute path that begins with two slashes would name a host.
     let uri = format!("file:{}?immutable=1", utf8_percent_encode(path, URI_ESCAPED));
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     Connection::open_with_flags(uri, flags)
@@ -322,4 +322,18 @@ pub(super) fn count(file: &Connection) -> rusqlite::Result<(u64, Ballot)> {
     let last =
         one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
     Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_begins_with_two_slashes_is_opened() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("shard.db");
+        Connection::open(&path).unwrap().execute_batch("CREATE TABLE kv (key)").unwrap();
+        let file = open(Path::new(&format!("/{}", path.display()))).unwrap();
+        assert!(has_table(&file, "kv").unwrap());
+    }
 }
