@@ -200,6 +200,10 @@ impl FrameReader {
         match &*self.line {
             [kind, rest @ .., b'\r', b'\n'] => Ok((*kind, rest)),
             [.., b'\n'] => Err(not_resp()),
+            line if line.len() as u64 == LINE_BYTES_MAX => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("a line of its reply has more than {LINE_BYTES_MAX} bytes"),
+            )),
             _ => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),
         }
     }
@@ -221,4 +225,18 @@ impl FrameReader {
 
 fn not_resp() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "it does not answer in the Redis protocol")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_overlong_line_is_not_reported_as_a_closed_connection() {
+        let line = vec![b'+'; usize::try_from(LINE_BYTES_MAX).unwrap() + 1];
+        let (client, mut server) = tokio::io::duplex(line.len());
+        server.write_all(&line).await.unwrap();
+        let error = Wire::new(Box::new(client)).replies.next_line().await.unwrap_err();
+        assert!(error.to_string().contains("has more than"), "{error}");
+    }
 }
