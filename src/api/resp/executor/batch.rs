@@ -5,8 +5,11 @@
 //! have read are unchanged. If the condition fails, nothing is written, so the batch can safely be executed again. Replies are sent only
 //! after the write is agreed on.
 //!
-//! A key on which attempts lose to other nodes becomes *hot* (`contention.rs`). A batch on hot keys is better forwarded to the shard's
-//! *home*, the one node that runs such batches for all nodes.
+//! - A key on which attempts lose to other nodes becomes *hot* (`contention.rs`).
+//! - A batch on hot keys is better forwarded to the shard's *home*, the one node that runs such batches for all nodes.
+//! - If it cannot be forwarded, it asks the home for a *lease*: the home then keeps its own batches off those keys for a while.
+//! - A *waiter* is a client that is blocked in a command such as `BLPOP`. A batch also pops elements for waiters.
+//! - `Attempts` is what the attempts of a batch share: the rows read so far, the deadline and the memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use super::state::RunningBatch;
 use super::{contention, origin, outage};
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::{Attempts, CommitResult};
+use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::api::resp::context::CommandResponse;
 use crate::replication::register::contention_error;
@@ -62,11 +66,21 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         };
     // In a shard with job queue workers, a batch waits for a lost majority to return instead of failing (`outage.rs`).
     attempts.timeout_extension = outage::timeout_extension(batch);
+    attempt_until_done(batch, &service, &mut attempts, &first).await
+}
+
+/// The loop of `run`. `first` is the first command of the batch.
+async fn attempt_until_done(
+    batch: &mut RunningBatch,
+    service: &Service,
+    attempts: &mut Attempts<'_>,
+    first: &QueuedCommand,
+) -> BatchEnd {
     let mut lease: Option<HomeLease> = None;
     loop {
-        let began = service.monotonic();
+        let attempt_started_at = service.monotonic();
         // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
-        let execution = match BatchEvaluator::new(batch, &attempts).evaluate().await {
+        let execution = match BatchEvaluator::new(batch, attempts).evaluate().await {
             Ok(execution) => execution,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
                 Ok(()) => continue,
@@ -78,32 +92,39 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             },
         };
         // Step 2: forward instead, if the commands have turned out to use hot keys. A script may use keys that it has not named.
-        let hot = batch.executor().hot_among(&service, &batch.shard, execution.buffer.keys());
-        if !hot.is_empty() && origin::may_forward(batch) {
+        let hot = batch.executor().hot_among(service, &batch.shard, execution.buffer.keys());
+        if should_forward(batch, &hot) {
             return BatchEnd::Contended(hot);
         }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
-        let end = propose(batch, &mut attempts, execution, &first).await;
+        let end = propose(batch, attempts, execution, first).await;
         if attempts.timeout_extension.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
             outage::note_wait(batch);
         }
         let ProposalEnd::Conflict(conflicts) = end else { return BatchEnd::Over };
         // Step 4: after a conflict, choose where to try again: at the home, in the Paxos proposer, or here.
-        add_new_arrivals(batch, &mut attempts);
-        let hot = batch.executor().hot_among(&service, &batch.shard, conflicts.iter().chain(&hot));
-        if !hot.is_empty() && origin::may_forward(batch) {
-            return BatchEnd::Contended(hot);
+        add_new_arrivals(batch, attempts);
+        let hot_after_conflict = batch.executor().hot_among(service, &batch.shard, conflicts.iter().chain(&hot));
+        if should_forward(batch, &hot_after_conflict) {
+            return BatchEnd::Contended(hot_after_conflict);
         }
         if attempts.proposals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
+            // The code that has queued the transaction catches this error, and then proposes the transaction directly.
             return fail_first(batch, leave_to_proposer());
         }
-        if !hot.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
+        if !hot_after_conflict.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
             // The batch cannot be forwarded, so ask the home to keep its own batches off the hot keys for a while.
-            let request = Box::pin(HomeLease::take(batch, hot, service.monotonic() - began));
+            let attempt_duration = service.monotonic() - attempt_started_at;
+            let request = Box::pin(HomeLease::take(batch, hot_after_conflict, attempt_duration));
             lease = tokio::time::timeout(attempts.deadline.left(), request).await.ok().flatten();
         }
     }
+}
+
+/// Whether the batch should go to the home: it uses hot keys, and it can be forwarded.
+fn should_forward(batch: &RunningBatch, hot_keys: &[Key]) -> bool {
+    !hot_keys.is_empty() && origin::may_forward(batch)
 }
 
 /// Lets newly queued commands join the batch, but only after its first refusal, and if half of its time is left.
@@ -124,17 +145,20 @@ async fn propose(
     first: &QueuedCommand,
 ) -> ProposalEnd {
     let version = match attempts.try_commit(&execution.buffer).await {
-        // The write took effect. If it overwrote keys unread that had changed meanwhile, that counts as one conflict on them.
+        // The write took effect. It may have blindly overwritten keys that other nodes had changed meanwhile, which also shows contention.
         Ok(CommitResult::Done { version, overtaken: overwritten_keys }) => {
-            contention::record_conflicts(batch, &overwritten_keys, 1);
+            let conflict_count = 1;
+            contention::record_conflicts(batch, &overwritten_keys, conflict_count);
             version
         }
         // Rows that the batch has read have changed.
         Ok(CommitResult::Refused { overtaken: changed_keys }) => {
             if attempts.proposals() >= SPLIT_AFTER_REFUSALS && !changed_keys.is_empty() {
-                split_off(batch, &changed_keys);
+                isolate_conflicting_entries(batch, &changed_keys);
             }
-            contention::record_conflicts(batch, &changed_keys, attempts.proposals());
+            // Every proposal of this batch so far has met a conflict.
+            let conflict_count = attempts.proposals();
+            contention::record_conflicts(batch, &changed_keys, conflict_count);
             return ProposalEnd::Conflict(changed_keys.into_iter().map(|(key, _)| key).collect());
         }
         // The round lost to the higher ballots of other nodes.
@@ -150,7 +174,7 @@ async fn propose(
             return ProposalEnd::Finished;
         }
         Err(why) => {
-            fail(batch, execution, &why);
+            fail_attempt(batch, execution, &why);
             return ProposalEnd::Finished;
         }
     };
@@ -168,9 +192,9 @@ async fn propose(
 
 /// Removes the entries that have run from the batch, and sends each its result. `version` is that of the batch's write.
 fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, version: Ballot) {
-    for end in entry_results {
+    for entry_result in entry_results {
         // A client that has disconnected needs no reply.
-        match (batch.take_first().map(|entry| entry.source), end) {
+        match (batch.take_first().map(|entry| entry.source), entry_result) {
             (Some(EntrySource::Client(_, result_tx)), EntryResult::Client(mut result)) => {
                 // An HTTP transaction reports the version that it wrote, which is known only now.
                 if let Ok(Some(CommandResponse { transaction: Some(evaluated), .. })) = &mut result {
@@ -186,7 +210,7 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
 
 /// Makes the entries that name one of these keys run alone, if they are at most half of the batch. Then a writer that keeps changing
 /// those keys does not delay all the other entries.
-fn split_off(batch: &mut RunningBatch, changed_keys: &[(Key, RowVersion)]) {
+fn isolate_conflicting_entries(batch: &mut RunningBatch, changed_keys: &[(Key, RowVersion)]) {
     let changed_keys: BTreeSet<_> = changed_keys.iter().map(|(key, _)| key).collect();
     let names_changed_key = |entry: &QueueEntry| {
         entry.commands().iter().flat_map(|command| &command.keys).any(|key| changed_keys.contains(key))
@@ -200,7 +224,7 @@ fn split_off(batch: &mut RunningBatch, changed_keys: &[(Key, RowVersion)]) {
 fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, result_tx)) => drop(result_tx.send(Err(why))),
-        Some(EntrySource::Origin(_, result_tx)) if may_blame_command(&why) => {
+        Some(EntrySource::Origin(_, result_tx)) if may_be_caused_by_one_command(&why) => {
             drop(result_tx.send(Err(ForwardError::CommandFailed(why))));
         }
         // Contention is not the fault of this node, the home. If it were reported as a failed batch, the origin would avoid this home.
@@ -214,13 +238,13 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
 }
 
 /// Whether nothing was written, for a reason that may apply to one command of the batch and not to the next.
-fn may_blame_command(why: &ApiError) -> bool {
+fn may_be_caused_by_one_command(why: &ApiError) -> bool {
     matches!(why, ApiError::Rejected(_) | ApiError::TooLarge(_) | ApiError::Invalid(_) | ApiError::DiskFull(_))
 }
 
 /// Handles an attempt whose write has failed.
-fn fail(batch: &mut RunningBatch, BatchExecution { entry_results, served, .. }: BatchExecution, why: &ApiError) {
-    if may_blame_command(why) && entry_results.len() + served.len() > 1 {
+fn fail_attempt(batch: &mut RunningBatch, BatchExecution { entry_results, served, .. }: BatchExecution, why: &ApiError) {
+    if may_be_caused_by_one_command(why) && entry_results.len() + served.len() > 1 {
         // One command may be to blame, so each entry runs again by itself. The waiters are retried by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(entry_results.len());
         return entries.for_each(|queued| queued.entry.is_alone = true);
@@ -228,8 +252,8 @@ fn fail(batch: &mut RunningBatch, BatchExecution { entry_results, served, .. }: 
     for (waiter, result) in served {
         waiter.finish_try(result.and(Err(why.clone())));
     }
-    for end in entry_results {
+    for entry_result in entry_results {
         let Some(entry) = batch.take_first() else { return };
-        entry.fail(if let EntryResult::Client(Err(own_error)) = end { own_error } else { why.clone() });
+        entry.fail(if let EntryResult::Client(Err(own_error)) = entry_result { own_error } else { why.clone() });
     }
 }

@@ -6,7 +6,9 @@
 //! does not affect the others.
 //!
 //! - An *entry* is a local client's command, or commands that another node has forwarded (`forwarded_execution.rs`).
-//! - A *waiter* is a client that is blocked in a command such as `BLPOP`. An attempt also pops elements for waiters.
+//! - A *waiter* is a client that is blocked in a command such as `BLPOP`. Its pop runs in one of two ways. *Inline*: an attempt that
+//!   finds an element under the waiter's key pops it at once, between two entries. *Queued*: a task that watches the key sees an element,
+//!   and queues the pop as an entry of its own.
 //! - A `Stop` says why a command could not finish: it has failed, or it needs something first, such as pages, memory or time.
 //!
 //! `command_execution.rs` runs each single command.
@@ -66,13 +68,14 @@ pub(super) enum CommandRun {
 pub(super) enum RunFor {
     /// The current entry of the batch, which holds the locks of the keys that the command names.
     Entry,
-    /// A waiter, whose pop is no entry of the batch, and so holds no locks yet.
+    /// A waiter whose pop runs inline, and so holds no locks yet.
     Waiter,
 }
 
 /// Runs one attempt of a batch.
 pub(super) struct BatchEvaluator<'a, 'b> {
     pub(super) batch: &'a mut RunningBatch,
+    /// What all attempts of the batch share. It loads rows, and has the batch's deadline.
     pub(super) attempts: &'a Attempts<'b>,
     pub(super) execution: BatchExecution,
     /// The index of the entry that is being executed.
@@ -113,19 +116,20 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// Executes the entries. An error says what the first command needs before it can run.
     pub(super) async fn evaluate(mut self) -> Result<BatchExecution, Stop> {
-        // An entry that `is_alone` shares its attempt with no other: it runs only as the first, and closes the attempt.
+        // An entry that must run alone, for example because it may have made a shared write fail, is the first and last of its attempt.
         while !self.is_closed
             && let Some(entry) = self.batch.entry(self.index)
             && (self.index == 0 || !entry.is_alone)
         {
-            let is_alone = entry.is_alone;
-            let end = match &entry.source {
+            let must_run_alone = entry.is_alone;
+            // `None` if the entry is left to a later batch.
+            let result = match &entry.source {
                 _ if entry.is_abandoned() => Some(EntryResult::Client(Err(client_disconnected()))),
                 EntrySource::Client(command, _) => self.run_client_entry(&Arc::clone(command)).await?,
                 EntrySource::Origin(..) => Box::pin(self.run_forwarded_entry()).await?,
             };
-            self.is_closed |= is_alone || end.is_none();
-            self.execution.entry_results.extend(end);
+            self.is_closed |= must_run_alone || result.is_none();
+            self.execution.entry_results.extend(result);
             self.index += 1;
         }
         Ok(self.execution)
@@ -133,13 +137,12 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// Runs the command of a local client. `None` if it is left to a later batch.
     async fn run_client_entry(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryResult>, Stop> {
-        // Set if the command is itself a waiter's pop, queued as an entry. That waiter is first in line for the key, and further such
-        // entries may follow. So no other waiter is served from this key, neither before the command nor after it.
-        let reserved_key = command.keys.first().filter(|_| command.is_waiter_try());
-        // The key may hold an element that another node has pushed. Waiters came before this command, so they get it first. This is not
-        // done before scripts and other atomic commands.
+        // The key of a waiter's queued pop. No waiter is served inline from it, because it could overtake this pop or other queued ones.
+        let key_of_queued_pop = command.keys.first().filter(|_| command.is_waiter_try());
+        // The key may hold an element that another node has pushed. Waiters came before this command, so they get it first. Scripts and
+        // other atomic commands are the exception: waiters are served only after them.
         if self.has_waiters()
-            && reserved_key.is_none()
+            && key_of_queued_pop.is_none()
             && !command.is_atomic()
             && self.attempts.load(&command.keys, &mut self.execution.buffer).await.is_ok()
         {
@@ -154,13 +157,13 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         self.execution.messages.extend(self.execution.buffer.take_messages());
         // The command may have pushed elements.
         if result.is_ok() && self.has_waiters() {
-            let used = self.execution.buffer.used_keys().filter(|key| Some(*key) != reserved_key).cloned().collect();
+            let used = self.execution.buffer.used_keys().filter(|key| Some(*key) != key_of_queued_pop).cloned().collect();
             Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryResult::Client(result)))
     }
 
-    /// Whether there may be blocked clients to serve in this write.
+    /// Whether there may be blocked clients to serve in this write. An entry that must run alone shares its write with no waiter either.
     pub(super) fn has_waiters(&self) -> bool {
         self.batch.executor().blocked.count() > 0 && !self.batch.entries().next().is_some_and(|first| first.is_alone)
     }
@@ -168,8 +171,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     /// Gives the elements of these keys to the blocked clients of this node, before a later command can take them.
     pub(super) async fn serve_waiters(&mut self, mut keys: Vec<Key>) {
         loop {
-            let ready: Vec<_> = keys.iter().filter_map(|key| self.poppable(key)).collect();
-            let Some((waiter, source)) = self.batch.executor().blocked.reserve_first(&ready) else { return };
+            let poppable_keys: Vec<_> = keys.iter().filter_map(|key| self.poppable(key)).collect();
+            let Some((waiter, source)) = self.batch.executor().blocked.reserve_first(&poppable_keys) else { return };
             // The waiter's pop, as a non-blocking command on the key `source`.
             let pop = waiter.try_at(source);
             let result = match self.run_or_undo(&pop, RunFor::Waiter).await {

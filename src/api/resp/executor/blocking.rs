@@ -5,7 +5,10 @@
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
 //! readers of streams wait in the same queues, and are served by that task.
 //!
-//! `executor.blocked` holds all waiters of this node (`waiters.rs`). A stopping node first pauses all pops, and later ends all waits.
+//! A waiter is *reserved* while one of its tries is in progress, so that no two tries take an element for the same client.
+//!
+//! `executor.blocked_clients` holds all waiters of this node (`waiters.rs`). A stopping node first pauses all pops, and later ends all
+//! waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ use crate::api::resp::operation::WAITED_KEYS_MAX;
 use crate::api::resp::wait::{Awaited, BlockingPop};
 use crate::api::resp::workers::is_outage;
 use crate::api::resp::workspace::Program;
-use crate::collections::stream::Stream;
+use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{Collection as _, Form};
 use crate::replication::register::OnLoss;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
@@ -48,10 +51,10 @@ impl Context {
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
-        // If the client has left by the time an element is taken, the command `put_back` returns the element to its key.
-        let put_back = pop.wait.put_back;
+        // The Redis command that returns an element to its key, in case the client has left by the time the element is taken.
+        let put_back_command = pop.wait.put_back;
         let response = self.take_or_wait(pop, client).await?;
-        let Some(command) = put_back.filter(|_| response.error.is_none() && self.caller.presence().is_disconnected())
+        let Some(command) = put_back_command.filter(|_| response.error.is_none() && self.caller.presence().is_disconnected())
         else {
             return Ok(response);
         };
@@ -72,15 +75,15 @@ impl Context {
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<CommandResponse, ApiError> {
         let blocked_clients = &self.shared.executor.blocked;
         let started_at = self.caller.monotonic();
-        // Gives the pop its ticket for the queues, and the handle by which `CLIENT UNBLOCK` can end it.
+        // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
-            sources.iter().try_for_each(|at| self.caller.check(Want::Read(&at.shard)))?;
+            sources.iter().try_for_each(|address| self.caller.check(Want::Read(&address.shard)))?;
             Box::pin(self.prepare_xread(&pop)).await?;
         } else {
-            sources.iter().try_for_each(|at| self.check_edit(at))?;
+            sources.iter().try_for_each(|address| self.check_edit(address))?;
         }
         // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
         match self.try_in_order(&pop, &sources).await {
@@ -89,8 +92,8 @@ impl Context {
             _ => {}
         }
         // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
-        let watch = |at: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(at.clone(), notifier));
-        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.ticket, watch)?;
+        let watch = |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
+        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
         let timed_out = async {
             match pop.wait.timeout {
                 Some(timeout) => {
@@ -137,27 +140,26 @@ impl Context {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
         let mut consistency = self.read_consistency;
         for (key, id) in pop.wait.keys.iter().zip(&**ids) {
-            let at = self.keyspace.address(key.clone())?;
+            let address = self.keyspace.address(key.clone())?;
             // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
             if id.get().is_some() && consistency == Consistency::Local {
                 continue;
             }
-            let value = match self.shared.get(&self.caller, Get { at: at.clone(), consistency, timeout: None }).await {
+            let value = match self.shared.get(&self.caller, Get { at: address.clone(), consistency, timeout: None }).await {
                 Err(why) if is_outage(&why) => {
                     consistency = Consistency::Local;
-                    self.local_value(&at).await?
+                    self.local_value(&address).await?
                 }
                 row => row?.map(|row| row.value),
             };
-            let form = value.filter(Value::is_stream).and_then(|value| Form::without_pages(&value).ok());
-            id.get_or_init(|| Stream::of(form.unwrap_or_default()).header().last_id);
+            id.get_or_init(|| last_stream_id(value));
         }
         Ok(())
     }
 
     /// Tries the pop once. A try that may write is queued in the executor before this function returns. `has_blocked` is false for
     /// the first tries, before the client waits.
-    fn try_at(
+    fn try_pop(
         &self,
         source: Address,
         pop: &Arc<BlockingPop>,
@@ -198,8 +200,9 @@ impl Context {
             if empty_count > 1 && self.has_no_values(&first.shard, keys).await? {
                 continue;
             }
-            for at in keys {
-                if let Some(response) = self.try_at(at.clone(), pop, false).await? {
+            for address in keys {
+                let has_blocked = false;
+                if let Some(response) = self.try_pop(address.clone(), pop, has_blocked).await? {
                     return Ok(Some(response));
                 }
             }
@@ -212,13 +215,13 @@ impl Context {
     fn count_leading_empty(&self, shard: &ShardId, keys: &[Address]) -> usize {
         let (executor, service) = (&self.shared.executor, self.caller.service());
         let seems_empty =
-            |at: &Address| self.caller.value_bytes(at) == Some(0) && !executor.must_queue_write(at, service);
-        keys.iter().take(SMALL_KEYS_MAX).take_while(|at| at.shard == *shard && seems_empty(at)).count()
+            |address: &Address| self.caller.value_bytes(address) == Some(0) && !executor.must_queue_write(address, service);
+        keys.iter().take(SMALL_KEYS_MAX).take_while(|address| address.shard == *shard && seems_empty(address)).count()
     }
 
     /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
-        let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
+        let read = Transaction::read(keys.iter().map(|address| address.key.clone()));
         let service = self.caller.admit_transaction(shard, &read).await?;
         // If the round loses to that of another node, it is not retried.
         match Box::pin(service.transact_with_conflict_policy(shard, read, None, OnLoss::Return)).await {
@@ -245,40 +248,42 @@ impl Context {
 
     /// Serves a key's waiters for as long as there are any. This context only gives access to the service: each try runs with the
     /// rights of its own waiter.
-    async fn watch_key(self, at: Address, notifier: Arc<Notify>) {
-        let mut fruitless = 0;
-        while let Some(waiters) = self.shared.executor.blocked.waiters_or_close(&at) {
+    async fn watch_key(self, address: Address, notifier: Arc<Notify>) {
+        let mut fruitless_checks = 0;
+        // The last call removes the key's empty queue, which ends this task.
+        while let Some(waiters) = self.shared.executor.blocked.waiters_or_close(&address) {
             if self.caller.is_draining() {
                 self.shared.executor.blocked.end_all_waits();
             }
-            match self.serve(&at, &waiters).await {
+            match self.serve(&address, &waiters).await {
                 KeyCheck::Idle => {
-                    fruitless = 0;
+                    fruitless_checks = 0;
                     drop(waiters);
                     notifier.notified().await;
                 }
-                KeyCheck::Served => fruitless = 0,
-                KeyCheck::Fruitless if fruitless < FRUITLESS_CHECKS_MAX => fruitless += 1,
+                KeyCheck::Served => fruitless_checks = 0,
+                KeyCheck::Fruitless if fruitless_checks < FRUITLESS_CHECKS_MAX => fruitless_checks += 1,
                 KeyCheck::Fruitless | KeyCheck::Failed => tokio::time::sleep(RETRY_AFTER).await,
             }
         }
     }
 
     /// Queues a try for each waiter that the key's local value seems able to serve, and waits for the results.
-    async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
-        let Ok(value) = self.local_value(at).await else { return KeyCheck::Failed };
+    async fn serve(&self, address: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
+        let Ok(value) = self.local_value(address).await else { return KeyCheck::Failed };
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
         // Counts what the key has to offer, so that no more tries are queued than are likely to succeed.
-        let mut ready = Readiness::new(self.caller.service(), at, value.as_ref(), waits);
+        let mut readiness = Readiness::new(self.caller.service(), address, value.as_ref(), waits);
         let (blocked_clients, mut tries) = (&self.shared.executor.blocked, Vec::new());
         for waiter in waiters {
-            if !ready.can_serve(&waiter.pop.wait, &at.key) || !blocked_clients.is_free(waiter) {
+            if !readiness.can_serve(&waiter.pop.wait, &address.key) || !blocked_clients.is_free(waiter) {
                 continue;
             }
-            let source = self.first_source(waiter, at).await;
-            let queued = blocked_clients.reserve_and(waiter, || waiter.context.try_at(source, &waiter.pop, true));
+            let source = self.first_source(waiter, address).await;
+            let has_blocked = true;
+            let queued = blocked_clients.reserve_and(waiter, || waiter.context.try_pop(source, &waiter.pop, has_blocked));
             let Some((reserved, result)) = queued else { continue };
-            ready.take(&waiter.pop.wait);
+            readiness.take(&waiter.pop.wait);
             tries.push(async move {
                 let result = result.await;
                 let has_failed = result.is_err();
@@ -302,18 +307,25 @@ impl Context {
     /// The first of the waiter's keys that has an element in the local copy. `ready` is known to have one.
     async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
         let Awaited::Element(kind) = waiter.pop.wait.awaited else { return ready.clone() };
-        for at in waiter.sources.iter().take_while(|at| *at != ready) {
-            if matches!(self.local_value(at).await, Ok(Some(value)) if value.value_type() == kind) {
-                return at.clone();
+        for address in waiter.sources.iter().take_while(|address| *address != ready) {
+            if matches!(self.local_value(address).await, Ok(Some(value)) if value.value_type() == kind) {
+                return address.clone();
             }
         }
         ready.clone()
     }
 
-    async fn local_value(&self, at: &Address) -> Result<Option<Value>, ApiError> {
-        let get = Get { at: at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
+    async fn local_value(&self, address: &Address) -> Result<Option<Value>, ApiError> {
+        let get = Get { at: address.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
         Ok(self.caller.service().get(get).await?.map(|row| row.value))
     }
+}
+
+/// The last id of the stream in `value`. Anything else counts as an empty stream.
+fn last_stream_id(value: Option<Value>) -> StreamId {
+    // The id is in the key's own row, so no page of a large stream has to be read.
+    let decoded = value.filter(Value::is_stream).and_then(|value| Form::without_pages(&value).ok());
+    Stream::of(decoded.unwrap_or_default()).header().last_id
 }
 
 /// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.

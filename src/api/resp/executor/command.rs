@@ -3,7 +3,10 @@
 //! The executor runs commands in *batches*, which share one conditional write. After a conflict a batch is executed again, so a command may
 //! run many times. It is charged to its org only once.
 //!
-//! A command that is *forwarded* runs on another node, for a client of its *origin*. A *step* is a unit of CPU work.
+//! - A command that is *forwarded* runs on another node, the *home*, for a client of its *origin*.
+//! - A *try* is one non-blocking run of a blocking pop.
+//! - A `Stop` interrupts a command: it has failed, or it has to be run again with more pages, memory or time.
+//! - A *step* is a unit of CPU work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,13 +50,14 @@ pub(super) struct QueuedCommand {
     pub(super) work: CommandWork,
     /// How many operations were charged to the org's limits for this command. They are charged once, however often the command runs.
     charged: AtomicUsize,
-    /// False for a forwarded command whose client may only read. If the command turns out to write, its origin refuses it.
+    /// False for a forwarded command whose client may only read. If it turns out to write, the home undoes it and hands it back to its
+    /// origin (`forwarded_execution.rs`).
     pub(super) may_write: bool,
 }
 
 pub(super) enum CommandWork {
     /// A read-modify-write command on one key, such as `HSET`. It makes the value longer by at most `growth` bytes.
-    Edit { single: SingleKeyOp, growth: usize },
+    Edit { single_key_op: SingleKeyOp, growth: usize },
     /// One try of a blocking pop, on one of its keys or on all of its streams. `has_blocked` is true if the client is already waiting.
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// A `MULTI`, a script, or a command such as `RENAME`. The reply is nil unless the `watched` keys still have these versions.
@@ -71,8 +75,8 @@ pub(super) enum CommandWork {
 struct RunOutput {
     /// A pop has found no element, so there is no reply.
     is_empty_pop: bool,
-    /// The database that a `MULTI` selects.
-    selects: Option<u8>,
+    /// The database that a `SELECT` inside `MULTI` has chosen.
+    selected_database: Option<u8>,
     /// The result of an HTTP transaction.
     transaction: Option<Box<EvaluatedTransaction>>,
 }
@@ -155,8 +159,13 @@ impl QueuedCommand {
 
     /// The bytes that the command adds, if they are known before it runs.
     pub(super) fn growth(&self) -> Option<usize> {
-        let CommandWork::Edit { growth: growth @ 1.., .. } = self.work else { return None };
-        Some(self.keys.first()?.as_str().len().saturating_add(growth))
+        match self.work {
+            CommandWork::Edit { growth, .. } if growth > 0 => {
+                let key_bytes = self.keys.first()?.as_str().len();
+                Some(key_bytes.saturating_add(growth))
+            }
+            _ => None,
+        }
     }
 
     /// The bytes that the command has added, if they were not known before it ran.
@@ -188,13 +197,14 @@ impl QueuedCommand {
             CommandWork::Atomic { .. } => caller.check(Want::Read(&self.shard)),
             _ => {
                 self.check_pop_client()?;
-                self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await
+                let operations = 1;
+                self.charge(Want::Write(&self.shard), operations, self.growth().map(|bytes| bytes as u64)).await
             }
         }
     }
 
-    /// Refuses a blocking pop whose client is no longer there to receive the element. A client has *left* if no reply can reach it. It has
-    /// *hung up* already if it has only closed its sending side, which ends a wait but does not cancel the first try.
+    /// Refuses a blocking pop whose client is no longer there to receive the element. A client that is already waiting counts as gone once
+    /// it has ended its input, by closing its sending side. The first try is refused only if the client is fully disconnected.
     pub(super) fn check_pop_client(&self) -> Result<(), ApiError> {
         let presence = self.context.caller.presence();
         match &self.work {
@@ -214,8 +224,8 @@ impl QueuedCommand {
     /// Checks rights and limits after the command has run. Each key counts as one operation, as it would in a command of its own.
     pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
         if self.is_atomic() && effect.keys > 0 {
-            let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
-            self.charge(want, effect.keys.max(self.keys.len()), None).await?;
+            let permission = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
+            self.charge(permission, effect.keys.max(self.keys.len()), None).await?;
         }
         match self.actual_growth(effect) {
             Some(growth) => self.context.caller.reserve_bytes(&self.shard, growth, effect.only_moves).await,
@@ -224,13 +234,13 @@ impl QueuedCommand {
     }
 
     /// Checks the right, and charges the org for those of the `operations` that an earlier run has not paid for.
-    async fn charge(&self, want: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
+    async fn charge(&self, permission: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
         if unpaid == 0 {
             // The token may have been revoked in the meantime.
-            return self.context.caller.check(want);
+            return self.context.caller.check(permission);
         }
-        self.context.caller.admit_operations(want, &self.shard, unpaid, growth).await?;
+        self.context.caller.admit_operations(permission, &self.shard, unpaid, growth).await?;
         self.charged.store(operations, Ordering::Relaxed);
         Ok(())
     }
@@ -240,28 +250,30 @@ impl QueuedCommand {
         &self,
         buffer: &mut TransactionBuffer,
         copy: &LocalCopy,
-        pages: &Arc<RequestResources>,
+        resources: &Arc<RequestResources>,
         budget: &Budget,
     ) -> Result<Option<CommandResponse>, Stop> {
         budget.pay(ITEM_STEPS)?;
-        let Context { caller, keyspace, version, .. } = &self.context;
+        let Context { caller, keyspace, version: resp_version, .. } = &self.context;
         let fetch: Fetch<'_> = &|key, buffer| copy.load(key, caller, buffer, budget);
-        let mut workspace = Workspace::new(buffer, budget, keyspace, pages, None);
+        let mut workspace = Workspace::new(buffer, budget, keyspace, resources, None);
         let mut output = RunOutput::default();
-        let mut response = CommandResponse::unless_stopped(*version, |reply| {
+        let mut response = CommandResponse::unless_stopped(*resp_version, |reply| {
             output = self.run_in(&mut workspace, copy, fetch, reply)?;
             Ok(())
         })?;
         // An error among the replies of a `MULTI` is not an error of `EXEC` itself.
-        response.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { group, .. } if group.is_multi));
+        if matches!(&self.work, CommandWork::Atomic { group, .. } if group.is_multi) {
+            response.error = None;
+        }
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
-        pages.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
+        resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
         let mut reply_memory = caller.reply_reservation(&self.shard.org);
         reply_memory.resize(response.out.len())?;
-        let RunOutput { is_empty_pop, selects, transaction } = output;
+        let RunOutput { is_empty_pop, selected_database, transaction } = output;
         Ok((!is_empty_pop).then_some(CommandResponse {
             reservation: Some(reply_memory),
-            selected_database: selects,
+            selected_database,
             transaction,
             ..response
         }))
@@ -285,11 +297,11 @@ impl QueuedCommand {
                 }
                 workspace.undeclared_keys = Some((&copy.shard, fetch));
                 group.run(workspace, copy, &self.context.caller, reply)?;
-                output.selects = group.selected_database;
+                output.selected_database = group.selected_database;
             }
-            CommandWork::Edit { single, .. } => {
+            CommandWork::Edit { single_key_op, .. } => {
                 if let Some(key) = self.keys.first() {
-                    workspace.run_command(|workspace| single.apply(key, workspace, reply))?;
+                    workspace.run_command(|workspace| single_key_op.apply(key, workspace, reply))?;
                 }
             }
             CommandWork::Pop { pop, .. } => {

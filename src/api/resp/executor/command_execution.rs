@@ -3,6 +3,9 @@
 //! The first command of an attempt may take long and write much, because no other reply waits for it. A later one is *deferred* if it
 //! would hold up the earlier ones: it is undone, and left to a later batch.
 //!
+//! - An *entry* is one item of the batch: a local client's command, or the commands that another node has forwarded.
+//! - A *waiter* is a client that is blocked in a command such as `BLPOP`. Its pop may run between two entries.
+//! - `self.shared_state` is what all attempts of the batch share. It loads rows, and has the batch's deadline.
 //! - A *latch* is the lock on a key that keeps this node's other batches off it.
 //! - A `Stop` says why a command could not finish: it has failed, or it needs something first, such as pages, memory or time.
 //! - A *step* is a unit of CPU work.
@@ -22,9 +25,9 @@ use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::types::Key;
 
 /// How long a command may compute while the replies to earlier commands wait for it.
-const FOLLOWER_TIME: Duration = Duration::from_millis(5);
-/// A later command may not add rows if the buffer would then exceed this many bytes. Even with its receipts, the write then stays below
-/// the size of a large transaction.
+const LATER_COMMAND_TIME_MAX: Duration = Duration::from_millis(5);
+/// A later command may not add rows if the buffer would then exceed this many bytes. That leaves space for the rows that record the replies
+/// to forwarded commands, without making the write a large transaction.
 const ROWS_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// After this many waits for keys that it had not named, a command runs without their latches. It is still atomic, because its
 /// write is conditional on the rows that it has read.
@@ -42,11 +45,13 @@ impl BatchEvaluator<'_, '_> {
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if is_first => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
-            // An earlier HTTP transaction of this batch has frozen a row, to report its version, and this command would change that row.
+            // An HTTP transaction reports the version of each row that it writes, so its rows are *frozen*: no later command of the same
+            // write may change them.
             Ok(_) if self.execution.buffer.wrote_frozen_key() => CommandRun::Deferred,
-            Ok(_) if !is_first && self.has_outgrown(rows_before) => CommandRun::Deferred,
+            Ok(_) if !is_first && self.has_outgrown_small_transaction(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(command, run_for) => CommandRun::Deferred,
             Ok(response) => {
+                // Check what the command has actually read and written against its client's rights and its org's quota.
                 let effect = self.execution.buffer.effect();
                 match command.admit_effect(effect).await {
                     Ok(()) => return CommandRun::Done(response, effect),
@@ -59,7 +64,7 @@ impl BatchEvaluator<'_, '_> {
     }
 
     /// Whether the last command has added rows, and the buffer is now too large to be written as a small transaction.
-    fn has_outgrown(&self, rows_before: usize) -> bool {
+    fn has_outgrown_small_transaction(&self, rows_before: usize) -> bool {
         let rows = self.execution.buffer.rows();
         rows > rows_before && (rows > SMALL_KEYS_MAX || self.execution.buffer.bytes() > ROWS_BYTES_MAX)
     }
@@ -87,27 +92,27 @@ impl BatchEvaluator<'_, '_> {
     }
 
     /// Runs the command on another thread, on a copy of the buffer. The first command of the attempt (`is_first`) has until the
-    /// batch's deadline, any other only `FOLLOWER_TIME`.
+    /// batch's deadline, any other only `LATER_COMMAND_TIME_MAX`.
     async fn run_on_other_thread(
         &mut self,
         command: &Arc<QueuedCommand>,
         is_first: bool,
     ) -> Result<Option<CommandResponse>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
-        let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(LATER_COMMAND_TIME_MAX) };
         let queued_since = self.waits_since();
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
         // the key for its full timeout. A batch that is large, or has had to wait or retry, is late for other reasons and is exempt.
-        let must_be_on_time =
-            is_first && command.has_script() && self.attempts.is_light() && self.attempts.proposals() == 0;
+        let is_exempt = || !self.attempts.is_light() || self.attempts.proposals() > 0;
+        let must_be_on_time = is_first && command.has_script() && !is_exempt();
         if must_be_on_time && service.monotonic() >= queued_since + deadline.timeout {
             return Err(Stop::WaitTimedOut);
         }
         // While this guard lives, plain writes of the shard bypass the schedule, so that they do not queue behind a long command.
         let _long_command = is_first.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
-        let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
-        let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &pages, budget)?, buffer));
+        let (copy, resources) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
+        let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &resources, budget)?, buffer));
         let Some(entry) = self.batch.entry_mut(self.index) else { return Err(Stop::WaitTimedOut) };
         let (response, buffer) = tokio::select! {
             biased;

@@ -1,5 +1,10 @@
 //! Detects contention from the way in which a batch's attempts end. A key on which they lose to other nodes is marked as *hot*, and
 //! announced as such to those nodes. Batches on hot keys are then forwarded to one node, so that their writes no longer conflict.
+//!
+//! An attempt to write can lose in two ways:
+//!
+//! - It is *preempted*: another node's Paxos round with a higher ballot has interrupted its round.
+//! - It has a *conflict*: a row no longer has the version that the batch expected.
 
 use super::batch_execution::{BatchExecution, EntryResult};
 use super::origin;
@@ -10,17 +15,17 @@ use crate::types::Key;
 
 /// Records in the hot key table that this node's own clients use these keys. Forwarded batches were recorded when they arrived.
 pub(super) fn record_local_use(batch: &RunningBatch, execution: &BatchExecution) {
-    let mut hot = batch.executor().hot.lock();
-    if !hot.is_empty() && execution.entry_results.iter().any(|end| matches!(end, EntryResult::Client(_))) {
+    let mut hot_keys = batch.executor().hot.lock();
+    if !hot_keys.is_empty() && execution.entry_results.iter().any(|result| matches!(result, EntryResult::Client(_))) {
         let now = batch.service.monotonic();
         for key in execution.buffer.keys() {
             // An origin of `None` stands for this node.
-            hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
+            hot_keys.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
         }
     }
 }
 
-/// Handles a round that other nodes' rounds have outbid on some of these keys. Marks the keys as hot, and announces that to the
+/// Handles a round that was preempted on some of these keys. Marks the keys as hot, and announces that to the
 /// replicas and to the nodes that wrote the keys last.
 pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
@@ -31,25 +36,28 @@ pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
     for key in keys {
         // A row's version is the ballot that wrote it, and a ballot identifies its node.
         let version = service.peek_row_async(shard, key).await.map(|row| row.upd);
-        let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
-        let writer = writer.filter(|writer| !replicas.contains(writer));
-        announcements.extend(replicas.iter().cloned().chain(writer).map(|node| (node, key.clone())));
+        let last_writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
+        // The replicas get the announcement anyway, and no node is to get it twice.
+        let writer_outside_replicas = last_writer.filter(|writer| !replicas.contains(writer));
+        announcements.extend(replicas.iter().cloned().chain(writer_outside_replicas).map(|node| (node, key.clone())));
     }
     origin::announce(batch, announcements);
 }
 
-/// Records that these keys had other versions than the batch expected, and that the batch has been refused `refusals` times. A node
+/// Records a conflict on these keys, each with its actual version. `conflict_count` is the number of the batch's conflicts so far. A node
 /// that keeps winning would never notice the contention, so keys that become hot are announced to it.
-pub(super) fn record_conflicts(batch: &RunningBatch, changed_keys: &[(Key, RowVersion)], refusals: usize) {
+pub(super) fn record_conflicts(batch: &RunningBatch, changed_keys: &[(Key, RowVersion)], conflict_count: usize) {
     let RunningBatch { service, shard, .. } = batch;
     let Some(peers) = service.peers.get().filter(|_| !changed_keys.is_empty()) else { return };
-    // Without a local copy, the first attempt only serves to fetch the rows, so its refusal is no conflict.
-    let conflicts = refusals.saturating_sub(usize::from(!service.replicator.has_copy(shard)));
+    // Without a local copy, the first attempt only serves to fetch the rows, so its conflict does not count.
+    let real_conflicts = conflict_count.saturating_sub(usize::from(!service.replicator.has_copy(shard)));
     let (now, mut announcements) = (service.monotonic(), Vec::new());
-    for (key, version) in changed_keys.iter().filter(|(key, _)| conflicts > 0 && !key.is_internal()) {
+    for (key, version) in changed_keys.iter().filter(|(key, _)| real_conflicts > 0 && !key.is_internal()) {
         // A missing row may have expired, so it is no sign of another writer.
         let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
-        if batch.executor().hot.lock().on_conflict(Address { shard: shard.clone(), key: key.clone() }, conflicts, now) {
+        let address = Address { shard: shard.clone(), key: key.clone() };
+        let is_hot = batch.executor().hot.lock().on_conflict(address, real_conflicts, now);
+        if is_hot {
             announcements.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));
         }
     }

@@ -3,7 +3,7 @@
 //! If several nodes write the same (*hot*) key, their rounds keep defeating each other. So each of them, an *origin*, forwards its clients'
 //! commands to one node, the shard's *home*. The origin opens a *call*: one `PeerRequest`, to which the home sends a series of
 //! `HomeAnswer`s. The replies to the commands come another way, in a *receipt*: a replicated row that the home writes together with their
-//! effects.
+//! effects. An origin uses the same receipt row for one batch after another, and numbers these batches.
 //!
 //! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent,
 //! and the home parses them again.
@@ -48,11 +48,11 @@ const KEY_COPIES: usize = 4;
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
-    /// The caller asks the home to run these commands.
+    /// The origin asks the home to run these commands.
     Run(ForwardedBatch),
-    /// The caller's writes of these keys are losing to the callee's. This request has no answer.
+    /// The sender's writes of these keys are losing to the receiver's. This request has no answer.
     Hot(ShardId, Vec<Key>),
-    /// The caller runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the caller ends
+    /// The origin runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the origin ends
     /// the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
     /// A home asks whether the holder of a lease is alive.
@@ -64,28 +64,35 @@ pub(super) enum PeerRequest {
 pub(super) struct ForwardedBatch {
     pub(super) shard: ShardId,
     /// The key of the row in which the home records the replies.
-    pub(super) receipt: Key,
-    /// Counts the batches that use this receipt. The home runs the batch only while the row has a lower number.
-    pub(super) number: u64,
+    #[serde(rename = "receipt")]
+    pub(super) receipt_key: Key,
+    /// The home runs the batch only while the receipt has a lower number, and so at most once.
+    #[serde(rename = "number")]
+    pub(super) sequence_number: u64,
     /// The hot keys that are the reason for forwarding.
-    pub(super) hot: Vec<Key>,
+    #[serde(rename = "hot")]
+    pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin. `None` if it has no quota.
-    pub(super) bytes_left: Option<u64>,
+    #[serde(rename = "bytes_left")]
+    pub(super) quota_bytes_left: Option<u64>,
     /// The texts of its scripts, if the home has asked for them.
     pub(super) scripts: Vec<Bytes>,
     pub(super) commands: Vec<ForwardedCommand>,
 }
 
 /// The answers of a call. The replies themselves come with the receipt.
+///
+/// Every answer but `Working` is the last of its call. Every last answer but `Granted` and `SeeReceipt` means that the request has written
+/// nothing, and never will.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum HomeAnswer {
-    /// A heartbeat: the home is alive, and still working on the request. No answer follows any of the others.
+    /// A heartbeat: the home is alive, and still working on the request.
     Working,
     /// The lease has begun. The call stays open for as long as the lease lasts.
     Granted,
     /// The outcome of the forwarded batch is in the receipt.
     SeeReceipt,
-    /// The home does not know one of the scripts. After this answer and those below, the batch has written nothing, and never will.
+    /// The home does not know one of the scripts.
     NeedsScripts,
     /// The reply to the first command, which has failed.
     Failed(RecordedReply),
@@ -154,7 +161,7 @@ impl From<Refusal> for UnpackError {
 }
 
 impl QueuedCommand {
-    /// Whether the command's client may write to the shard and publish. Channels belong to database 0.
+    /// Whether the command's client may write to the shard and publish. Publishing needs the right to write to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { caller, keyspace, .. } = &self.context;
         caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.base_shard()))
@@ -163,14 +170,14 @@ impl QueuedCommand {
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
     /// example because its arguments were not kept.
     pub(super) fn forwarded_bytes(&self) -> Option<usize> {
-        let keys = self.keys.iter().map(|key| KEY_COPIES * (key.as_str().len() + KEY_FRAMING_BYTES)).sum::<usize>();
-        let scripts = self.scripts().map(|call| call.script.len()).sum::<usize>();
-        let raw_args = match &self.work {
+        let key_bytes = self.keys.iter().map(|key| KEY_COPIES * (key.as_str().len() + KEY_FRAMING_BYTES)).sum::<usize>();
+        let script_bytes = self.scripts().map(|call| call.script.len()).sum::<usize>();
+        let argument_bytes: usize = match &self.work {
             // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
             CommandWork::Atomic { group, .. } if group.selected_database.is_some() => return None,
             CommandWork::Atomic { group, .. } if group.is_multi => {
                 let ready_replies =
-                    group.items.iter().map(|item| if let AtomicItem::ReadyReply(out) = item { out.len() } else { 0 });
+                    group.items.iter().map(|item| if let AtomicItem::ReadyReply(reply) = item { reply.len() } else { 0 });
                 group.raw_args.as_ref()?.iter().map(|raw_args| raw_args.memory_bytes()).chain(ready_replies).sum()
             }
             CommandWork::Transaction { transaction: transaction @ Transaction { when, then, otherwise }, .. } => {
@@ -178,7 +185,7 @@ impl QueuedCommand {
             }
             _ => self.context.raw_args.as_ref()?.memory_bytes(),
         };
-        Some(COMMAND_FRAMING_BYTES + keys + scripts + raw_args).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
+        Some(COMMAND_FRAMING_BYTES + key_bytes + script_bytes + argument_bytes).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
     }
 }
 
@@ -221,14 +228,14 @@ impl ForwardedCommand {
         !matches!(self.work, ForwardedWork::Transaction(_))
     }
 
-    /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked the client's. Only for `Atomic`
-    /// work could it not know whether the command writes. `may_write` covers that.
+    /// Rebuilds the command for the home to run. `context` has all rights, because the origin has checked the client's. But the origin
+    /// cannot know whether a script or `MULTI` writes, so the home enforces `may_write`.
     pub(super) fn unpack(self, shard: &ShardId, context: &Context) -> Result<Arc<QueuedCommand>, UnpackError> {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };
         let work = match self.work {
             ForwardedWork::Edit(raw_args) => match parsed(&raw_args, &context)? {
-                Request::OnKey(_, single) => CommandWork::Edit { growth: single.growth(), single },
+                Request::OnKey(_, single_key_op) => CommandWork::Edit { growth: single_key_op.growth(), single_key_op },
                 _ => return Err(UnpackError::Refused),
             },
             ForwardedWork::Pop(raw_args) => match (parsed(&raw_args, &context)?, self.keys.into_iter().next()) {
@@ -256,7 +263,7 @@ impl ForwardedItem {
             AtomicItem::Operation(_) | AtomicItem::TimeDependent(..) | AtomicItem::Publish(_) => {
                 Self::Args(Arc::clone(raw_args))
             }
-            AtomicItem::ReadyReply(out) => Self::ReadyReply(out.clone().freeze()),
+            AtomicItem::ReadyReply(reply) => Self::ReadyReply(reply.clone().freeze()),
             AtomicItem::Script(call) => Self::Script {
                 digest: call.digest_text(),
                 keys: call.keys.clone(),
@@ -268,14 +275,14 @@ impl ForwardedItem {
 
     fn unpack(self, context: &Context) -> Result<AtomicItem, UnpackError> {
         Ok(match self {
-            Self::ReadyReply(out) => AtomicItem::ReadyReply(out.into()),
+            Self::ReadyReply(reply) => AtomicItem::ReadyReply(reply.into()),
             Self::Script { digest, keys, arguments, is_read_only } => {
                 let call = ScriptCall::of_digest(digest, keys, arguments, is_read_only);
                 AtomicItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
             Self::Args(raw_args) => parse_item(&raw_args, &context.caller, |request| match request {
-                Request::OnKey(key, single) => Ok(AtomicItem::Operation(Operation::SingleKey(key, single))),
-                Request::Exclusive(Exclusive::Keys(several)) => Ok(several.into()),
+                Request::OnKey(key, single_key_op) => Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op))),
+                Request::Exclusive(Exclusive::Keys(multi_key_op)) => Ok(multi_key_op.into()),
                 Request::Publish(publish) => Ok(AtomicItem::Publish(publish)),
                 _ => Err(UnpackError::Refused),
             })?,

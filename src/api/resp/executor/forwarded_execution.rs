@@ -1,7 +1,10 @@
-//! Runs the commands that another node, their *origin*, has forwarded to this one, as one entry of a batch (`batch_execution.rs`).
+//! Runs the commands that another node, their *origin*, has forwarded to this one. Together they are one *entry* (one item) of a batch,
+//! whose entries share a transaction buffer and a write (`batch_execution.rs`).
 //!
-//! Their replies go into a *receipt*, a row that is part of the batch's write (rule 18 of `docs/protocol.md`). The commands run in order
-//! until one fails or has to wait. The origin sees from the receipt which of them have not run.
+//! Their replies go into a *receipt*, a row that is part of the batch's write (rule 18 of `docs/protocol.md`). The origin uses the same row
+//! for one forwarded batch after another, and gives each the next *sequence number*.
+//!
+//! The commands run in order until one fails or has to wait. The origin sees from the receipt which of them have not run.
 
 use std::collections::BTreeSet;
 
@@ -19,27 +22,29 @@ use crate::store::transaction::SMALL_KEYS_MAX;
 const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
 
 impl BatchEvaluator<'_, '_> {
-    /// Runs a prefix of the current entry's commands, and writes their receipt. `None` if the whole entry is left to a later batch.
+    /// Runs a prefix of the current entry's commands, and writes their receipt. `None` if the whole entry is left to a later batch. After
+    /// a `Stop`, the batch gets the pages, memory or time that its first command lacks, and starts over.
     pub(super) async fn run_forwarded_entry(&mut self) -> Result<Option<EntryResult>, Stop> {
-        let Some(EntrySource::Origin(arrived, _)) = self.batch.entry(self.index).map(|entry| &entry.source) else {
+        let Some(EntrySource::Origin(forwarded, _)) = self.batch.entry(self.index).map(|entry| &entry.source) else {
             return Ok(None);
         };
-        let (receipt_key, number, commands) = (arrived.receipt.clone(), arrived.number, arrived.commands.clone());
-        let hot_at_origin = arrived.hot.clone();
+        let (receipt_key, sequence_number, commands) = (forwarded.receipt_key.clone(), forwarded.sequence_number, forwarded.commands.clone());
+        let hot_at_origin = forwarded.hot_keys.clone();
         // `None` if the org has no quota.
-        let mut quota_left = arrived.bytes_left;
+        let mut quota_left = forwarded.quota_bytes_left;
 
         // The receipt is one more row, and must not turn the earlier entries' write into a large transaction.
         if self.has_done_any && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
         if let Err(why) = self.attempts.load(std::slice::from_ref(&receipt_key), &mut self.execution.buffer).await {
-            return if self.index == 0 { Err(why) } else { Ok(None) };
+            let is_first_entry = self.index == 0;
+            return if is_first_entry { Err(why) } else { Ok(None) };
         }
         self.execution.buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
         // cancelled them, and at most once.
-        if Receipt::outcome(self.execution.buffer.get(&receipt_key).as_ref(), number) != ForwardOutcome::Open {
+        if Receipt::outcome(self.execution.buffer.get(&receipt_key).as_ref(), sequence_number) != ForwardOutcome::Open {
             return Ok(Some(EntryResult::Origin(Err(ForwardError::ReceiptUnusable))));
         }
 
@@ -54,12 +59,13 @@ impl BatchEvaluator<'_, '_> {
                     break;
                 }
             };
-            let reply = recorded(command, response, effect, self.execution.buffer.take_messages());
+            let reply = to_recorded_reply(command, response, effect, self.execution.buffer.take_messages());
             let growth = reply.growth.unwrap_or(0);
             let exceeds_quota = quota_left.is_some_and(|left| growth > left);
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
-            // The origin can refuse such a command properly, or run it without putting the reply into a row.
-            if is_forbidden || exceeds_quota || recorded_bytes(&reply) > RECORDED_BYTES_MAX {
+            let is_reply_too_large = recorded_bytes(&reply) > RECORDED_BYTES_MAX;
+            if is_forbidden || exceeds_quota || is_reply_too_large {
+                // The origin can refuse the command with the proper error, or run it without putting the reply into a row.
                 self.execution.buffer.undo_command();
                 error = Some(ForwardError::RunAtOrigin);
                 break;
@@ -68,6 +74,7 @@ impl BatchEvaluator<'_, '_> {
             replies.push(reply);
             let keys: Vec<_> = self.execution.buffer.used_keys().cloned().collect();
             used_keys.extend(keys.iter().cloned());
+            // The command may have pushed elements, for which clients are blocked in a pop.
             if self.has_waiters() {
                 Box::pin(self.serve_waiters(keys)).await;
             }
@@ -82,7 +89,7 @@ impl BatchEvaluator<'_, '_> {
 
         // The receipt also names the keys that are still hot (written by several nodes), so that the origin keeps forwarding on them.
         let still_hot = self.batch.executor().hot_among(&self.batch.service, &self.batch.shard, &hot_at_origin);
-        let receipt = Receipt { number, replies, keys: used_keys.into_iter().collect(), still_hot };
+        let receipt = Receipt { number: sequence_number, replies, keys: used_keys.into_iter().collect(), still_hot };
         self.execution.buffer.begin_command();
         self.execution.buffer.put(&receipt_key, Some(receipt.value(self.execution.buffer.time())));
         Ok(Some(EntryResult::Origin(Ok(()))))
@@ -90,7 +97,7 @@ impl BatchEvaluator<'_, '_> {
 }
 
 /// A forwarded command's result, in the form that its receipt stores.
-fn recorded(
+fn to_recorded_reply(
     command: &QueuedCommand,
     mut response: Option<CommandResponse>,
     effect: CommandEffect,

@@ -1,11 +1,15 @@
-//! The forwarder: a task that sends this node's batches on hot keys to the shard's *home*, the node that runs them for all nodes. It sends
-//! one request at a time, and finds out the outcome of each (rule 18 of `docs/protocol.md`).
+//! The forwarder: a task that sends this node's commands on hot keys to the shard's *home*, the node that runs them for all nodes. It
+//! merges the batches that wait into one *request*, sends that, and finds out its outcome (rule 18 of `docs/protocol.md`).
 //!
 //! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
-//! copy of the shard, so a client that has its reply can read its own write.
+//! copy of the shard, so a client that has its reply can read its own write. `Receipt` is the row's content, and `ReceiptHandle` its key
+//! with the number of the last request that has used it.
 //!
 //! Each request has a number, which is written to the receipt exactly once. If the home falls silent, this node tries to write that
 //! number itself, with no replies. Either that write wins, and the commands can never run, or the home's has won, and lists what ran.
+//!
+//! A command that has not run stays in its batch. After `ForwardResult::try_again` that batch may forward it again, and after
+//! `ForwardResult::run_locally` it runs the first such command on this node.
 //!
 //! The *origin* is the node that forwards, so here it is this node. An *outage* is a time in which it reaches no majority.
 
@@ -36,7 +40,7 @@ use crate::store::update::{Change, Row, Update};
 use crate::types::{Ballot, Key, ShardId};
 use crate::{messagepack, telemetry};
 
-/// If a home is silent for this long plus two round trips, the origin cancels the forwarded batch.
+/// If a home is silent for this long plus two round trips, the origin cancels its request.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct Forwarder {
@@ -48,18 +52,18 @@ pub(super) struct Forwarder {
 /// Reports the forwarder as lost if its task is dropped before it has finished.
 struct ForwarderTask {
     forwarder: Forwarder,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl ForwarderTask {
-    fn end(&mut self) {
-        self.is_over = true;
+    fn finish(&mut self) {
+        self.is_finished = true;
     }
 }
 
 impl Drop for ForwarderTask {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_finished {
             self.forwarder.shared.executor.outbound.on_forwarder_lost(&self.forwarder.shard);
         }
     }
@@ -67,7 +71,7 @@ impl Drop for ForwarderTask {
 
 /// How a call to the home has ended.
 enum CallEnd {
-    /// This node's copy has the batch's receipt, with this version.
+    /// This node's copy has the request's receipt, with this version.
     Received(Receipt, Ballot),
     /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
     Answered(HomeAnswer),
@@ -94,10 +98,10 @@ impl Forwarder {
 
     /// The task to spawn when [`Outbound::push`](super::outbound::Outbound::push) asks for one.
     pub(super) fn start(self) -> impl Future<Output = ()> {
-        let mut task = ForwarderTask { forwarder: self, is_over: false };
+        let mut task = ForwarderTask { forwarder: self, is_finished: false };
         async move {
             task.forwarder.run().await;
-            task.end();
+            task.finish();
         }
     }
 
@@ -121,7 +125,7 @@ impl Forwarder {
         }
     }
 
-    /// Forwards the batches as one. After an error the receipt's state is not known, so it is not used again.
+    /// Forwards the batches as one request. After an error the receipt's state is not known, so it is not used again.
     async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OriginReceipt>) -> ForwardResult {
         let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
         let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
@@ -132,19 +136,18 @@ impl Forwarder {
         })
     }
 
-    /// Sends the commands to the home as one batch, with `current_receipt`, which is created if there is none. An error applies to all the
-    /// commands.
+    /// Sends the commands to the home as one request. Creates a receipt if there is none. An error applies to all the commands.
     async fn try_to_forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
         hot: Vec<Key>,
-        current_receipt: &mut Option<OriginReceipt>,
+        receipt_handle: &mut Option<OriginReceipt>,
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
         let _in_flight = self.service.track_request_unless_draining()?;
         // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
-        if current_receipt.is_none() {
-            *current_receipt = match self.create_receipt().await {
+        if receipt_handle.is_none() {
+            *receipt_handle = match self.create_receipt().await {
                 // A full disk may refuse the receipt and still accept the commands.
                 Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
                 // The commands wait for a majority on this node.
@@ -152,9 +155,11 @@ impl Forwarder {
                 created => created?,
             };
         }
-        let (Some(home), Some(receipt), Some(first)) = (self.home(), current_receipt.as_mut(), commands.first()) else {
+        // Meanwhile the home may have gone, or the cluster may have refused the protocol level that receipts need.
+        let (Some(home), Some(receipt), Some(first)) = (self.home(), receipt_handle.as_mut(), commands.first()) else {
             return Ok(ForwardResult::try_again());
         };
+        // A command cannot be packed if its arguments were not kept.
         let Some(forwarded) = commands.iter().map(|command| ForwardedCommand::of(command)).collect() else {
             return Ok(ForwardResult::run_locally());
         };
@@ -164,30 +169,32 @@ impl Forwarder {
         let (key, number) = (&receipt.key.clone(), receipt.number);
         let batch = ForwardedBatch {
             // What is left of the quota. The home hands back a command that would exceed it.
-            bytes_left: first.context.caller.bytes_left(&self.shard).await?,
+            quota_bytes_left: first.context.caller.bytes_left(&self.shard).await?,
             shard: self.shard.clone(),
-            receipt: key.clone(),
-            number,
-            hot,
+            receipt_key: key.clone(),
+            sequence_number: number,
+            hot_keys: hot,
             scripts: Vec::new(),
             commands: forwarded,
         };
-        let end = self.send(&home, batch, commands, key).await;
+        let end = self.call_with_scripts_if_asked(&home, batch, commands, key).await;
         let now = self.service.monotonic();
         self.update_back_off(&home, &end, now);
 
         // Step 3: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
-        let (recorded, version) = match end {
-            CallEnd::Received(recorded, version) => (recorded, version),
-            // The outcome is not known here. Cancelling the batch either succeeds, or finds the home's receipt.
+        let (content, version) = match end {
+            CallEnd::Received(content, version) => (content, version),
+            // The outcome is not known here. Cancelling the request either succeeds, or finds the home's receipt. (`Granted` answers only
+            // requests for a lease, so it does not occur here.)
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
                 self.with_outage_retry(|| self.cancel(key, number))
                     .await
                     .map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
+            // The first command was refused. Its error is its reply.
             CallEnd::Answered(HomeAnswer::Failed(reply)) => {
-                return Ok(ForwardResult::of(vec![self.deliver(first, reply).await]));
+                return Ok(ForwardResult::of(vec![self.result_of_reply(first, reply).await]));
             }
             CallEnd::Answered(HomeAnswer::RunAtOrigin | HomeAnswer::NeedsScripts) => {
                 return Ok(ForwardResult::run_locally());
@@ -195,28 +202,28 @@ impl Forwarder {
             CallEnd::Answered(HomeAnswer::CannotBeHome) => return Ok(ForwardResult::try_again()),
             CallEnd::Answered(HomeAnswer::ReceiptUnusable) => {
                 // The next request creates a new receipt.
-                *current_receipt = None;
+                *receipt_handle = None;
                 return Ok(ForwardResult::try_again());
             }
         };
         receipt.written_at = now;
-        Ok(self.receive(commands, recorded, version).await)
+        Ok(self.results_from_receipt(commands, content, version).await)
     }
 
-    /// Sends the batch of these `commands`. Scripts are named by their digests, and their texts are sent only if the home asks for them.
-    async fn send(
+    /// Sends the request. Scripts are named by their digests, and their texts are sent only if the home asks for them.
+    async fn call_with_scripts_if_asked(
         &self,
         home: &Home,
         batch: ForwardedBatch,
         commands: &[&Arc<QueuedCommand>],
         receipt_key: &Key,
     ) -> CallEnd {
-        let number = batch.number;
+        let number = batch.sequence_number;
         let mut request = PeerRequest::Run(batch);
-        let end = self.call(home, &request, commands, receipt_key, number).await;
+        let end = self.call_once(home, &request, commands, receipt_key, number).await;
         if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(batch)) = (&end, &mut request) {
             batch.scripts = script_texts(commands);
-            return self.call(home, &request, commands, receipt_key, number).await;
+            return self.call_once(home, &request, commands, receipt_key, number).await;
         }
         end
     }
@@ -265,8 +272,8 @@ impl Forwarder {
         }
     }
 
-    /// Sends the request, and waits for batch `number` to show in the receipt `key`, for a final answer, or until the home falls silent.
-    async fn call(
+    /// Sends the request, and waits for its `number` to show in the receipt `key`, for a final answer, or until the home falls silent.
+    async fn call_once(
         &self,
         home: &Home,
         request: &PeerRequest,
@@ -280,9 +287,9 @@ impl Forwarder {
         let Ok(Ok(mut answers)) = tokio::time::timeout(silence_max, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
         };
-        // The home keeps sending heartbeats for as long as it has the batch, so the wait needs a deadline of its own.
+        // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
-        // Set once the home has reported that the batch is over, and only its receipt is still awaited.
+        // Set once the home has reported that the request is over, and only its receipt is still awaited.
         let mut is_receipt_due = false;
         while !deadline.left().is_zero() {
             tokio::select! {
@@ -310,7 +317,7 @@ impl Forwarder {
         if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
     }
 
-    /// Cancels a forwarded batch, unless the home has already ended it. The resulting receipt lists exactly what took effect.
+    /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect.
     async fn cancel(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
         let mut row = self.local_row(key).await;
         // Whether `row` comes from a majority, and not just from the local copy.
@@ -318,7 +325,7 @@ impl Forwarder {
         loop {
             let change = match (Receipt::outcome(row.as_ref().map(|row| &row.value), number), &row) {
                 (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
-                // A receipt without replies cancels the batch.
+                // A receipt without replies cancels the request.
                 (ForwardOutcome::Open, _) => {
                     Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
                 }
@@ -337,7 +344,7 @@ impl Forwarder {
 
     /// Builds the replies from a receipt of this `version`, once this node's copy has everything that the commands have read and
     /// written.
-    async fn receive(
+    async fn results_from_receipt(
         &self,
         commands: &[&Arc<QueuedCommand>],
         Receipt { replies, keys, still_hot, .. }: Receipt,
@@ -360,31 +367,32 @@ impl Forwarder {
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
             reply.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
-            let result = self.deliver(command, reply).await;
+            let result = self.result_of_reply(command, reply).await;
             results.push(if is_visible { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
         ForwardResult::of(results)
     }
 
-    /// Delivers one reply. The command has taken effect and can no longer be refused, so the org's limits only record its usage.
-    async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
+    /// Turns a reply of the home into the command's result, and publishes the command's messages. It is too late to refuse the command,
+    /// so the org's limits only record its usage.
+    async fn result_of_reply(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
         let (caller, org) = (&command.context.caller, &self.shard.org);
         caller.charge_forwarded_usage(&self.shard, reply.operations, reply.growth);
         if !reply.messages.is_empty() {
             caller.messages().publish_all(reply.messages).await;
         }
-        Ok(reply.out.map(|out| {
-            let mut reply_memory = caller.reply_reservation(org);
-            let _ = reply_memory.resize(out.len());
-            let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
-            let transaction = reply.transaction;
-            CommandResponse {
-                out: BytesMut::from(out),
-                error,
-                reservation: Some(reply_memory),
-                transaction,
-                ..CommandResponse::default()
-            }
+        // Only a pop that has found nothing has no reply.
+        let Some(encoded_reply) = reply.out else { return Ok(None) };
+        let mut reply_memory = caller.reply_reservation(org);
+        let _ = reply_memory.resize(encoded_reply.len());
+        // The error's label for metrics has arrived as text. Find the same label among the static ones.
+        let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
+        Ok(Some(CommandResponse {
+            out: BytesMut::from(encoded_reply),
+            error,
+            reservation: Some(reply_memory),
+            transaction: reply.transaction,
+            ..CommandResponse::default()
         }))
     }
 

@@ -17,12 +17,15 @@ impl Context {
     /// the command that adds them where they were taken from, such as `LPUSH` or `ZADD NX`.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = undo_command(command, reply) else { return Ok(()) };
-        let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
+        let Ok(Request::OnKey(key, single_key_op)) = parsed(&words, self) else { return Ok(()) };
         // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
         let context = Context { caller: self.caller.for_undoing(), raw_args: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
-        let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
-        let response = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;
+        let work = CommandWork::Edit { single_key_op, growth: 0 };
+        let address = self.keyspace.address(key)?;
+        // The command need not wait for its connection's other commands.
+        let sequence = None;
+        let response = submit(&QueuedCommand::new(context, address.shard, vec![address.key], work), sequence).await?;
         match response.and_then(|response| response.error) {
             Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
             None => Ok(()),
@@ -32,9 +35,22 @@ impl Context {
 
 /// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
 /// order, which also puts each score before its member.
-fn undo_command(command: &str, mut reply: &[u8]) -> Option<OwnedArgs> {
+fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
+    let texts = strings_of_reply(reply)?;
+    let (key, elements) = texts.split_first()?;
+    let mut name_and_options = command.split(' ').map(str::as_bytes);
+    let mut words = OwnedArgs::default();
+    words.push(name_and_options.next()?);
+    words.push(key);
+    name_and_options.for_each(|option| words.push(option));
+    elements.iter().rev().for_each(|element| words.push(element));
+    Some(words)
+}
+
+/// All strings and scores of an encoded reply, in order, whatever arrays they are in. `None` if the reply has anything else.
+fn strings_of_reply(mut reply: &[u8]) -> Option<Vec<&[u8]>> {
     let mut texts = Vec::new();
-    while let Some(end) = reply.windows(2).position(|two| two == b"\r\n") {
+    while let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") {
         let (kind, line) = reply.get(..end)?.split_first()?;
         reply = reply.get(end + 2..)?;
         // RESP's type bytes: `*` begins an array, `,` is a double (a score), and `$` gives the length of the string that follows.
@@ -49,12 +65,7 @@ fn undo_command(command: &str, mut reply: &[u8]) -> Option<OwnedArgs> {
             _ => return None,
         }
     }
-    let (key, elements) = texts.split_first()?;
-    let mut words = OwnedArgs::default();
-    let mut command = command.split(' ').map(str::as_bytes);
-    let head = [command.next()?, key].into_iter().chain(command);
-    head.chain(elements.iter().rev().copied()).for_each(|word| words.push(word));
-    Some(words)
+    Some(texts)
 }
 
 #[cfg(test)]
@@ -62,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reply_of_each_pop_tells_how_to_reverse_it() {
+    fn the_undo_command_is_built_from_the_reply_of_the_pop() {
         // Each case has the command, the pop's reply with a space for each CRLF, and the expected command line, if any.
         for (command, reply, line) in [
             ("LPUSH", "*2 $1 l $3 a\r\n ", Some(r#"LPUSH l "a\r\n""#)),

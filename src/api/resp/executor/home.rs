@@ -4,6 +4,9 @@
 //!
 //! Each request is one *call*, with a stream of answers (`HomeAnswer`). The commands' replies are not among those. The home writes them to
 //! a *receipt*, an internal row that is committed together with the commands' effects (rule 18 of docs/protocol.md).
+//!
+//! The *schedule* is the executor's queue, and a *latch* its lock on one key. A call that ends without a final answer tells the origin
+//! that this home has failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::command::{CommandWork, QueuedCommand};
+use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest, UnpackError};
 use super::forwarder::SILENCE_MAX;
 use super::queue_entry::{ArrivedBatch, EntrySource, ForwardError, LatchName, QueueEntry};
@@ -34,6 +37,9 @@ use crate::types::{Key, NodeId, ShardId};
 /// How often the home reports to an origin that it is still working on the forwarded batch.
 const HEARTBEAT: Duration = Duration::from_millis(25);
 
+/// The call is over without a final answer: the origin has ended it, or this node cannot serve it.
+struct CallAborted;
+
 /// Makes this node serve as a home for as long as `shared` lives. Also subscribes the executor to commits, so that as an origin it sees its
 /// receipts arrive.
 pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
@@ -48,10 +54,10 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
     });
 }
 
-/// Serves one call of an origin. `None` if the call ends without a final answer, which the origin takes as a failure of this home.
-async fn serve_call(context: Context, Call { node, request, answers }: Call) -> Option<()> {
+/// Serves one call of an origin.
+async fn serve_call(context: Context, Call { node, request, answers }: Call) -> Result<(), CallAborted> {
     // Requests other than a batch to run are handled in full here.
-    let forwarded_batch = match messagepack::decode(&request).ok()? {
+    let forwarded_batch = match messagepack::decode(&request).map_err(|_| CallAborted)? {
         PeerRequest::Run(forwarded_batch) => forwarded_batch,
         PeerRequest::Lease(shard, keys, period) if can_be_home(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
@@ -61,22 +67,22 @@ async fn serve_call(context: Context, Call { node, request, answers }: Call) -> 
         // The peer's writes of these keys are losing to this node's. It expects no answer.
         PeerRequest::Hot(shard, keys) => {
             context.shared.executor.mark_hot(context.caller.service(), &shard, &keys);
-            return Some(());
+            return Ok(());
         }
     };
-    // The home can format an error reply only for a Redis command.
+    // Only an error of the first command is sent as an answer. The home can encode it only if that is a Redis command.
     let has_resp_reply = forwarded_batch.commands.first().is_some_and(ForwardedCommand::has_resp_reply);
     let result_rx = match queue_forwarded(&context, &node, forwarded_batch) {
         Ok(result_rx) => result_rx,
         Err(refusal) => return send_answer(&answers, refusal).await,
     };
-    let Some(Ok(result)) = with_heartbeat(&context.shared.executor, &answers, result_rx).await else {
-        // The origin has ended the call, this node has no majority, or the batch's task was cancelled.
-        return None;
-    };
+    let received = with_heartbeat(&context.shared.executor, &answers, result_rx).await?;
+    // The channel closes without a result if the batch's task was cancelled.
+    let result = received.map_err(|_| CallAborted)?;
     // Send the commit at once, because the origin waits to see the receipt in its copy.
     context.caller.service().replicator.flush_to(&node);
-    send_answer(&answers, final_answer(&context, result, has_resp_reply)?).await
+    let answer = final_answer(&context, result, has_resp_reply).ok_or(CallAborted)?;
+    send_answer(&answers, answer).await
 }
 
 /// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
@@ -94,10 +100,23 @@ fn final_answer(context: &Context, result: Result<(), ForwardError>, has_resp_re
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
         Err(ForwardError::BatchFailed(why)) => {
+            // No command is at fault, so the trouble lies with this node, and the origin should avoid it for a while.
             let has_written_nothing = why.row().written == Written::No;
             return has_written_nothing.then_some(HomeAnswer::CannotBeHome);
         }
     })
+}
+
+/// A lease's entry in the schedule. Once the entry has its latches, it holds them until this is dropped.
+struct QueuedLease {
+    result_rx: oneshot::Receiver<CommandResult>,
+}
+
+impl QueuedLease {
+    /// Returns if the entry ends without having got its latches.
+    async fn refused(&mut self) {
+        let _ = (&mut self.result_rx).await;
+    }
 }
 
 /// Holds the latches of these keys for at most `period`, while the origin runs a batch on them itself.
@@ -108,15 +127,15 @@ async fn grant_lease(
     mut keys: Vec<Key>,
     period: Duration,
     answers: &mpsc::Sender<Bytes>,
-) -> Option<()> {
+) -> Result<(), CallAborted> {
     keys.sort_unstable();
     keys.dedup();
     let (service, shared) = (Arc::clone(context.caller.service()), Arc::clone(&context.shared));
     let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
     // The lease is an entry of the schedule that runs nothing. `granted` fires once it has the latches.
     let granted = Arc::<Notify>::default();
-    // The entry keeps the latches until `lease_guard` is dropped. A result arrives on this channel only if the lease is refused.
-    let (result_tx, mut lease_guard) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
+    let mut lease = QueuedLease { result_rx };
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
     let mut entry = QueueEntry::new(EntrySource::Client(command, result_tx), service.monotonic());
     // It shares no batch with commands, and is never forwarded.
@@ -124,7 +143,7 @@ async fn grant_lease(
     enqueue(&shared.executor, latches, entry);
     tokio::select! {
         biased;
-        _ = &mut lease_guard => return None,
+        () = lease.refused() => return Err(CallAborted),
         waited = with_heartbeat(&shared.executor, answers, granted.notified()) => waited?,
     }
     // Send the latest commits first, so that the origin runs its batch on current rows. Then hold the latches until the origin ends
@@ -134,42 +153,44 @@ async fn grant_lease(
     tokio::select! {
         () = answers.closed() => {}
         () = tokio::time::sleep(service.timeout(Some(period))) => {}
-        _ = until_silent(&service, origin) => {}
+        () = until_silent(&service, origin) => {}
     }
-    Some(())
+    Ok(())
 }
 
 /// Returns once the origin fails to answer a ping, because it is dead or paused. The connection to it would take seconds to report that.
-async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
-    let peers = service.peers.get()?;
+async fn until_silent(service: &Service, origin: &NodeId) {
+    let Some(peers) = service.peers.get() else { return };
     loop {
         tokio::time::sleep(HEARTBEAT).await;
         let ping = async {
             let mut answers = peers.call(origin, &PeerRequest::Ping).await.ok()?;
             answers.recv().await?.ok()
         };
-        let timeout = 2 * (SILENCE_MAX + peers.round_trip(origin)?);
-        let Ok(Some(_pong)) = tokio::time::timeout(timeout, ping).await else { return None };
+        let Some(round_trip) = peers.round_trip(origin) else { return };
+        let timeout = 2 * (SILENCE_MAX + round_trip);
+        let Ok(Some(_pong)) = tokio::time::timeout(timeout, ping).await else { return };
     }
 }
 
-/// Sends an answer. `None` if the origin has ended the call.
-async fn send_answer(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
-    answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
+/// Sends an answer. Fails if the origin has ended the call.
+async fn send_answer(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Result<(), CallAborted> {
+    let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
+    answers.send(encoded.into()).await.map_err(|_| CallAborted)
 }
 
-/// Waits for `work`, and meanwhile sends heartbeats to the origin. `None` if the origin has ended the call. Also gives up if batches on
+/// Waits for `work`, and meanwhile sends heartbeats to the origin. Fails if the origin has ended the call. Also gives up if batches on
 /// this node have waited unusually long for a majority, because the origin is then better off without this home.
 async fn with_heartbeat<T>(
     executor: &Executor,
     answers: &mpsc::Sender<Bytes>,
     work: impl Future<Output = T>,
-) -> Option<T> {
+) -> Result<T, CallAborted> {
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(HEARTBEAT, &mut work).await {
-            Ok(output) => return Some(output),
-            Err(_) if executor.has_overdue_batches() => return None,
+            Ok(output) => return Ok(output),
+            Err(_) if executor.has_overdue_batches() => return Err(CallAborted),
             Err(_) => send_answer(answers, HomeAnswer::Working).await?,
         }
     }
@@ -186,7 +207,7 @@ fn can_be_home(service: &Service, shard: &ShardId) -> bool {
 fn queue_forwarded(
     context: &Context,
     origin: &NodeId,
-    ForwardedBatch { shard, receipt, number, hot, bytes_left, scripts, commands }: ForwardedBatch,
+    ForwardedBatch { shard, receipt_key, sequence_number, hot_keys, quota_bytes_left, scripts, commands }: ForwardedBatch,
 ) -> Result<oneshot::Receiver<Result<(), ForwardError>>, HomeAnswer> {
     let (service, executor) = (context.caller.service(), &context.shared.executor);
     if !can_be_home(service, &shard) {
@@ -208,13 +229,13 @@ fn queue_forwarded(
     }
     let now = service.monotonic();
     // Record which node uses the keys. They stay hot for as long as their commands come from different nodes.
-    for key in &hot {
+    for key in &hot_keys {
         executor.hot.lock().on_run(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
     }
-    let named = unpacked.iter().flat_map(|command| &command.keys);
-    let keys: BTreeSet<_> = named.chain(&hot).chain([&receipt]).collect();
+    let named_keys = unpacked.iter().flat_map(|command| &command.keys);
+    let keys: BTreeSet<_> = named_keys.chain(&hot_keys).chain([&receipt_key]).collect();
     let latches = keys.into_iter().map(|key| LatchName::of(&shard, key)).collect();
-    let arrived = ArrivedBatch { receipt, number, hot, bytes_left, commands: unpacked };
+    let arrived = ArrivedBatch { receipt_key, sequence_number, hot_keys, quota_bytes_left, commands: unpacked };
     let (result_tx, result_rx) = oneshot::channel();
     enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(arrived), result_tx), now));
     Ok(result_rx)

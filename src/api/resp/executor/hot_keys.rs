@@ -27,7 +27,7 @@ struct HotMark {
     /// When the mark expires.
     kept_until: Duration,
     /// A write of this node has lost a conflict on the key.
-    has_lost: bool,
+    has_had_conflict: bool,
     /// The node whose command on the key ran here last. `Some(None)` is this node, and `None` means that none has run.
     origin: Option<Option<NodeId>>,
 }
@@ -37,43 +37,43 @@ impl HotKeys {
         now < self.until
     }
 
-    pub(super) fn is_hot(&self, at: &Address, now: Duration) -> bool {
-        self.marks.get(at).is_some_and(|mark| now < mark.hot_until)
+    pub(super) fn is_hot(&self, address: &Address, now: Duration) -> bool {
+        self.marks.get(address).is_some_and(|mark| now < mark.hot_until)
     }
 
-    pub(super) fn mark_hot(&mut self, at: Address, now: Duration) {
-        self.mark_hot_if(at, now, |_| true);
+    pub(super) fn mark_hot(&mut self, address: Address, now: Duration) {
+        self.mark_hot_if(address, now, |_| true);
     }
 
     /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
-    /// copy, so it takes two to make the key hot: either within `HOT_FOR`, or in one batch, however long its attempts take. `losses` counts
-    /// that batch's conflicts so far. Returns whether the key is hot.
-    pub(super) fn on_conflict(&mut self, at: Address, losses: usize, now: Duration) -> bool {
-        self.mark_hot_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
+    /// copy, so it takes two to make the key hot: either within `HOT_FOR`, or in one batch, however long its attempts take.
+    /// `conflict_count` counts that batch's conflicts so far. Returns whether the key is hot.
+    pub(super) fn on_conflict(&mut self, address: Address, conflict_count: usize, now: Duration) -> bool {
+        self.mark_hot_if(address, now, |mark| std::mem::replace(&mut mark.has_had_conflict, true) || conflict_count > 1)
     }
 
     /// Records that a command from `origin` (`None` for this node) runs here. Returns whether the key is hot, in which case the origin
     /// should keep forwarding.
-    pub(super) fn on_run(&mut self, at: Address, origin: Option<&NodeId>, now: Duration) -> bool {
+    pub(super) fn on_run(&mut self, address: Address, origin: Option<&NodeId>, now: Duration) -> bool {
         // This node's own commands create no mark. Otherwise the key becomes hot if the last command came from a different node.
-        if origin.is_none() && self.marks.get(&at).is_none_or(|mark| mark.kept_until <= now) {
+        if origin.is_none() && self.marks.get(&address).is_none_or(|mark| mark.kept_until <= now) {
             return false;
         }
-        self.mark_hot_if(at, now, |mark| {
+        self.mark_hot_if(address, now, |mark| {
             mark.origin.replace(origin.cloned()).is_some_and(|last| last.as_ref() != origin)
         })
     }
 
     /// Renews the key's mark, and makes the key hot if `is_shared` says that another node uses it. Returns whether the key is hot.
-    fn mark_hot_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
+    fn mark_hot_if(&mut self, address: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
         if self.marks.len() >= KEYS_MAX && self.next_sweep_at <= now {
             self.marks.retain(|_, mark| now < mark.kept_until);
             self.next_sweep_at = now + HOT_FOR;
         }
-        if self.marks.len() >= KEYS_MAX && !self.marks.contains_key(&at) {
+        if self.marks.len() >= KEYS_MAX && !self.marks.contains_key(&address) {
             return false;
         }
-        let mark = self.marks.entry(at).or_default();
+        let mark = self.marks.entry(address).or_default();
         if mark.kept_until <= now {
             *mark = HotMark::default();
         }

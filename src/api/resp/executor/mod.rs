@@ -67,13 +67,13 @@ impl Context {
     /// Runs a read-modify-write command on one key. `stored_bytes` is the size of the key's value, if it is known.
     pub(super) fn edit(
         self,
-        at: Address,
+        address: Address,
         stored_bytes: Option<usize>,
-        single: SingleKeyOp,
+        single_key_op: SingleKeyOp,
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
-        let queued = self.check_edit(&at).map(|()| {
-            let work = CommandWork::Edit { growth: single.growth(), single };
-            submit_with_size(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, stored_bytes)
+        let queued = self.check_edit(&address).map(|()| {
+            let work = CommandWork::Edit { growth: single_key_op.growth(), single_key_op };
+            submit_with_size(&QueuedCommand::new(self, address.shard, vec![address.key], work), None, stored_bytes)
         });
         // Only a pop can end without a reply.
         async move { Ok(queued?.await?.unwrap_or_default()) }
@@ -89,23 +89,23 @@ impl Context {
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let queued = self.check_quorum_writes().and_then(|()| {
             watched.failed.map_or(Ok(()), Err)?;
-            let named = group.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
+            let named = group.keys().chain(watched.keys.keys().map(|address| &address.key)).collect();
             // All keys must be in one shard. They come back sorted, without duplicates.
             let (shard, keys) = self.shard_and_keys(named, group.is_multi)?;
             // The connection may have logged in to another shard since `WATCH`.
-            if watched.keys.keys().any(|at| at.shard != shard) {
+            if watched.keys.keys().any(|address| address.shard != shard) {
                 return Err(several_shards_error());
             }
             self.caller.check(Want::Read(&shard))?;
-            let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
+            let watched = watched.keys.into_iter().map(|(address, version)| (address.key, version)).collect();
             Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { group, watched }), sequence))
         });
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }
 
     /// Fails if the connection has chosen local writes, or may not write to the shard.
-    fn check_edit(&self, at: &Address) -> Result<(), ApiError> {
+    fn check_edit(&self, address: &Address) -> Result<(), ApiError> {
         self.check_quorum_writes()?;
-        self.caller.check(Want::Write(&at.shard))
+        self.caller.check(Want::Write(&address.shard))
     }
 }

@@ -69,7 +69,8 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
     // Queue them for a forwarder task, starting one if needed, and wait for the results.
     let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
-    if batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done }) {
+    let needs_forwarder = batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done });
+    if needs_forwarder {
         tokio::spawn(forwarder(batch).start());
     }
     let Ok(forwarded) = forwarded.await else {
@@ -87,7 +88,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
 }
 
-/// Tells rival nodes that keys are hot. Each of `conflicts` is a node, and a key on which this node's write has lost to that node's.
+/// Announces to other nodes that keys are hot. Each of `conflicts` is a node, and a key on which this node's write has lost to that node's.
 /// Nothing depends on the message arriving.
 pub(super) fn announce(batch: &RunningBatch, conflicts: Vec<(NodeId, Key)>) {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();

@@ -17,8 +17,8 @@ const FORWARDS_MAX: usize = 3;
 /// A receipt that has not been written for this long is no longer used, and left to expire.
 const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long a home is avoided after it has failed. The time doubles with each failure, until the home has served a batch again.
-const AVOIDED_MIN: Duration = Duration::from_secs(1);
-const AVOIDED_MAX: Duration = Duration::from_secs(16);
+const BACK_OFF_MIN: Duration = Duration::from_secs(1);
+const BACK_OFF_MAX: Duration = Duration::from_secs(16);
 
 /// The forwarding state of all shards. Times are by the monotonic clock.
 #[derive(Default)]
@@ -145,12 +145,12 @@ impl Outbound {
     /// Avoids this home for a while, because it has failed.
     pub(super) fn avoid(&self, home: &NodeId, now: Duration) {
         let mut back_offs = self.back_offs.lock();
-        back_offs.retain(|_, (until, _)| now < *until + AVOIDED_MAX);
+        back_offs.retain(|_, (until, _)| now < *until + BACK_OFF_MAX);
         let period = match back_offs.get(home) {
             // Forwarded batches that fail together count as one failure.
             Some((until, _)) if now < *until => return,
-            Some((_, period)) => (*period * 2).min(AVOIDED_MAX),
-            None => AVOIDED_MIN,
+            Some((_, period)) => (*period * 2).min(BACK_OFF_MAX),
+            None => BACK_OFF_MIN,
         };
         back_offs.insert(home.clone(), (now + period, period));
     }

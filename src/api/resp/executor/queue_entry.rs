@@ -3,6 +3,9 @@
 //!
 //! The node that forwards commands is their *origin*, and the node that runs them is the shard's *home*. The home records their replies
 //! in a *receipt*, a replicated row.
+//!
+//! A *lease* is an entry that runs nothing. It only holds the home's latches for a while, so that another node can write those keys
+//! undisturbed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +24,8 @@ use crate::types::{Key, ShardId};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LatchName {
     Key(Address),
-    /// Orders one connection's *sequence*: its scripts, transactions and moves in flight. The number identifies the connection. Every latch
-    /// belongs to one shard, so that every batch does too.
+    /// Orders one connection's *sequence*: its scripts, transactions and atomic multi-key commands in flight. The number identifies the
+    /// connection. Every latch belongs to one shard, so that every batch does too.
     Connection(ShardId, i64),
 }
 
@@ -38,7 +41,7 @@ pub(super) struct QueueEntry {
     pub(super) since: Duration,
     /// Set if the command is part of its connection's sequence.
     pub(super) sequence: Option<Arc<SequenceTag>>,
-    /// The size of an edit's value in bytes, if its connection has just read it.
+    /// For a command on one key: the size of the key's current value, if it is known. It goes into the estimate of the batch's memory.
     pub(super) stored_bytes: Option<usize>,
     /// The trace span of the wait. It ends when a batch starts to run the entry.
     pub(super) waiting: Option<TraceSpan>,
@@ -59,13 +62,13 @@ pub(super) enum EntrySource {
 /// The commands that another node has forwarded for its clients.
 pub(super) struct ArrivedBatch {
     /// The key of the receipt, the row in which the home records the replies.
-    pub(super) receipt: Key,
+    pub(super) receipt_key: Key,
     /// The batch's number among those that use this receipt.
-    pub(super) number: u64,
+    pub(super) sequence_number: u64,
     /// The hot keys that are the reason for forwarding.
-    pub(super) hot: Vec<Key>,
+    pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin.
-    pub(super) bytes_left: Option<u64>,
+    pub(super) quota_bytes_left: Option<u64>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
 }
 
@@ -118,13 +121,20 @@ impl QueueEntry {
         if command.ends_with_its_client() && result_tx.is_closed() {
             return true;
         }
-        // In a shard with job queue workers, a command may wait beyond the usual timeout. If its client has left by then, the client
-        // library may have sent the command again.
+        self.has_client_left_during_long_wait(command)
+    }
+
+    /// In a shard with job queue workers, a command may wait beyond the default timeout. If its client has left by then, the command must
+    /// not run, because the client library may have sent it again.
+    fn has_client_left_during_long_wait(&self, command: &QueuedCommand) -> bool {
         let Context { caller, shared, .. } = &command.context;
-        shared.workers.has_any()
-            && caller.monotonic() >= self.since + caller.timeout(None)
-            && shared.workers.has_any_in(&command.shard)
-            && caller.presence().is_disconnected()
+        // The fast path: this node has no workers in any shard.
+        if !shared.workers.has_any() {
+            return false;
+        }
+        let default_timeout = caller.timeout(None);
+        let is_overdue = caller.monotonic() >= self.since + default_timeout;
+        is_overdue && shared.workers.has_any_in(&command.shard) && caller.presence().is_disconnected()
     }
 
     /// Fails the entry with an error that none of its commands has caused.

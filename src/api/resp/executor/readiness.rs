@@ -32,13 +32,13 @@ impl<'a> Readiness<'a> {
     /// read.
     pub(super) fn new(
         service: &Arc<Service>,
-        at: &Address,
+        address: &Address,
         value: Option<&Value>,
         waits: impl Iterator<Item = &'a Wait>,
     ) -> Self {
         match value.filter(|value| value.is_collection()) {
             None => Self::default(),
-            Some(value) if value.value_type() == ValueType::Stream => Self::of_stream(service, at, value, waits),
+            Some(value) if value.value_type() == ValueType::Stream => Self::of_stream(service, address, value, waits),
             Some(value) => {
                 // A malformed collection has no length. Allow one try, which reports the error to its client.
                 let length = collections::len_of(value).unwrap_or(1);
@@ -47,8 +47,8 @@ impl<'a> Readiness<'a> {
         }
     }
 
-    fn of_stream(service: &Arc<Service>, at: &Address, value: &Value, waits: impl Iterator<Item = &'a Wait>) -> Self {
-        let (stream, page_reader) = open_stream(service, at, value);
+    fn of_stream(service: &Arc<Service>, address: &Address, value: &Value, waits: impl Iterator<Item = &'a Wait>) -> Self {
+        let (stream, page_reader) = open_stream(service, address, value);
         // Look up only what some waiter needs, and that only once. A group's count is `None` if there is no such group.
         let (mut groups, mut last_entry) = (BTreeMap::new(), None);
         for wait in waits {
@@ -104,9 +104,9 @@ impl<'a> Readiness<'a> {
 
 /// Opens a stream in this node's copy. A large stream is stored in several rows, its *pages*. A page that cannot be read is no error at
 /// first: the returned reader records it, and has to be checked after the stream was used.
-fn open_stream(service: &Arc<Service>, at: &Address, value: &Value) -> (Stream, Rc<PageReader>) {
+fn open_stream(service: &Arc<Service>, address: &Address, value: &Value) -> (Stream, Rc<PageReader>) {
     let budget = Budget::of_steps(SLICE_STEPS);
-    let reader = PageReader::new(&service.unlimited_resources(&at.shard), WrittenPages::default(), &budget);
+    let reader = PageReader::new(&service.unlimited_resources(&address.shard), WrittenPages::default(), &budget);
     let form = Form::open(value, || Rc::clone(&reader) as Rc<dyn PageSource>).unwrap_or_default();
     (Stream::of(form), reader)
 }

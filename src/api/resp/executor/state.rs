@@ -48,10 +48,10 @@ impl Executor {
 
     /// Whether a plain write of this key has to queue in the schedule, because it would invalidate batches that have read the key. It
     /// does not queue while the shard has a long-running command, which may never end.
-    pub(in crate::api::resp) fn must_queue_write(&self, at: &Address, service: &Service) -> bool {
-        let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
-        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
-            && !self.long_commands.has_any_in(&at.shard)
+    pub(in crate::api::resp) fn must_queue_write(&self, address: &Address, service: &Service) -> bool {
+        let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(address.clone()));
+        (is_latched || !self.hot_among(service, &address.shard, [&address.key]).is_empty())
+            && !self.long_commands.has_any_in(&address.shard)
     }
 
     pub(super) fn has_overdue_batches(&self) -> bool {

@@ -1,8 +1,10 @@
-//! Quorum reads and plain writes of one key, over HTTP or RESP. While the key is hot (several nodes write it), their own rounds would
-//! always lose to the back-to-back batches of the shard's home node. So they go through the schedule as transactions, and join those
-//! batches. The *schedule* is the executor's queue of commands by key, and the *home* is the one node that runs commands on hot keys.
+//! Quorum reads and plain writes of one key, over HTTP or RESP. These are methods of `Shared`, the state that all connections share.
 //!
-//! The error `contention_error` means that an operation has lost to other writers and written nothing, so another way may safely be tried.
+//! Normally such a request runs a Paxos round of its own. But while its key is hot (several nodes write it), that round would always lose
+//! to the back-to-back batches of the shard's home. So the request goes through the schedule as a transaction, and joins those batches.
+//!
+//! - The *schedule* is the executor's queue of commands by key.
+//! - The *home* is the one node that runs commands on hot keys.
 
 use std::sync::Arc;
 
@@ -15,8 +17,13 @@ use crate::replication::register::contention_error;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 
-/// After this many barrier transactions, a read falls back to rounds of its own.
+/// After this many barriers (see `get_hot`), a read falls back to rounds of its own.
 const BARRIERS_MAX: usize = 4;
+
+/// Whether an operation has lost to other writers and written nothing, so that another way may safely be tried.
+fn is_contention(why: &ApiError) -> bool {
+    *why == contention_error().into()
+}
 
 impl Shared {
     /// Reads a key, through the schedule if it is hot.
@@ -55,7 +62,7 @@ impl Shared {
     }
 
     /// Whether a request for this key should go through the schedule: it asks for a quorum, and the key is hot. It does not if a long
-    /// command is computing in the shard, if this node has no copy of the shard, or if the key has a local write (`has_own`).
+    /// command is computing in the shard, if this node has no copy of the shard, or if the key has a local write.
     pub(in crate::api::resp) fn is_hot(&self, caller: &Caller, at: &Address, consistency: Consistency) -> bool {
         let (executor, service) = (&self.executor, caller.service());
         consistency == Consistency::Quorum
@@ -71,19 +78,19 @@ impl Shared {
         caller.admit_get(&mut get)?;
         let (service, Address { shard, key }) = (caller.service(), &get.at);
         // The deadline, if the caller has named a timeout. All the steps below share it.
-        let named = get.timeout.map(|timeout| service.deadline(timeout));
+        let deadline = get.timeout.map(|timeout| service.deadline(timeout));
         match service.read_quorum_unless_contended(get.at.clone(), get.timeout).await {
-            Err(why) if why == contention_error().into() => {}
-            ended => return ended,
+            Err(why) if is_contention(&why) => {}
+            result => return result,
         }
-        let left = || named.as_ref().map(|named| named.left());
+        let time_left = || deadline.as_ref().map(|deadline| deadline.left());
         for _ in 0..BARRIERS_MAX {
             let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
-            match self.queue(caller, shard, vec![key.clone()], barrier, left()).await {
+            match self.queue(caller, shard, vec![key.clone()], barrier, time_left()).await {
                 // The condition "is present" has failed, so the key has no value.
                 Ok(Transacted { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
-                Err(why) if why == contention_error().into() => break,
+                Err(why) if is_contention(&why) => break,
                 // A barrier changes nothing, so the timeout can say for sure that nothing was written.
                 Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
                 Err(why) => return Err(why),
@@ -91,37 +98,37 @@ impl Shared {
             // The barrier found a value, so read it locally. If it is missing by now, it may have expired only by this node's clock
             // (rule 15 of docs/protocol.md), so try again.
             if let Some(row) =
-                service.get(Get { consistency: Consistency::Local, timeout: left(), ..get.clone() }).await?
+                service.get(Get { consistency: Consistency::Local, timeout: time_left(), ..get.clone() }).await?
             {
                 return Ok(Some(row));
             }
         }
-        service.get(Get { timeout: left(), ..get }).await
+        service.get(Get { timeout: time_left(), ..get }).await
     }
 
     /// Writes a hot key as a transaction of one change. If the condition fails, the transaction reads the row instead.
     async fn write_hot(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
         let (Address { shard, key }, Update { condition, change }) = (&write.at, write.update.clone());
         caller.admit_write(shard, key, &change).await?;
-        let named = write.timeout.map(|timeout| caller.deadline(timeout));
+        let deadline = write.timeout.map(|timeout| caller.deadline(timeout));
         let mut transaction = Transaction { then: vec![(key.clone(), change)], ..Transaction::default() };
         if condition != Condition::Always {
-            (transaction.when, transaction.otherwise) =
-                (vec![(key.clone(), condition)], vec![(key.clone(), Change::Read)]);
+            transaction.when = vec![(key.clone(), condition)];
+            transaction.otherwise = vec![(key.clone(), Change::Read)];
         }
         match self.queue(caller, shard, vec![key.clone()], transaction, write.timeout).await {
             Ok(Transacted { succeeded, mut outcomes }) => {
                 // Either branch has exactly one outcome. After a failed condition it is the read, whose row is the unchanged one.
                 let outcome = outcomes.pop().ok_or_else(super::command::ended_early)?;
-                let failed = || Outcome {
+                let failed_outcome = || Outcome {
                     verdict: Verdict::ConditionFailed,
                     before: outcome.after.clone(),
                     after: outcome.after.clone(),
                 };
-                Ok(if succeeded { outcome } else { failed() })
+                Ok(if succeeded { outcome } else { failed_outcome() })
             }
-            Err(why) if why == contention_error().into() => {
-                caller.service().write(Write { timeout: named.map(|named| named.left()), ..write }).await
+            Err(why) if is_contention(&why) => {
+                caller.service().write(Write { timeout: deadline.map(|deadline| deadline.left()), ..write }).await
             }
             Err(why) => Err(why),
         }

@@ -31,8 +31,8 @@ pub(in crate::api::resp) struct BlockedClients {
     unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
     /// How many clients are waiting.
     count: AtomicUsize,
-    /// The next ticket. Tickets number the pops in order of arrival.
-    tickets: AtomicU64,
+    /// Numbers the pops in order of arrival.
+    next_arrival_number: AtomicU64,
     /// Pops take nothing any more: the node is about to stop, and a worker could not finish another job.
     are_pops_paused: AtomicBool,
     /// Cancelled to end all waits, when the node stops.
@@ -40,7 +40,7 @@ pub(in crate::api::resp) struct BlockedClients {
 }
 
 struct WaiterQueue {
-    /// By ticket.
+    /// By arrival number.
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Wakes the task that watches the key.
     notifier: Arc<Notify>,
@@ -147,7 +147,7 @@ impl BlockedClients {
     pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> PopRegistration<'_> {
         let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
         self.unblockers.lock().insert(client, Arc::clone(&unblocker));
-        PopRegistration { table: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
+        PopRegistration { table: self, client, arrival_number: self.next_arrival_number.fetch_add(1, Ordering::Relaxed), unblocker }
     }
 
     /// Adds a pop to the queues of its `sources`. For each key that has no watching task yet, `watch` starts one, and is given the
@@ -157,27 +157,27 @@ impl BlockedClients {
         context: &Context,
         pop: &Arc<BlockingPop>,
         sources: Vec<Address>,
-        ticket: u64,
+        arrival_number: u64,
         watch: impl Fn(&Address, Arc<Notify>),
     ) -> Result<(WaiterGuard<'_>, oneshot::Receiver<CommandResult>), ApiError> {
         let mut by_key = self.by_key.lock();
         // Create the missing queues first. Registering a key watch can fail, and the table is then left unchanged.
-        let line = |at: &Address| {
+        let queue = |address: &Address| {
             let notifier = Arc::default();
             Ok((
-                at.clone(),
+                address.clone(),
                 WaiterQueue {
                     waiters: BTreeMap::new(),
-                    _key_watch: context.caller.watch_key(at, &notifier)?,
+                    _key_watch: context.caller.watch_key(address, &notifier)?,
                     notifier,
                 },
             ))
         };
         let new: Vec<_> =
-            sources.iter().filter(|at| !by_key.contains_key(*at)).map(line).collect::<Result<_, ApiError>>()?;
-        let unwatched: Vec<_> = new.iter().map(|(at, line)| (at.clone(), Arc::clone(&line.notifier))).collect();
+            sources.iter().filter(|address| !by_key.contains_key(*address)).map(queue).collect::<Result<_, ApiError>>()?;
+        let unwatched: Vec<_> = new.iter().map(|(address, queue)| (address.clone(), Arc::clone(&queue.notifier))).collect();
         by_key.extend(new);
-        let notifiers = sources.iter().filter_map(|at| Some(Arc::clone(&by_key.get(at)?.notifier))).collect();
+        let notifiers = sources.iter().filter_map(|address| Some(Arc::clone(&by_key.get(address)?.notifier))).collect();
         let (answer, pending) = oneshot::channel();
         let answer = Arc::new(tokio::sync::Mutex::new(Some(answer)));
         let waiter = Arc::new(Waiter {
@@ -188,15 +188,15 @@ impl BlockedClients {
             notifiers,
             has_queued_try: AtomicBool::new(false),
         });
-        for at in &waiter.sources {
-            by_key.get_mut(at).and_then(|line| line.waiters.insert(ticket, Arc::clone(&waiter)));
+        for address in &waiter.sources {
+            by_key.get_mut(address).and_then(|queue| queue.waiters.insert(arrival_number, Arc::clone(&waiter)));
         }
         self.count.fetch_add(1, Ordering::Relaxed);
         drop(by_key);
         // Start the new watching tasks, and wake all of them: an element may have arrived since the pop tried its keys.
-        unwatched.into_iter().for_each(|(at, notifier)| watch(&at, notifier));
+        unwatched.into_iter().for_each(|(address, notifier)| watch(&address, notifier));
         waiter.notifiers.iter().for_each(|notifier| notifier.notify_one());
-        Ok((WaiterGuard { table: self, ticket, waiter }, pending))
+        Ok((WaiterGuard { table: self, arrival_number, waiter }, pending))
     }
 
     pub(in crate::api::resp) fn count(&self) -> usize {
@@ -207,8 +207,8 @@ impl BlockedClients {
     pub(in crate::api::resp) fn keys(&self) -> (usize, usize) {
         let by_key = self.by_key.lock();
         let is_consumer = |waiter: &Arc<Waiter>| matches!(waiter.pop.wait.awaited, Awaited::Undelivered { .. });
-        let lines = by_key.values().filter(|line| !line.waiters.is_empty());
-        (lines.clone().count(), lines.filter(|line| line.waiters.values().any(is_consumer)).count())
+        let queues = by_key.values().filter(|queue| !queue.waiters.is_empty());
+        (queues.clone().count(), queues.filter(|queue| queue.waiters.values().any(is_consumer)).count())
     }
 
     /// Keeps pops from taking elements from now on. Their clients stay blocked.
@@ -251,17 +251,17 @@ impl BlockedClients {
         let by_key = self.by_key.lock();
         // A key's oldest waiter that wants this type and is not reserved. The search stops at a waiter whose try is already queued,
         // because later waiters must not overtake it.
-        let first_at = |(at, kind): &(Address, ValueType)| {
+        let first_at = |(address, kind): &(Address, ValueType)| {
             let wanting =
-                by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.awaited.is_element_of(*kind));
+                by_key.get(address)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.awaited.is_element_of(*kind));
             wanting
                 .take_while(|(_, waiter)| !waiter.has_queued_try.load(Ordering::Relaxed))
                 .find(|(_, waiter)| waiter.is_free())
         };
-        let first = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket);
+        let first = ready.iter().filter_map(first_at).min_by_key(|(arrival_number, _)| **arrival_number);
         let (_, waiter) = first.filter(|_| !self.are_pops_paused())?;
         let is_ready = |source: &&Address| {
-            ready.iter().any(|(at, kind)| at == *source && waiter.pop.wait.awaited.is_element_of(*kind))
+            ready.iter().any(|(address, kind)| address == *source && waiter.pop.wait.awaited.is_element_of(*kind))
         };
         Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
     }
@@ -286,11 +286,11 @@ impl BlockedClients {
     }
 
     /// The waiters of a key, oldest first. If there are none, removes the key and returns `None`: the task that watches it has to end.
-    pub(super) fn waiters_or_close(&self, at: &Address) -> Option<Vec<Arc<Waiter>>> {
+    pub(super) fn waiters_or_close(&self, address: &Address) -> Option<Vec<Arc<Waiter>>> {
         let mut by_key = self.by_key.lock();
-        let waiters: Vec<_> = by_key.get(at)?.waiters.values().cloned().collect();
+        let waiters: Vec<_> = by_key.get(address)?.waiters.values().cloned().collect();
         if waiters.is_empty() {
-            by_key.remove(at);
+            by_key.remove(address);
             return None;
         }
         Some(waiters)
@@ -302,7 +302,7 @@ pub(super) struct PopRegistration<'a> {
     table: &'a BlockedClients,
     client: i64,
     /// Waiters are served in the order of their tickets.
-    pub(super) ticket: u64,
+    pub(super) arrival_number: u64,
     pub(super) unblocker: Arc<Unblocker>,
 }
 
@@ -315,7 +315,7 @@ impl Drop for PopRegistration<'_> {
 /// A waiter's entries in the queues of its keys. Dropping it removes them.
 pub(super) struct WaiterGuard<'a> {
     table: &'a BlockedClients,
-    ticket: u64,
+    arrival_number: u64,
     pub(super) waiter: Arc<Waiter>,
 }
 
@@ -323,12 +323,12 @@ impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.table.count.fetch_sub(1, Ordering::Relaxed);
         let mut by_key = self.table.by_key.lock();
-        for at in &self.waiter.sources {
-            let Some(line) = by_key.get_mut(at) else { continue };
-            line.waiters.remove(&self.ticket);
+        for address in &self.waiter.sources {
+            let Some(queue) = by_key.get_mut(address) else { continue };
+            queue.waiters.remove(&self.arrival_number);
             // Wake the task that watches the key, so that it removes the empty queue and ends.
-            if line.waiters.is_empty() {
-                line.notifier.notify_one();
+            if queue.waiters.is_empty() {
+                queue.notifier.notify_one();
             }
         }
     }
