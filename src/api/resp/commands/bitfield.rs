@@ -21,11 +21,11 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("bitmap", "6.0.0", O_1, "Reads numbers of any width among the bits of a value"),
 ];
 
-/// Parses `BITFIELD`, or `BITFIELD_RO` if `only_reads` is set.
-fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Request, Refusal> {
+/// Parses `BITFIELD`, or `BITFIELD_RO` if `is_read_only` is set.
+fn bit_field(args: Args<'_>, limits: Limits<'_>, is_read_only: bool) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let steps = parse(args)?;
-    if let Some(fields) = only_read(&steps) {
+    if let Some(fields) = fields_if_read_only(&steps) {
         return Ok(Request::query([key.clone()], move |workspace, reply| {
             workspace.budget.pay(fields.len() * ITEM_STEPS)?;
             let value = workspace.buffer.get(&key).unwrap_or_default();
@@ -37,7 +37,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
             Ok(())
         }));
     }
-    if only_reads {
+    if is_read_only {
         return Err(Refusal::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     let length = length(&steps);
@@ -203,7 +203,7 @@ fn parse(args: Args<'_>) -> Result<Vec<BitfieldOp>, Refusal> {
 }
 
 /// The fields, if all steps only read.
-fn only_read(steps: &[BitfieldOp]) -> Option<Vec<Field>> {
+fn fields_if_read_only(steps: &[BitfieldOp]) -> Option<Vec<Field>> {
     steps.iter().map(|step| (step.action == FieldAction::Get).then_some(step.field)).collect()
 }
 

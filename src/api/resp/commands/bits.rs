@@ -17,7 +17,7 @@ use crate::api::resp::views::View;
 use crate::types::{Key, Value};
 
 /// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
-/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
+/// counts the command's name, and a negative one is a minimum.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("getbit", 3, "readonly", ONE_KEY, get_bit)

@@ -56,7 +56,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("pubsub", "7.0.0", O_NAMES, "The shard channels that have subscribers"),
     Spec::new("pubsub|shardnumsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, TopicKind::ShardChannel)))
         .about("pubsub", "7.0.0", O_NAMES, "How many subscribers these shard channels have"),
-    Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(survey(patterns)))
+    Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(subscription_query(patterns)))
         .about("pubsub", "2.8.0", O_NAMES, "How many patterns have subscribers"),
     Spec::new("pubsub|help", 2, "pubsub", NO_KEY, |_, _| Ok(help("pubsub")))
         .about("pubsub", "6.2.0", O_1, "The subcommands of PUBSUB"),
@@ -64,31 +64,31 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 const O_SUBSCRIBERS: &str = "O(N) where N is the number of subscribers";
 
-fn publish(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
+fn publish(args: Args<'_>, limits: Limits<'_>, kind: TopicKind) -> Result<Request, Refusal> {
     // `limits.pattern` copies a channel's name or a pattern, and refuses one that is too long.
-    Ok(Request::Publish(Publish { by, channel: limits.pattern(args.at(1))?, payload: copy(args.at(2)) }))
+    Ok(Request::Publish(Publish { kind, channel: limits.pattern(args.at(1))?, payload: copy(args.at(2)) }))
 }
 
-fn subscribe(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
+fn subscribe(args: Args<'_>, limits: Limits<'_>, kind: TopicKind) -> Result<Request, Refusal> {
     let names = args.from(1).map(|name| limits.pattern(name)).collect::<Result<_, _>>()?;
-    Ok(Request::SubscriptionChange(SubscriptionChange::subscribe(by, names)))
+    Ok(Request::SubscriptionChange(SubscriptionChange::subscribe(kind, names)))
 }
 
-fn unsubscribe(args: Args<'_>, by: TopicKind) -> Request {
-    Request::SubscriptionChange(SubscriptionChange::unsubscribe(by, args.from(1).map(copy).collect()))
+fn unsubscribe(args: Args<'_>, kind: TopicKind) -> Request {
+    Request::SubscriptionChange(SubscriptionChange::unsubscribe(kind, args.from(1).map(copy).collect()))
 }
 
 /// `PUBSUB CHANNELS` and `PUBSUB SHARDCHANNELS`.
-fn channels(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request, Refusal> {
+fn channels(args: Args<'_>, limits: Limits<'_>, kind: TopicKind) -> Result<Request, Refusal> {
     let glob = match args.len() {
         2 => Glob::new(b"*"),
         3 => Glob::new(&limits.pattern(args.at(2))?),
         _ => return Err(syntax()),
     };
-    Ok(survey(move |hub, scope, budget, reply| {
+    Ok(subscription_query(move |hub, scope, budget, reply| {
         // The array's length precedes its elements, so the matching names are encoded into a separate buffer first.
         let (mut names, mut count) = (BytesMut::new(), 0);
-        for topic in hub.topics(scope, by) {
+        for topic in hub.topics(scope, kind) {
             if glob.matches(&topic.name, budget)? {
                 Reply::new(&mut names, Version::Resp2).bulk(&topic.name);
                 check_reply_bytes(names.len())?;
@@ -102,14 +102,14 @@ fn channels(args: Args<'_>, limits: Limits<'_>, by: TopicKind) -> Result<Request
 }
 
 /// `PUBSUB NUMSUB` and `PUBSUB SHARDNUMSUB`.
-fn subscribers(args: Args<'_>, by: TopicKind) -> Request {
+fn subscribers(args: Args<'_>, kind: TopicKind) -> Request {
     let names: Vec<Bytes> = args.from(2).map(copy).collect();
-    survey(move |hub, scope, budget, reply| {
+    subscription_query(move |hub, scope, budget, reply| {
         reply.array(2 * names.len());
         for name in &names {
             budget.pay(ITEM_STEPS + name.len())?;
             reply.bulk(name);
-            reply.count(hub.subscribers(&Topic::new(scope.clone(), by, name.clone())));
+            reply.count(hub.subscribers(&Topic::new(scope.clone(), kind, name.clone())));
         }
         Ok(())
     })
@@ -125,19 +125,19 @@ fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) 
 
 /// Builds a read request whose reply `answer` writes from the subscriptions of the caller's namespace. `answer` pays for its work from the
 /// `Budget`, and stops if that is spent.
-fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
+fn subscription_query(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
     Request::from(Job::reading(|context| async move {
         // `keyspace.base_shard()` is the shard of database 0, so all Redis databases of a namespace share their channels.
         let (caller, scope, version) = (context.caller.clone(), context.keyspace.base_shard(), context.version);
         caller.check(Want::Read(&scope))?;
         caller.charge_request(&scope.org)?;
-        // A reservation in the memory pool for replies. It is resized to the reply's length below.
-        let mut share = caller.reply_reservation(&scope.org);
+        // Resized to the reply's length below.
+        let mut reservation = caller.reply_reservation(&scope.org);
         let compute_reply = move |budget: &Budget| {
             CommandResponse::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
         let response = context.compute_read(SLICE_STEPS, compute_reply).await?;
-        share.resize(response.out.len())?;
-        Ok(CommandResponse { reservation: Some(share), ..response })
+        reservation.resize(response.out.len())?;
+        Ok(CommandResponse { reservation: Some(reservation), ..response })
     }))
 }

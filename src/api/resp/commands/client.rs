@@ -1,7 +1,7 @@
 //! `CLIENT`: the name and settings of this connection, and listing, killing and unblocking connections.
 //!
-//! Each parser returns a `Request`: a `server_query` changes nothing, an `action` changes a connection or the server, and a `setting` changes
-//! this connection's session and replies `OK`. Arguments are numbered from 0, so the first one after the subcommand is 2.
+//! Each parser returns a `Request`: a `server_query` changes nothing, an `action` changes a connection or the server, and a `setting`
+//! changes this connection's session and replies `OK`. Arguments are numbered from 0, so the first one after the subcommand is 2.
 
 use bytes::Bytes;
 
@@ -55,7 +55,7 @@ const O_CLIENTS: &str = "O(N) where N is the number of connections";
 const CLIENT_NAME_BYTES_MAX: usize = 256;
 
 /// Whether the name is valid. A name that is too long is an error.
-fn is_name(name: &[u8]) -> Result<bool, Refusal> {
+fn is_valid_name(name: &[u8]) -> Result<bool, Refusal> {
     if name.len() > CLIENT_NAME_BYTES_MAX {
         return Err(Refusal::new(format!(
             "ERR a name has at most {CLIENT_NAME_BYTES_MAX} bytes; this one has {}",
@@ -67,7 +67,7 @@ fn is_name(name: &[u8]) -> Result<bool, Refusal> {
 
 pub(super) fn client_name(name: &[u8]) -> Result<Bytes, Refusal> {
     let refusal = || Refusal::new("ERR Client names cannot contain spaces, newlines or special characters.");
-    is_name(name)?.then(|| copy(name)).ok_or_else(refusal)
+    is_valid_name(name)?.then(|| copy(name)).ok_or_else(refusal)
 }
 
 fn name(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
@@ -93,7 +93,7 @@ fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if !is_version && !args.is(2, "lib-name") {
         return Err(Refusal::new(format!("ERR Unrecognized option '{}'", excerpt(args.at(2)))));
     }
-    if !is_name(args.at(3))? {
+    if !is_valid_name(args.at(3))? {
         let what = excerpt(args.at(2));
         return Err(Refusal::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")));
     }

@@ -63,9 +63,9 @@ const QUORUM_SUFFIX: &[u8] = b"~quorum";
 /// Parses the credentials of `AUTH` or `HELLO`. The user name selects the shard, and the password is the token. They are checked when the
 /// request runs.
 fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
-    let shorter = name.strip_suffix(QUORUM_SUFFIX);
-    let keyspace = Keyspace::of_user(shorter.unwrap_or(name))?;
-    Ok(Login { keyspace, wants_quorum_reads: shorter.is_some(), token: TokenDigest::of(password) })
+    let without_suffix = name.strip_suffix(QUORUM_SUFFIX);
+    let keyspace = Keyspace::of_user(without_suffix.unwrap_or(name))?;
+    Ok(Login { keyspace, wants_quorum_reads: without_suffix.is_some(), token: TokenDigest::of(password) })
 }
 
 fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -80,7 +80,7 @@ fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let not_a_number = |_| Refusal::new("ERR Protocol version is not an integer or out of range");
     let version = match args.len() {
-        1 => return Ok(Request::server_query(|handler_context, reply| greet(handler_context.session, reply))),
+        1 => return Ok(Request::server_query(|handler_context, reply| write_hello_reply(handler_context.session, reply))),
         _ => match integer(args.at(1)).map_err(not_a_number)? {
             2 => Version::Resp2,
             3 => Version::Resp3,
@@ -103,12 +103,12 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             handler_context.session.name = name;
         }
         reply.switch_to(version);
-        greet(handler_context.session, reply);
+        write_hello_reply(handler_context.session, reply);
     }))
 }
 
 /// The reply of `HELLO`.
-fn greet(session: &Session, reply: &mut Reply<'_>) {
+fn write_hello_reply(session: &Session, reply: &mut Reply<'_>) {
     reply.map(7);
     reply.bulk(b"server");
     reply.bulk(b"redis");

@@ -115,13 +115,13 @@ pub(super) struct Scan {
     /// False if `TYPE` asks for a type that no key here can have.
     is_type_known: bool,
     /// The type that `TYPE` asks for.
-    only: Option<ValueType>,
+    type_filter: Option<ValueType>,
 }
 
 impl Scan {
     /// `takes_type` says whether the command has the option `TYPE`.
     pub(super) fn parse(mut options: OptionReader<'_>, limits: Limits<'_>, takes_type: bool) -> Result<Self, Refusal> {
-        let mut scan = Self { pattern: None, count: 10, is_type_known: true, only: None };
+        let mut scan = Self { pattern: None, count: 10, is_type_known: true, type_filter: None };
         while options.remaining() > 0 {
             if options.take_with_operands("MATCH", 1) {
                 scan.pattern = Some(limits.pattern(options.next_arg())?);
@@ -129,8 +129,8 @@ impl Scan {
                 let count = usize::try_from(integer(options.next_arg())?).ok();
                 scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
             } else if takes_type && options.take_with_operands("TYPE", 1) {
-                scan.only = ValueType::named(options.next_arg());
-                scan.is_type_known = scan.only.is_some();
+                scan.type_filter = ValueType::named(options.next_arg());
+                scan.is_type_known = scan.type_filter.is_some();
             } else {
                 return Err(syntax());
             }
@@ -164,12 +164,12 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Comm
     if !context.caller.service().store().loaded_shard(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
         context.catch_up_to_list(&shard).await?;
     }
-    let walked = context.caller.scan_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
-    let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
+    let listed = context.caller.scan_keys(&shard, scan.type_filter, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let keys = if scan.is_type_known { listed.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
     let head = context.answer(|reply| {
         reply.array(2);
-        reply.bulk(walked.cursor.to_string().as_bytes());
+        reply.bulk(listed.cursor.to_string().as_bytes());
     });
     answer_keys(&context, head.out, keys).await
 }
@@ -179,14 +179,14 @@ fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, workspace.keyspace, pattern)?;
         workspace.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.scan_page(scan.only, cursor, limit, workspace.buffer)?;
+        let listed = copy.scan_page(scan.type_filter, cursor, limit, workspace.buffer)?;
         let keys = if scan.is_type_known {
-            matching(&walked.keys, &Glob::new(pattern), workspace.budget)?
+            matching(&listed.keys, &Glob::new(pattern), workspace.budget)?
         } else {
             Vec::new()
         };
         reply.array(2);
-        reply.bulk(walked.cursor.to_string().as_bytes());
+        reply.bulk(listed.cursor.to_string().as_bytes());
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(&bytes_of(key)));
         Ok(())
@@ -201,13 +201,13 @@ fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop
 /// Appends the keys as an array to `out`, the start of the reply. Yields to other tasks in between.
 async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
     // Reserve the reply's memory. The reply carries the reservation with it.
-    let mut share = context.caller.reply_reservation(&context.keyspace.shard.org);
-    share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
+    let mut reservation = context.caller.reply_reservation(&context.keyspace.shard.org);
+    reservation.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
     let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
     reply.array(keys.len());
     for key in keys {
         reply.bulk(&bytes_of(&key));
         slice.spend_and_yield(ITEM_STEPS).await;
     }
-    Ok(CommandResponse { out, reservation: Some(share), ..CommandResponse::default() })
+    Ok(CommandResponse { out, reservation: Some(reservation), ..CommandResponse::default() })
 }

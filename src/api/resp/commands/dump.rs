@@ -41,7 +41,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 /// The format version that every Redis since 2.6 reads. Sorted sets need Redis 4, whatever the version says.
 const VERSION: u16 = 6;
 /// The most bytes by which the dump of a string is longer than the string.
-const FRAME_BYTES_MAX: usize = 16;
+const DUMP_OVERHEAD_BYTES_MAX: usize = 16;
 /// The first byte of the dump of a string.
 const STRING_TYPE: u8 = 0;
 
@@ -216,7 +216,7 @@ fn decode_dump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
 
 /// Like `decode_dump`, and also bounds the number of fields or members, which have to be sorted in memory.
 fn decode_dump_within(dumped: &[u8], bytes_max: usize, members_max: usize) -> Result<Value, Unreadable> {
-    if dumped.len() > bytes_max.saturating_add(FRAME_BYTES_MAX) {
+    if dumped.len() > bytes_max.saturating_add(DUMP_OVERHEAD_BYTES_MAX) {
         return Err(Unreadable::TooLarge { bytes: dumped.len() });
     }
     let (checked, checksum) = dumped.split_last_chunk::<8>().ok_or(Unreadable::WrongChecksum)?;

@@ -36,7 +36,7 @@ const PAIRS_MAX: usize = 512 * 1024 * 1024 / 4;
 
 /// The longest common subsequence.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Common {
+struct Lcs {
     length: usize,
     /// Empty if only the length was asked for.
     text: Vec<u8>,
@@ -76,7 +76,7 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             _ if one.is_collection() || other.is_collection() => {
                 reply.error("ERR The specified keys must contain string values");
             }
-            Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, workspace.budget)?.answer(form, reply),
+            Ok(()) => Lcs::of(one.as_bytes(), other.as_bytes(), form, workspace.budget)?.answer(form, reply),
             Err(why) => reply.failure(&why),
         }
         Ok(())
@@ -97,7 +97,7 @@ fn steps(one: &[u8], other: &[u8]) -> usize {
     (one.len() + 1).saturating_mul(other.len() + 1).saturating_mul(4)
 }
 
-impl Common {
+impl Lcs {
     /// Takes time proportional to the number of byte pairs of `one` and `other`, and one bit of memory for each pair.
     fn of(one: &[u8], other: &[u8], form: LcsForm, budget: &Budget) -> Result<Self, Stop> {
         // Charge the whole cost first, so that a budget that is too small stops the work before it begins.
@@ -125,13 +125,13 @@ impl Common {
         }
         let mut common = Self { length: lengths.last().map_or(0, |length| *length as usize), ..Self::default() };
         if form != LcsForm::Length {
-            common.trace(one, other, &drops_first);
+            common.backtrack(one, other, &drops_first);
         }
         Ok(common)
     }
 
     /// Backtracks from the ends of both values.
-    fn trace(&mut self, one: &[u8], other: &[u8], drops_first: &[u8]) {
+    fn backtrack(&mut self, one: &[u8], other: &[u8], drops_first: &[u8]) {
         let (mut in_one, mut in_other) = (one.len(), other.len());
         let mut run = 0;
         while let (Some(row), Some(column)) = (in_one.checked_sub(1), in_other.checked_sub(1)) {
@@ -189,16 +189,16 @@ mod tests {
 
     const ALL: LcsForm = LcsForm::Indexes { run_min: 0, with_lengths: false };
 
-    fn of(one: &[u8], other: &[u8], form: LcsForm) -> Common {
-        Common::of(one, other, form, &Budget::of_steps(usize::MAX)).unwrap()
+    fn of(one: &[u8], other: &[u8], form: LcsForm) -> Lcs {
+        Lcs::of(one, other, form, &Budget::of_steps(usize::MAX)).unwrap()
     }
 
     /// The example of Redis' documentation.
     #[test]
     fn the_longest_common_subsequence_is_found_with_its_places() {
         let common = of(b"ohmytext", b"mynewtext", ALL);
-        assert_eq!(common, Common { length: 6, text: b"mytext".to_vec(), runs: vec![(4..=7, 5..=8), (2..=3, 0..=1)] });
-        assert_eq!(of(b"", b"a", ALL), Common::default());
+        assert_eq!(common, Lcs { length: 6, text: b"mytext".to_vec(), runs: vec![(4..=7, 5..=8), (2..=3, 0..=1)] });
+        assert_eq!(of(b"", b"a", ALL), Lcs::default());
     }
 
     #[test]

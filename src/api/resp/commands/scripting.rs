@@ -31,7 +31,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .counts_keys(2).in_scripts(false),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
-    Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(exist(lowercase_args(a, 2))))
+    Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(script_exists(lowercase_args(a, 2))))
         .about("scripting", "2.6.0", O_NAMES, "Which of these scripts the node knows"),
     Spec::new("script|flush", -2, "", NO_KEY, flush)
         .about("scripting", "2.6.0", O_NAMES, "Forgets all scripts of the connection's org")
@@ -66,7 +66,7 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
     Ok(Request::Exclusive(Exclusive::Script(call(script, keys, arguments, is_read_only))))
 }
 
-fn exist(digests: Vec<Bytes>) -> Request {
+fn script_exists(digests: Vec<Bytes>) -> Request {
     Request::server_query(move |handler_context, reply| {
         reply.array(digests.len());
         let has = |digest: &Bytes| {

@@ -29,7 +29,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 const PREFIXES_MAX: usize = 256;
 
 /// A request that changes the connection, and replies with `OK` or with the refusal.
-fn fallible(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Refusal> + Send + 'static) -> Request {
+fn action_replying_ok(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Refusal> + Send + 'static) -> Request {
     Request::action(|handler_context, reply| match act(handler_context) {
         Ok(()) => reply.ok(),
         Err(refusal) => reply.refusal(&refusal),
@@ -76,11 +76,11 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if is_broadcast && prefixes.is_empty() {
         prefixes.insert(Bytes::new());
     }
-    Ok(fallible(move |handler_context| switch_on(handler_context, mode, prefixes, redirect)))
+    Ok(action_replying_ok(move |handler_context| enable(handler_context, mode, prefixes, redirect)))
 }
 
 /// Turns tracking on, or changes its options. New prefixes are added to those that the connection already has.
-fn switch_on(
+fn enable(
     handler_context: &mut HandlerContext<'_>,
     mode: TrackingMode,
     mut prefixes: BTreeSet<Bytes>,
@@ -145,7 +145,7 @@ fn too_many_prefixes() -> Refusal {
 fn caching(args: Args<'_>) -> Request {
     let known = [("YES", "OPTIN", TrackingMode::OptIn), ("NO", "OPTOUT", TrackingMode::OptOut)];
     let asked = known.into_iter().find(|(word, ..)| args.is(2, word));
-    fallible(move |handler_context| {
+    action_replying_ok(move |handler_context| {
         let mut state = handler_context.client.tracking.lock();
         let off = "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
         let tracking = state.as_mut().ok_or_else(|| Refusal::new(off))?;

@@ -1,10 +1,10 @@
 //! Unions, intersections and differences of sets and of sorted sets. All keys are read atomically.
 //!
-//! Each command opens its keys as the *operands* of a `Combination`, which computes the result. `workspace` is the command's access to
-//! keys; its `pay` methods charge the command's budget of processor work, and stop a command that exceeds it.
+//! Each command opens its keys as the *operands* of a `Combination`, which computes the result.
 //!
-//! `repeatable` (`typed.rs`) wraps the part of a command that runs once its keys are read, and `RunResult` is that part's result.
-//! `workspace.reserve_element_memory` fails if elements of the given size are too much to hold in memory.
+//! - `command_fn` wraps a command's body, which runs after its keys are read, and again if its write conflicts.
+//! - `workspace` is the body's access to keys, memory and CPU time. Work is charged to it beforehand, in *steps* of about a nanosecond.
+//!   A charge or a reservation of memory fails if it exceeds the command's limit.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -23,44 +23,45 @@ use crate::api::resp::workspace::Workspace;
 use crate::collections::{Collection as _, Set, SortedSet};
 use crate::types::{Key, ValueType};
 
-/// A row reads `Spec::new(name, arity, flag, key positions, parser)`. A negative arity means at least that many arguments, including the
-/// name. `counts_keys(n)` says that argument `n` is the number of the keys that follow it.
+/// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
+/// arguments and `l` the size limits.
+/// `counts_keys(n)` says that argument `n` is the number of the keys that follow it.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("sunion", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Union, None))
+    Spec::new("sunion", -2, "readonly", ALL_KEYS, |a, l| parse_set_operation(a, l, Union, None))
         .about("set", "1.0.0", O_ALL, "The members of any of the sets"),
-    Spec::new("sinter", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Intersection, None))
+    Spec::new("sinter", -2, "readonly", ALL_KEYS, |a, l| parse_set_operation(a, l, Intersection, None))
         .about("set", "1.0.0", O_ALL, "The members of all of the sets"),
-    Spec::new("sdiff", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Difference, None))
+    Spec::new("sdiff", -2, "readonly", ALL_KEYS, |a, l| parse_set_operation(a, l, Difference, None))
         .about("set", "1.0.0", O_ALL, "The members of the first set alone"),
-    Spec::new("sunionstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Union, Some("sunionstore")))
+    Spec::new("sunionstore", -3, "write", ALL_KEYS, |a, l| parse_set_operation(a, l, Union, Some("sunionstore")))
         .about("set", "1.0.0", O_ALL, "Sets a key to the result of SUNION"),
-    Spec::new("sinterstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Intersection, Some("sinterstore")))
+    Spec::new("sinterstore", -3, "write", ALL_KEYS, |a, l| parse_set_operation(a, l, Intersection, Some("sinterstore")))
         .about("set", "1.0.0", O_ALL, "Sets a key to the result of SINTER"),
-    Spec::new("sdiffstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Difference, Some("sdiffstore")))
+    Spec::new("sdiffstore", -3, "write", ALL_KEYS, |a, l| parse_set_operation(a, l, Difference, Some("sdiffstore")))
         .about("set", "1.0.0", O_ALL, "Sets a key to the result of SDIFF"),
-    Spec::new("sintercard", -3, "readonly", NO_KEY, count_common)
+    Spec::new("sintercard", -3, "readonly", NO_KEY, parse_sintercard)
         .about("set", "7.0.0", O_ALL, "How many members the sets have in common")
         .counts_keys(1),
-    Spec::new("zunion", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zunion", Union, Members))
+    Spec::new("zunion", -3, "readonly", NO_KEY, |a, l| parse_sorted_set_operation(a, l, "zunion", Union, Members))
         .about("sorted-set", "6.2.0", O_ALL, "The members of any of the sets")
         .counts_keys(1),
-    Spec::new("zinter", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zinter", Intersection, Members))
+    Spec::new("zinter", -3, "readonly", NO_KEY, |a, l| parse_sorted_set_operation(a, l, "zinter", Intersection, Members))
         .about("sorted-set", "6.2.0", O_ALL, "The members of all of the sets")
         .counts_keys(1),
-    Spec::new("zdiff", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zdiff", Difference, Members))
+    Spec::new("zdiff", -3, "readonly", NO_KEY, |a, l| parse_sorted_set_operation(a, l, "zdiff", Difference, Members))
         .about("sorted-set", "6.2.0", O_ALL, "The members of the first set alone")
         .counts_keys(1),
-    Spec::new("zunionstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zunionstore", Union, Stored))
+    Spec::new("zunionstore", -4, "write", ONE_KEY, |a, l| parse_sorted_set_operation(a, l, "zunionstore", Union, Stored))
         .about("sorted-set", "2.0.0", O_ALL, "Sets a key to the result of ZUNION")
         .counts_keys(2),
-    Spec::new("zinterstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zinterstore", Intersection, Stored))
+    Spec::new("zinterstore", -4, "write", ONE_KEY, |a, l| parse_sorted_set_operation(a, l, "zinterstore", Intersection, Stored))
         .about("sorted-set", "2.0.0", O_ALL, "Sets a key to the result of ZINTER")
         .counts_keys(2),
-    Spec::new("zdiffstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zdiffstore", Difference, Stored))
+    Spec::new("zdiffstore", -4, "write", ONE_KEY, |a, l| parse_sorted_set_operation(a, l, "zdiffstore", Difference, Stored))
         .about("sorted-set", "6.2.0", O_ALL, "Sets a key to the result of ZDIFF")
         .counts_keys(2),
-    Spec::new("zintercard", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zintercard", Intersection, Count))
+    Spec::new("zintercard", -3, "readonly", NO_KEY, |a, l| parse_sorted_set_operation(a, l, "zintercard", Intersection, Count))
         .about("sorted-set", "7.0.0", O_ALL, "How many members the sets have in common")
         .counts_keys(1),
 ];
@@ -69,6 +70,9 @@ const O_ALL: &str = "O(N log N) where N is the number of members of all sets";
 
 /// The memory overhead of one member of a union. It counts against the size limit of a reply.
 const UNION_MEMBER_BYTES: usize = 64;
+
+/// The cost of going through a sorted set to find scores.
+const STEPS_PER_SCANNED_BYTE: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SetOperator {
@@ -103,7 +107,7 @@ impl SetOperand {
 
     /// All members with their weighted scores. Also charges the cost of sorting them and writing them to the reply.
     fn entries(&self, weight: f64, workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'_>> {
-        let weighted = |(score, member)| (or_zero(weight * score), member);
+        let weighted = |(score, member)| (nan_to_zero(weight * score), member);
         match self {
             Self::Plain(set) => {
                 workspace.charge_whole_collection(set).map(|()| set.names().map(|member| (weight, member)).collect())
@@ -129,8 +133,7 @@ impl SetOperand {
         match self {
             Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
             Self::Sorted(set) => {
-                // Also charge for the sorted set's own size, at eight steps of the budget per byte.
-                workspace.budget.pay(8 * set.bytes().len())?;
+                workspace.budget.pay(STEPS_PER_SCANNED_BYTE * set.bytes().len())?;
                 Ok(set.scores(names))
             }
         }
@@ -138,7 +141,7 @@ impl SetOperand {
 }
 
 /// Redis turns a score that is NaN, such as 0 times infinity, into 0.
-fn or_zero(score: f64) -> f64 {
+fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
@@ -172,9 +175,9 @@ impl Combination {
         Ok(Self { operator, operands, aggregate: aggregate(b"sum")?, with_scores: false, count_max: usize::MAX })
     }
 
-    fn read_options(&mut self, mut options: OptionReader<'_>, yields: SetOutput) -> Result<(), Refusal> {
+    fn read_options(&mut self, mut options: OptionReader<'_>, output: SetOutput) -> Result<(), Refusal> {
         // Differences and counts accept neither `WEIGHTS` nor `AGGREGATE`.
-        let allows_weights = self.operator != Difference && yields != Count;
+        let allows_weights = self.operator != Difference && output != Count;
         while options.remaining() > 0 {
             if allows_weights && options.take_with_operands("WEIGHTS", self.operands.len()) {
                 for (_, weight) in &mut self.operands {
@@ -182,10 +185,10 @@ impl Combination {
                 }
             } else if allows_weights && options.take_with_operands("AGGREGATE", 1) {
                 self.aggregate = aggregate(options.next_arg())?;
-            } else if yields == Members && options.take_flag("WITHSCORES") {
+            } else if output == Members && options.take_flag("WITHSCORES") {
                 self.with_scores = true;
-            } else if yields == Count {
-                self.count_max = limit(&mut options)?;
+            } else if output == Count {
+                self.count_max = parse_limit(&mut options)?;
             } else {
                 return Err(syntax());
             }
@@ -200,11 +203,13 @@ impl Combination {
         if self.operator != Difference {
             operands.sort_by_key(|(operand, _)| operand.len());
         }
-        // An intersection or difference filters the first operand by the others. A union merges them all.
-        let (Intersection | Difference, [(first, weight), others @ ..]) = (self.operator, operands.as_slice()) else {
-            return self.union(&operands, workspace);
-        };
-        self.filter(first.entries(*weight, workspace)?, others, workspace)
+        match (self.operator, operands.split_first()) {
+            // These two filter the first operand by the others.
+            (Intersection | Difference, Some(((first, weight), others))) => {
+                self.filter(first.entries(*weight, workspace)?, others, workspace)
+            }
+            (Union, _) | (_, None) => self.union(&operands, workspace),
+        }
     }
 
     /// The size of an intersection, up to `count_max`. Goes through the smallest operand in chunks of doubling size, and stops as early
@@ -230,12 +235,13 @@ impl Combination {
         others: &[&(SetOperand, f64)],
         workspace: &Workspace<'_>,
     ) -> RunResult<ScoredMembers<'a>> {
+        let keeps_common_members = self.operator == Intersection;
         for (other, weight) in others {
             let mut scores = other.scores(&kept, workspace)?.into_iter();
             kept.retain_mut(|(score, _)| {
-                let found = scores.next().flatten();
-                *score = found.map_or(*score, |found| (self.aggregate)(*score, weight * found));
-                found.is_some() == (self.operator == Intersection)
+                let Some(other_score) = scores.next().flatten() else { return !keeps_common_members };
+                *score = (self.aggregate)(*score, weight * other_score);
+                keeps_common_members
             });
         }
         Ok(kept)
@@ -245,7 +251,7 @@ impl Combination {
         let (mut all, mut bytes) = (HashMap::new(), 0);
         for (operand, weight) in operands {
             for (score, member) in operand.entries(*weight, workspace)? {
-                all.entry(member).and_modify(|known| *known = (self.aggregate)(*known, score)).or_insert_with(|| {
+                all.entry(member).and_modify(|so_far| *so_far = (self.aggregate)(*so_far, score)).or_insert_with(|| {
                     bytes += member.len() + UNION_MEMBER_BYTES;
                     score
                 });
@@ -260,15 +266,15 @@ impl Combination {
 /// The function that an `AGGREGATE` option names.
 fn aggregate(name: &[u8]) -> Result<fn(f64, f64) -> f64, Refusal> {
     match &*name.to_ascii_lowercase() {
-        b"sum" => Ok(|known, more| or_zero(known + more)),
-        b"min" => Ok(|known, more| if more < known { more } else { known }),
-        b"max" => Ok(|known, more| if more > known { more } else { known }),
+        b"sum" => Ok(|so_far, next| nan_to_zero(so_far + next)),
+        b"min" => Ok(|so_far, next| if next < so_far { next } else { so_far }),
+        b"max" => Ok(|so_far, next| if next > so_far { next } else { so_far }),
         _ => Err(syntax()),
     }
 }
 
 /// Parses `LIMIT n`, in which 0 means no limit.
-fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
+fn parse_limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
     if !options.take_with_operands("LIMIT", 1) {
         return Err(syntax());
     }
@@ -276,17 +282,19 @@ fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`. If there is an `event` (the name of a keyspace notification), the result is stored under the first key.
-fn of_sets(
+fn parse_set_operation(
     args: Args<'_>,
     limits: Limits<'_>,
     operator: SetOperator,
     event: Option<&'static str>,
 ) -> Result<Request, Refusal> {
     let target = event.map(|_| limits.key(args.at(1))).transpose()?;
-    let sources = limits.keys(args.from(1 + usize::from(event.is_some())))?;
+    let first_source = if event.is_some() { 2 } else { 1 };
+    let sources = limits.keys(args.from(first_source))?;
     let keys = target.iter().chain(&sources).cloned().collect();
     let run = repeatable(args, move |_, workspace, reply| {
-        let combination = Combination::open(operator, &sources, false, workspace)?;
+        let allows_sorted = false;
+        let combination = Combination::open(operator, &sources, allows_sorted, workspace)?;
         let result = Set::default().with(combination.result(workspace)?.into_iter().map(|(_, member)| member));
         match target.as_ref().zip(event) {
             Some((target, event)) => workspace.store(target, &result, event, reply)?,
@@ -298,49 +306,50 @@ fn of_sets(
 }
 
 /// `SINTERCARD`.
-fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+fn parse_sintercard(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = at_least(1, args.at(1), "numkeys should be greater than 0")?;
     if count > args.len() - 2 {
         return refuse("Number of keys can't be greater than number of args");
     }
     let (mut options, mut count_max) = (OptionReader::new(args, 2 + count), usize::MAX);
     while options.remaining() > 0 {
-        count_max = limit(&mut options)?;
+        count_max = parse_limit(&mut options)?;
     }
     let sources = limits.keys(args.from(2).take(count))?;
     let keys = sources.clone();
     let run = repeatable(args, move |_, workspace, reply| {
-        reply.count(
-            Combination { count_max, ..Combination::open(Intersection, &sources, false, workspace)? }
-                .count(workspace)?,
-        );
+        let allows_sorted = false;
+        let mut combination = Combination::open(Intersection, &sources, allows_sorted, workspace)?;
+        combination.count_max = count_max;
+        reply.count(combination.count(workspace)?);
         Ok(())
     });
     Ok(Request::atomic(keys, run))
 }
 
 /// `ZUNION`, `ZINTER`, `ZDIFF` and their forms that store or count.
-fn of_sorted(
+fn parse_sorted_set_operation(
     args: Args<'_>,
     limits: Limits<'_>,
     name: &'static str,
     operator: SetOperator,
-    yields: SetOutput,
+    output: SetOutput,
 ) -> Result<Request, Refusal> {
     // The source keys are the arguments `first..end`, and their number comes just before them.
-    let first = 2 + usize::from(yields == Stored);
+    let first = if output == Stored { 3 } else { 2 };
     let end = match integer(args.at(first - 1))? {
         ..1 => return refuse(&format!("at least 1 input key is needed for '{name}' command")),
         count if abs_as_usize(count) > args.len() - first => return Err(syntax()),
         count => first + abs_as_usize(count),
     };
-    let target = (yields == Stored).then(|| limits.key(args.at(1))).transpose()?;
+    let target = (output == Stored).then(|| limits.key(args.at(1))).transpose()?;
     let sources = limits.keys(args.from(first).take(end - first))?;
     let keys = target.iter().chain(&sources).cloned().collect();
     let run = repeatable(args, move |args, workspace, reply| {
-        let mut combination = Combination::open(operator, &sources, true, workspace)?;
-        combination.read_options(OptionReader::new(args, end), yields)?;
-        if yields == Count {
+        let allows_sorted = true;
+        let mut combination = Combination::open(operator, &sources, allows_sorted, workspace)?;
+        combination.read_options(OptionReader::new(args, end), output)?;
+        if output == Count {
             return combination.count(workspace).map(|count| reply.count(count));
         }
         let mut result = combination.result(workspace)?;
@@ -349,8 +358,8 @@ fn of_sorted(
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));
-                let answer = begin_scored(result.len(), combination.with_scores, reply);
-                result.iter().for_each(|(score, member)| answer(*score, member, reply));
+                let write_member = begin_scored(result.len(), combination.with_scores, reply);
+                result.iter().for_each(|(score, member)| write_member(*score, member, reply));
             }
         }
         Ok(())

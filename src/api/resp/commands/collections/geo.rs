@@ -10,6 +10,9 @@ use crate::api::resp::reply::{LineReply, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::SortedSet;
 
+/// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
+/// arguments and `l` the size limits.
+/// `costs` gives the CPU cost of parsing the command, from its length.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("geoadd", -5, "write", ONE_KEY, add)
@@ -17,11 +20,14 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .costs(number_steps),
     Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, coordinates, |reply| reply.nil_array()))
         .about("geo", "3.2.0", O_LOG, "The longitude and latitude of members"),
-    Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, geohash, |reply| reply.nil()))
+    Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, write_geohash, |reply| reply.nil()))
         .about("geo", "3.2.0", O_LOG, "The geohashes of members"),
     Spec::new("geodist", -4, "readonly", ONE_KEY, distance)
         .about("geo", "3.2.0", O_LOG, "The distance between two members"),
 ];
+
+/// `GEOADD` takes a longitude, a latitude and a name for each member.
+const WORDS_PER_MEMBER: usize = 3;
 
 pub(super) fn read_point(options: &mut OptionReader<'_>) -> Result<GeoPoint, Refusal> {
     let (longitude, latitude) = (double(options.next_arg())?, double(options.next_arg())?);
@@ -63,7 +69,7 @@ pub(super) fn rounded_distance(distance: f64, reply: &mut Reply<'_>) {
     reply.bulk(format!("{distance:.4}").as_bytes());
 }
 
-fn geohash(point: GeoPoint, reply: &mut Reply<'_>) {
+fn write_geohash(point: GeoPoint, reply: &mut Reply<'_>) {
     reply.bulk(&point.geohash());
 }
 
@@ -71,30 +77,30 @@ fn geohash(point: GeoPoint, reply: &mut Reply<'_>) {
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (mut options, mut scores) = (OptionReader::new(args, 2), Vec::new());
     let [only_new, only_old, counts_changed] = options.flags(["NX", "XX", "CH"]);
-    if options.remaining() == 0 || !options.remaining().is_multiple_of(3) || only_new && only_old {
+    if options.remaining() == 0 || !options.remaining().is_multiple_of(WORDS_PER_MEMBER) || (only_new && only_old) {
         return Err(syntax());
     }
     while options.remaining() > 0 {
         scores.push(read_point(&mut options)?.score());
-        // Skip the member. `ZaddOptions::request` finds it in `args`, as the last of each group of 3 words.
+        // Skip the member. `ZaddOptions::request` finds it in `args`, as the last of each group of words.
         options.next_arg();
     }
-    ZaddOptions { only_new, only_old, counts_changed, ..ZaddOptions::default() }.request(args, limits, scores, 3)
+    ZaddOptions { only_new, only_old, counts_changed, ..ZaddOptions::default() }.request(args, limits, scores, WORDS_PER_MEMBER)
 }
 
-/// Replies for each named member: with `found` if it has a point, and with `absent` otherwise.
+/// Replies for each named member: with `write_point` if it has a point, and with `write_absent` otherwise.
 fn reply_per_member(
     args: Args<'_>,
     limits: Limits<'_>,
-    found: fn(GeoPoint, &mut Reply<'_>),
-    absent: fn(&mut Reply<'_>),
+    write_point: fn(GeoPoint, &mut Reply<'_>),
+    write_absent: fn(&mut Reply<'_>),
 ) -> Result<Request, Refusal> {
     read(args, limits, ReadCost::Scan, move |set: &SortedSet, args, reply| {
         reply.array(args.len() - 2);
         for score in set.scores(args.from(2)) {
             match score {
-                Some(score) => found(GeoPoint::of_score(score), reply),
-                None => absent(reply),
+                Some(score) => write_point(GeoPoint::of_score(score), reply),
+                None => write_absent(reply),
             }
         }
     })
@@ -102,10 +108,13 @@ fn reply_per_member(
 
 /// `GEODIST key member member [unit]`. The default unit is meters.
 fn distance(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let unit = if args.len() > 5 { Err(syntax()) } else { args.from(4).next().map_or(Ok(1.0), unit_meters) }?;
+    if args.len() > 5 {
+        return Err(syntax());
+    }
+    let meters_per_unit = args.from(4).next().map_or(Ok(1.0), unit_meters)?;
     read(args, limits, ReadCost::Scan, move |set, args, reply| {
         match point_of(set, args.at(2)).zip(point_of(set, args.at(3))) {
-            Some((from, to)) => rounded_distance(from.distance(to) / unit, reply),
+            Some((from, to)) => rounded_distance(from.distance(to) / meters_per_unit, reply),
             None => reply.nil(),
         }
     })

@@ -71,7 +71,7 @@ struct GeoSearch<'a> {
     area: Option<GeoArea>,
     unit_meters: f64,
     with_distance: bool,
-    with_score: bool,
+    with_hash: bool,
     with_coordinates: bool,
     /// `None` if no order is asked for.
     is_descending: Option<bool>,
@@ -182,7 +182,7 @@ impl<'a> GeoSearch<'a> {
     fn parse_option(&mut self, options: &mut OptionReader<'a>, form: GeoSyntax, writes: bool) -> Result<(), Refusal> {
         match &*options.next_arg().to_ascii_lowercase() {
             b"withdist" => self.with_distance = true,
-            b"withhash" => self.with_score = true,
+            b"withhash" => self.with_hash = true,
             b"withcoord" => self.with_coordinates = true,
             b"any" => self.takes_any = true,
             b"asc" => self.is_descending = Some(false),
@@ -218,7 +218,7 @@ impl<'a> GeoSearch<'a> {
 
     /// How many fields the reply has for each member, besides its name.
     fn extra_fields(&self) -> usize {
-        [self.with_distance, self.with_score, self.with_coordinates].into_iter().map(usize::from).sum()
+        [self.with_distance, self.with_hash, self.with_coordinates].into_iter().map(usize::from).sum()
     }
 
     /// The members in the area, sorted and limited as the options ask.
@@ -270,7 +270,7 @@ impl<'a> GeoSearch<'a> {
             if self.with_distance {
                 rounded_distance(distance, reply);
             }
-            if self.with_score {
+            if self.with_hash {
                 reply.integer(score as i64);
             }
             if self.with_coordinates {

@@ -3,7 +3,7 @@
 //! The constants are those of Redis, so that scores and distances are the same here and there.
 //!
 //! A score is that of a sorted set's member, and names one *cell* of a grid over the map. `GeoArea` turns the area of a search into ranges
-//! of scores. In the code, `across` is east to west, and `along` is north to south.
+//! of scores. In the code, `east_west` is east to west, and `north_south` is north to south.
 
 use std::collections::BTreeSet;
 use std::f64::consts::FRAC_PI_2;
@@ -60,12 +60,12 @@ impl GeoPoint {
     /// In meters, by the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
         let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
-        let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
-        if across == 0.0 {
+        let east_west = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
+        if east_west == 0.0 {
             return EARTH_RADIUS_METERS * (to - from).abs();
         }
-        let along = ((to - from) / 2.0).sin();
-        2.0 * EARTH_RADIUS_METERS * (along * along + from.cos() * to.cos() * across * across).sqrt().min(1.0).asin()
+        let north_south = ((to - from) / 2.0).sin();
+        2.0 * EARTH_RADIUS_METERS * (north_south * north_south + from.cos() * to.cos() * east_west * east_west).sqrt().min(1.0).asin()
     }
 }
 
@@ -90,12 +90,12 @@ pub(super) enum GeoArea {
 impl GeoArea {
     /// Ranges of scores, in order, that cover all points of the area. Each excludes its end, unless that is infinite.
     pub(super) fn scores_around(self, center: GeoPoint) -> Vec<(f64, f64)> {
-        let (across, along) = self.reach(center);
+        let (east_west, north_south) = self.reach(center);
         // Two extra cells allow for rounding.
         let cells =
             |middle: f64, reach: f64, max: f64| (cell_of(middle - reach, max) - 2, cell_of(middle + reach, max) + 2);
-        let (west, east) = cells(center.longitude, across, LONGITUDE_MAX);
-        let (south, north) = cells(center.latitude, along, LATITUDE_MAX);
+        let (west, east) = cells(center.longitude, east_west, LONGITUDE_MAX);
+        let (south, north) = cells(center.latitude, north_south, LATITUDE_MAX);
         let (south, north) = (south.max(0), north.min((1 << CELL_BITS) - 1));
         // The scores within an aligned square of `1 << shift` cells a side are consecutive. Find the smallest squares of which few enough
         // cover the area.
@@ -109,22 +109,22 @@ impl GeoArea {
             .collect();
         let edge = |square: u64| (square << (2 * shift)) as f64;
         // Scores beyond the map stand for points on its edges, as that of longitude 180 does.
-        let (before, behind) = ((f64::NEG_INFINITY, 0.0), (CELLS * CELLS, f64::INFINITY));
+        let (before, above_map) = ((f64::NEG_INFINITY, 0.0), (CELLS * CELLS, f64::INFINITY));
         let on_map = squares.into_iter().map(|square| (edge(square), edge(square + 1)));
-        [before].into_iter().chain(on_map).chain([behind]).collect()
+        [before].into_iter().chain(on_map).chain([above_map]).collect()
     }
 
     /// By how many degrees of longitude and of latitude its points differ from the center, at most.
     fn reach(self, center: GeoPoint) -> (f64, f64) {
-        let (across, along) = match self {
+        let (east_west, north_south) = match self {
             Self::Circle { radius } => (radius, radius),
             Self::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
-        let along = (along / EARTH_RADIUS_METERS).to_degrees().min(2.0 * LATITUDE_MAX);
+        let north_south = (north_south / EARTH_RADIUS_METERS).to_degrees().min(2.0 * LATITUDE_MAX);
         // Solve the haversine formula for the longitude, at the area's latitude nearest to a pole, where a degree of longitude is shortest.
-        let shortest = (center.latitude.abs() + along).min(LATITUDE_MAX).to_radians().cos();
-        let sine = (across / (2.0 * EARTH_RADIUS_METERS)).min(FRAC_PI_2).sin() / shortest;
-        (2.0 * sine.min(1.0).asin().to_degrees(), along)
+        let shortest = (center.latitude.abs() + north_south).min(LATITUDE_MAX).to_radians().cos();
+        let sine = (east_west / (2.0 * EARTH_RADIUS_METERS)).min(FRAC_PI_2).sin() / shortest;
+        (2.0 * sine.min(1.0).asin().to_degrees(), north_south)
     }
 
     /// How far from the center a point is, if it is within the area.
@@ -152,8 +152,8 @@ mod tests {
         let (mut rng, mut inside) = (StdRng::seed_from_u64(1), 0);
         for _ in 0..5_000 {
             // Clamping puts about a third of the centers on an edge of the map.
-            let mut place = |max: f64| rng.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
-            let center = GeoPoint { longitude: place(LONGITUDE_MAX), latitude: place(LATITUDE_MAX) };
+            let mut random_coordinate = |max: f64| rng.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
+            let center = GeoPoint { longitude: random_coordinate(LONGITUDE_MAX), latitude: random_coordinate(LATITUDE_MAX) };
             let meters = 10_f64.powf(rng.random_range(-1.0..7.7));
             let area = match rng.random() {
                 true => GeoArea::Circle { radius: meters },

@@ -118,35 +118,35 @@ fn set(args: Args<'_>, limits: Limits<'_>, name: &str, answer: fn(usize, &mut Re
     if !args.len().is_multiple_of(2) {
         return Err(wrong_arity(name));
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, editor, reply| {
-        let after = hash.with(editor.args.pairs_from(2));
-        editor.save(&after, "hset").map(|()| answer(after.len().abs_diff(hash.len()), reply))
+    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+        let after = hash.with(context.args.pairs_from(2));
+        context.save(&after, "hset").map(|()| answer(after.len().abs_diff(hash.len()), reply))
     })
 }
 
 fn set_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, |hash: &Hash, editor, reply| {
-        let after = hash.with([(editor.args.at(2), editor.args.at(3))]);
+    edit(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
+        let after = hash.with([(context.args.at(2), context.args.at(3))]);
         // If the field exists, the length stays the same. Then nothing is saved, and the reply is 0.
-        editor.save_if_resized_and_reply(hash, &after, "hset", reply)
+        context.save_if_resized_and_reply(hash, &after, "hset", reply)
     })
 }
 
 fn delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |hash: &Hash, editor, reply| {
-        editor.save_if_resized_and_reply(hash, &hash.without(editor.args.from(2)), "hdel", reply)
+    edit(args, limits, QuotaGrowth::Nothing, |hash: &Hash, context, reply| {
+        context.save_if_resized_and_reply(hash, &hash.without(context.args.from(2)), "hdel", reply)
     })
 }
 
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let increment = integer(args.at(3))?;
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, editor, reply| {
-        let field = editor.args.at(2);
+    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+        let field = context.args.at(2);
         let Some(number) = hash.get(field).map_or(Some(0), parse_i64) else {
             return refuse("hash value is not an integer");
         };
         let Some(sum) = number.checked_add(increment) else { return refuse("increment or decrement would overflow") };
-        editor.save(&hash.with([(field, sum.to_string().as_bytes())]), "hincrby").map(|()| reply.integer(sum))
+        context.save(&hash.with([(field, sum.to_string().as_bytes())]), "hincrby").map(|()| reply.integer(sum))
     })
 }
 
@@ -156,14 +156,14 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if Float::ZERO.plus(increment).is_none() {
         return refuse("value is NaN or Infinity");
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, editor, reply| {
-        let field = editor.args.at(2);
+    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+        let field = context.args.at(2);
         let before = hash.get(field).unwrap_or(b"0");
         let is_small = increment.is_small() && Float::looks_small(before);
-        editor.workspace.budget.pay(if is_small { SMALL_SUM_STEPS } else { LARGE_SUM_STEPS })?;
+        context.workspace.budget.pay(if is_small { SMALL_SUM_STEPS } else { LARGE_SUM_STEPS })?;
         let Some(number) = Float::parse(before) else { return refuse("hash value is not a float") };
         let Some(sum) = number.plus(increment) else { return refuse("increment would produce NaN or Infinity") };
         let sum = sum.to_string();
-        editor.save(&hash.with([(field, sum.as_bytes())]), "hincrbyfloat").map(|()| reply.bulk(sum.as_bytes()))
+        context.save(&hash.with([(field, sum.as_bytes())]), "hincrbyfloat").map(|()| reply.bulk(sum.as_bytes()))
     })
 }

@@ -41,11 +41,11 @@ pub(super) fn write_each(
     from: &impl Collection,
     IndexSpan { indexes, is_reverse }: IndexSpan,
     reply: &mut Reply<'_>,
-    answer: impl Fn(Element<'_>, &mut Reply<'_>),
+    write_element: impl Fn(Element<'_>, &mut Reply<'_>),
 ) {
     let is_bounded = from.is_paged();
     from.walk(indexes, is_reverse, |element| {
-        answer(element, reply);
+        write_element(element, reply);
         if is_bounded && reply.bytes() > REPLY_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
 }
@@ -82,8 +82,8 @@ pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
 
 /// Writes the members of a sorted set in `span`, each with its score if `with_scores` is set.
 pub(super) fn write_scored_members(set: &SortedSet, span: IndexSpan, with_scores: bool, reply: &mut Reply<'_>) {
-    let answer = begin_scored(span.len(), with_scores, reply);
-    write_each(set, span, reply, |member, reply| answer(member.score, member.name, reply));
+    let write_element = begin_scored(span.len(), with_scores, reply);
+    write_each(set, span, reply, |member, reply| write_element(member.score, member.name, reply));
 }
 
 /// Begins a reply with this many members of a sorted set. Returns the function that writes each member.

@@ -79,13 +79,13 @@ pub(super) fn with_pushed<'a>(
 
 /// `LPUSH` and `RPUSH`, or, if `creates` is false, `LPUSHX` and `RPUSHX`, which leave a missing key alone.
 fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
         if list.is_empty() && !creates {
             reply.count(0);
             return Ok(());
         }
-        let (after, event) = with_pushed(list, end, editor.args.from(2));
-        editor.save(&after, event).map(|()| reply.count(after.len()))
+        let (after, event) = with_pushed(list, end, context.args.from(2));
+        context.save(&after, event).map(|()| reply.count(after.len()))
     })
 }
 
@@ -111,12 +111,12 @@ fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Arguments, |list: &List, context, reply| {
         if list.is_empty() {
             return refuse("no such key");
         }
-        let Some(index) = parse_index(editor.args.at(2), list)? else { return refuse("index out of range") };
-        editor.save(&list.spliced(index..index + 1, [editor.args.at(3)]), "lset").map(|()| reply.ok())
+        let Some(index) = parse_index(context.args.at(2), list)? else { return refuse("index out of range") };
+        context.save(&list.spliced(index..index + 1, [context.args.at(3)]), "lset").map(|()| reply.ok())
     })
 }
 
@@ -142,22 +142,22 @@ fn find_indexes(list: &List, wanted: &[u8], span: IndexSpan, skipped: usize, cou
 fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     // The new element goes to the pivot's index plus `shift`: 0 for `BEFORE`, 1 for `AFTER`.
     let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
-    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, editor, reply| {
-        let Some(pivot) = find_indexes(list, editor.args.at(3), IndexSpan::all(list), 0, 1).pop() else {
+    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
+        let Some(pivot) = find_indexes(list, context.args.at(3), IndexSpan::all(list), 0, 1).pop() else {
             reply.integer(if list.is_empty() { 0 } else { -1 });
             return Ok(());
         };
-        let after = list.spliced(pivot + shift..pivot + shift, [editor.args.at(4)]);
-        editor.save(&after, "linsert").map(|()| reply.count(after.len()))
+        let after = list.spliced(pivot + shift..pivot + shift, [context.args.at(4)]);
+        context.save(&after, "linsert").map(|()| reply.count(after.len()))
     })
 }
 
 fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
         let kept = indexes.of(list.len());
         if kept.len() < list.len() {
-            editor.save(&list.trimmed(kept), "ltrim")?;
+            context.save(&list.trimmed(kept), "ltrim")?;
         }
         reply.ok();
         Ok(())
@@ -166,17 +166,17 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = integer(args.at(2))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
         // A negative count removes from the tail, and 0 removes all matches.
         let span = IndexSpan { indexes: 0..list.len(), is_reverse: count < 0 };
-        let found = find_indexes(list, editor.args.at(3), span, 0, or_unlimited(abs_as_usize(count)));
+        let found = find_indexes(list, context.args.at(3), span, 0, or_unlimited(abs_as_usize(count)));
         if found.len() > FOUND_MAX {
             let why =
                 format!("LREM removes at most {FOUND_MAX} elements at once; nothing was written: give it a count");
             return Err(ApiError::TooLarge(why).into());
         }
-        editor.workspace.charge_elements(found.len())?;
-        editor.save_if_resized_and_reply(list, &list.without(found), "lrem", reply)
+        context.workspace.charge_elements(found.len())?;
+        context.save_if_resized_and_reply(list, &list.without(found), "lrem", reply)
     })
 }
 

@@ -36,10 +36,10 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("brpop", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<List>(a, l, Last))
         .about("list", "2.0.0", O_LOG, "Takes the tail of the first list that has one, or waits")
         .blocking(),
-    Spec::new("lmpop", -4, "write", NO_KEY, |a, l| pop_first::<List>(a, l, None))
+    Spec::new("lmpop", -4, "write", NO_KEY, |a, l| parse_multi_pop::<List>(a, l, None))
         .about("list", "7.0.0", O_LOG, "Takes elements from the first list that has any")
         .counts_keys(1),
-    Spec::new("blmpop", -5, "write", NO_KEY, |a, l| pop_first::<List>(a, l, Some(a.at(1))))
+    Spec::new("blmpop", -5, "write", NO_KEY, |a, l| parse_multi_pop::<List>(a, l, Some(a.at(1))))
         .about("list", "7.0.0", O_LOG, "Takes elements from the first list that has any, or waits")
         .counts_keys(2).blocking(),
     Spec::new("lmove", 5, "write", TWO_KEYS, |a, l| move_one(a, l, ends(a)?, None))
@@ -62,10 +62,10 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("bzpopmax", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<SortedSet>(a, l, Last))
         .about("sorted-set", "5.0.0", O_LOG, "Takes the highest member of the first set that has one, or waits")
         .blocking(),
-    Spec::new("zmpop", -4, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, None))
+    Spec::new("zmpop", -4, "write", NO_KEY, |a, l| parse_multi_pop::<SortedSet>(a, l, None))
         .about("sorted-set", "7.0.0", O_LOG, "Takes members from the first set that has any")
         .counts_keys(1),
-    Spec::new("bzmpop", -5, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, Some(a.at(1))))
+    Spec::new("bzmpop", -5, "write", NO_KEY, |a, l| parse_multi_pop::<SortedSet>(a, l, Some(a.at(1))))
         .about("sorted-set", "7.0.0", O_LOG, "Takes members from the first set that has any, or waits")
         .counts_keys(2).blocking(),
 ];
@@ -166,8 +166,8 @@ fn pop_from<C: Poppable>(
 /// `LPOP` and `RPOP`.
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, editor, reply| {
-        let popped = pop_from(list, editor.key, end, count.unwrap_or(1), editor.workspace)?;
+    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
+        let popped = pop_from(list, context.key, end, count.unwrap_or(1), context.workspace)?;
         match count {
             None if list.is_empty() => reply.nil(),
             None => reply.bulk(element_at(list, popped.indexes.start)),
@@ -181,8 +181,8 @@ fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Re
 /// `ZPOPMIN` and `ZPOPMAX`.
 fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, editor, reply| {
-        let popped = pop_from(set, editor.key, end, count.unwrap_or(1), editor.workspace)?;
+    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
+        let popped = pop_from(set, context.key, end, count.unwrap_or(1), context.workspace)?;
         if count.is_some() {
             let with_scores = true;
             write_scored_members(set, popped, with_scores, reply);
@@ -237,7 +237,7 @@ fn pop_request<C: Poppable>(
 }
 
 /// Takes from the first of `keys` that has elements. With a `count`, they are an array of their own in the reply.
-fn take_first<C: Poppable>(
+fn pop_from_first_nonempty<C: Poppable>(
     keys: &[Key],
     end: CollectionEnd,
     count: Option<usize>,
@@ -273,12 +273,12 @@ fn take_first<C: Poppable>(
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let (keys, timeout_arg) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
     pop_request::<C>(keys.clone(), end, None, timeout_arg, limits, move |workspace, reply| {
-        take_first::<C>(&keys, end, None, workspace, reply)
+        pop_from_first_nonempty::<C>(&keys, end, None, workspace, reply)
     })
 }
 
 /// `LMPOP` and `ZMPOP`, and with `timeout_arg` their blocking forms.
-fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, timeout_arg: Option<&[u8]>) -> Result<Request, Refusal> {
+fn parse_multi_pop<C: Poppable>(args: Args<'_>, limits: Limits<'_>, timeout_arg: Option<&[u8]>) -> Result<Request, Refusal> {
     // The keys are the arguments `keys_start..keys_end`. Their number comes just before them, and the end to take from just after.
     let keys_start = 2 + usize::from(timeout_arg.is_some());
     let keys_end = keys_start.saturating_add(at_least(1, args.at(keys_start - 1), "numkeys should be greater than 0")?);
@@ -293,7 +293,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, timeout_arg: Optio
     }
     let keys = limits.keys(args.from(keys_start).take(keys_end - keys_start))?;
     pop_request::<C>(keys.clone(), end, None, timeout_arg, limits, move |workspace, reply| {
-        take_first::<C>(&keys, end, Some(count), workspace, reply)
+        pop_from_first_nonempty::<C>(&keys, end, Some(count), workspace, reply)
     })
 }
 

@@ -32,7 +32,7 @@ const BULK_BYTES_MIN: usize = 6;
 type WriteValue<C> = fn(&C, usize, &Workspace<'_>, &mut Reply<'_>) -> RunResult;
 
 /// A random index below `bound`.
-fn below(bound: usize, workspace: &mut Workspace<'_>) -> usize {
+fn random_below(bound: usize, workspace: &mut Workspace<'_>) -> usize {
     (workspace.buffer.random() as usize).checked_rem(bound).unwrap_or(0)
 }
 
@@ -46,7 +46,7 @@ fn distinct(length: usize, count: usize, workspace: &mut Workspace<'_>) -> RunRe
     }
     let mut swapped = HashMap::new();
     let draw = |next| {
-        let (drawn, displaced) = (next + below(length - next, workspace), swapped.get(&next).copied().unwrap_or(next));
+        let (drawn, displaced) = (next + random_below(length - next, workspace), swapped.get(&next).copied().unwrap_or(next));
         swapped.insert(drawn, displaced).unwrap_or(drawn)
     };
     Ok((0..count).map(draw).collect())
@@ -54,11 +54,11 @@ fn distinct(length: usize, count: usize, workspace: &mut Workspace<'_>) -> RunRe
 
 fn pop(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &Set, editor, reply| {
-        let indexes = distinct(set.len(), count.unwrap_or(1), editor.workspace)?;
+    edit(args, limits, QuotaGrowth::Nothing, move |set: &Set, context, reply| {
+        let indexes = distinct(set.len(), count.unwrap_or(1), context.workspace)?;
         let mut taken = indexes.iter().map(|index| set.name(*index));
         if !indexes.is_empty() {
-            editor.save(&set.without(taken.clone()), "spop")?;
+            context.save(&set.without(taken.clone()), "spop")?;
         }
         if count.is_some() {
             reply.set(indexes.len());
@@ -86,23 +86,23 @@ fn random_scored(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
     pick(args, limits, args.is(3, "WITHSCORES").then_some(score))
 }
 
-/// `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`. With a negative count, the same element may come many times. `companion` is given for
+/// `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`. With a negative count, the same element may come many times. `write_value` is given for
 /// `WITHVALUES` and `WITHSCORES`.
 fn pick<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
-    companion: Option<WriteValue<C>>,
+    write_value: Option<WriteValue<C>>,
 ) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return query(args, limits, |from: &C, _, workspace, reply| {
-            write_bounded_element((!from.is_empty()).then(|| from.name(below(from.len(), workspace))), workspace, reply)
+            write_bounded_element((!from.is_empty()).then(|| from.name(random_below(from.len(), workspace))), workspace, reply)
         });
     }
     let count = signed_count(args.at(2))?;
-    if args.len() > 3 + usize::from(companion.is_some()) {
+    if args.len() > 3 + usize::from(write_value.is_some()) {
         return Err(syntax());
     }
-    if companion.is_some() && count.abs() > i64::MAX / 2 {
+    if write_value.is_some() && count.abs() > i64::MAX / 2 {
         return refuse("value is out of range");
     }
     query(args, limits, move |from: &C, _, workspace, reply| {
@@ -110,18 +110,18 @@ fn pick<C: Collection>(
         let indexes = distinct(from.len(), abs_as_usize(count.max(0)), workspace)?;
         let count = if count < 0 && !from.is_empty() { abs_as_usize(count) } else { indexes.len() };
         check_reply_bytes(count.saturating_mul(BULK_BYTES_MIN))?;
-        if companion.is_some() {
+        if write_value.is_some() {
             reply.pairs(count);
         } else {
             reply.array(count);
         }
-        (0..count).try_for_each(|turn| {
-            let index = indexes.get(turn).copied().unwrap_or_else(|| below(from.len(), workspace));
-            if companion.is_some() {
+        (0..count).try_for_each(|position| {
+            let index = indexes.get(position).copied().unwrap_or_else(|| random_below(from.len(), workspace));
+            if write_value.is_some() {
                 reply.pair();
             }
             write_bounded_element(Some(from.name(index)), workspace, reply)?;
-            companion.map_or(Ok(()), |answer| answer(from, index, workspace, reply))
+            write_value.map_or(Ok(()), |answer| answer(from, index, workspace, reply))
         })
     })
 }

@@ -150,7 +150,7 @@ struct RangeQuery {
     is_reverse: bool,
     with_scores: bool,
     /// The offset of `LIMIT`.
-    skipped: usize,
+    offset: usize,
     count_max: usize,
 }
 
@@ -187,24 +187,24 @@ impl RangeQuery {
             by @ (Score | Lex) if is_reverse => MemberRange::parse(by, to, from),
             by => MemberRange::parse(by, from, to),
         }?;
-        let [skipped, count_max] = match range {
+        let [offset, count_max] = match range {
             MemberRange::Ranks(indexes) => [0, indexes.count_max()],
             // A negative offset skips all, and a negative count takes all.
             MemberRange::Between(..) => [offset, count].map(|number| usize::try_from(number).unwrap_or(usize::MAX)),
         };
-        Ok(Self { range, is_reverse, with_scores, skipped, count_max })
+        Ok(Self { range, is_reverse, with_scores, offset, count_max })
     }
 
     /// The ranks to reply with, after `LIMIT` is applied.
     fn span(&self, set: &SortedSet) -> IndexSpan {
         let all = self.range.of(set);
-        let skipped = self.skipped.min(all.len());
-        let count = self.count_max.min(all.len() - skipped);
+        let offset = self.offset.min(all.len());
+        let count = self.count_max.min(all.len() - offset);
         let start = match self.range {
-            _ if !self.is_reverse => all.start + skipped,
+            _ if !self.is_reverse => all.start + offset,
             // In reverse, the ranks that the client gave count from the highest member.
             MemberRange::Ranks(_) => set.len() - all.end,
-            MemberRange::Between(..) => all.end - skipped - count,
+            MemberRange::Between(..) => all.end - offset - count,
         };
         IndexSpan { indexes: start..start + count, is_reverse: self.is_reverse }
     }
@@ -243,11 +243,11 @@ fn count(args: Args<'_>, limits: Limits<'_>, by: RangeBy) -> Result<Request, Ref
 /// The `ZREMRANGEBY` commands. `event` is the name of the keyspace notification.
 fn remove(args: Args<'_>, limits: Limits<'_>, by: RangeBy, event: &'static str) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
         let ranks = range.of(set);
         if set.is_paged() {
-            editor.workspace.charge_elements(ranks.len())?;
+            context.workspace.charge_elements(ranks.len())?;
         }
-        editor.save_if_resized_and_reply(set, &set.without_ranks(ranks), event, reply)
+        context.save_if_resized_and_reply(set, &set.without_ranks(ranks), event, reply)
     })
 }

@@ -31,14 +31,14 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 ];
 
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, |set: &Set, editor, reply| {
-        editor.save_if_resized_and_reply(set, &set.with(editor.args.from(2)), "sadd", reply)
+    edit(args, limits, QuotaGrowth::Arguments, |set: &Set, context, reply| {
+        context.save_if_resized_and_reply(set, &set.with(context.args.from(2)), "sadd", reply)
     })
 }
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |set: &Set, editor, reply| {
-        editor.save_if_resized_and_reply(set, &set.without(editor.args.from(2)), "srem", reply)
+    edit(args, limits, QuotaGrowth::Nothing, |set: &Set, context, reply| {
+        context.save_if_resized_and_reply(set, &set.without(context.args.from(2)), "srem", reply)
     })
 }
 

@@ -1,5 +1,9 @@
 //! `SORT` and `SORT_RO`. The patterns of `BY` and `GET` name further keys, which are known only while the command runs. Those keys join its
 //! transaction, like the keys that a script uses without declaring them.
+//!
+//! - `command_fn` wraps the command's body, which runs after its keys are read, and again if its write conflicts.
+//! - `workspace` is the body's access to keys, memory and CPU time. Work is charged to its budget beforehand, in *steps* of about a
+//!   nanosecond.
 
 use bytes::Bytes;
 
@@ -17,16 +21,34 @@ use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, Sorte
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Key, Value, ValueType};
 
+/// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
+/// arguments and `l` the size limits.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("sort", -2, "write", ONE_KEY, |a, l| sort(a, l, true))
         .about("generic", "1.0.0", O_SORT, "Sorts a list, a set or a sorted set, and may store the result")
-        .may_store(2),
+        .may_store(FIRST_OPTION_INDEX),
     Spec::new("sort_ro", -2, "readonly", ONE_KEY, |a, l| sort(a, l, false))
         .about("generic", "7.0.0", O_SORT, "Sorts a list, a set or a sorted set"),
 ];
 
 const O_SORT: &str = "O(N log N) where N is the number of elements";
+
+/// The options follow the command's name and its key.
+const FIRST_OPTION_INDEX: usize = 2;
+/// The pattern that stands for the element itself, and names no other key.
+const ELEMENT_ITSELF: &[u8] = b"#";
+const STEPS_PER_COMPARED_BYTE: usize = 4;
+
+/// An element, with what it is sorted by.
+struct SortEntry {
+    /// The element itself, or the value that `BY` names for it. `None` if that value is missing.
+    text: Option<Bytes>,
+    /// `text` as a number. It is 0 with `ALPHA`, or without a text.
+    number: f64,
+    /// The element's index in its collection.
+    index: usize,
+}
 
 #[derive(Default)]
 struct SortOptions {
@@ -65,7 +87,7 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
 
 impl SortOptions {
     fn parse(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Self, Refusal> {
-        let (mut options, mut sort) = (OptionReader::new(args, 2), Self::default());
+        let (mut options, mut sort) = (OptionReader::new(args, FIRST_OPTION_INDEX), Self::default());
         while options.remaining() > 0 {
             if options.take_flag("ASC") {
                 sort.is_descending = false;
@@ -79,7 +101,9 @@ impl SortOptions {
             } else if may_store && options.take_with_operands("STORE", 1) {
                 sort.target = Some(limits.key(options.next_arg())?);
             } else if options.take_with_operands("BY", 1) {
-                sort.keeps_order |= !sort.by.insert(limits.pattern(options.next_arg())?).contains(&b'*');
+                let pattern = limits.pattern(options.next_arg())?;
+                sort.keeps_order |= !pattern.contains(&b'*');
+                sort.by = Some(pattern);
             } else if options.take_with_operands("GET", 1) {
                 sort.gets.push(limits.pattern(options.next_arg())?);
             } else {
@@ -87,30 +111,30 @@ impl SortOptions {
             }
         }
         if sort.gets.is_empty() {
-            sort.gets.push(Bytes::from_static(b"#"));
+            sort.gets.push(Bytes::from_static(ELEMENT_ITSELF));
         }
         Ok(sort)
     }
 
-    /// Sorts `from`, applies `LIMIT`, resolves each `GET` pattern for each element, and replies with the results or stores them.
-    fn run(&self, from: &impl Collection, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
-        workspace.charge_whole_collection(from)?;
+    /// Sorts `source`, applies `LIMIT`, resolves each `GET` pattern for each element, and replies with the results or stores them.
+    fn run(&self, source: &impl Collection, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
+        workspace.charge_whole_collection(source)?;
         let indexes = if self.keeps_order {
-            in_direction(0..from.len(), self.is_descending).collect()
+            in_direction(0..source.len(), self.is_descending).collect()
         } else {
-            self.order(from, workspace)?
+            self.sorted_indexes(source, workspace)?
         };
         let indexes = indexes.into_iter().skip(self.offset).take(self.count.unwrap_or(usize::MAX));
         let count = indexes.len().saturating_mul(self.gets.len());
-        let mut wanted = indexes.flat_map(|index| self.gets.iter().map(move |pattern| (pattern, from.name(index))));
+        let mut lookups = indexes.flat_map(|index| self.gets.iter().map(move |pattern| (pattern, source.name(index))));
         let Some(target) = &self.target else {
             reply.array(count);
-            return wanted.try_for_each(|(pattern, element)| {
+            return lookups.try_for_each(|(pattern, element)| {
                 write_bounded_element(look_up(pattern, element, workspace)?.as_deref(), workspace, reply)
             });
         };
         let (mut elements, mut bytes) = (Vec::new(), 0);
-        for (pattern, element) in wanted {
+        for (pattern, element) in lookups {
             let found = look_up(pattern, element, workspace)?.unwrap_or_default();
             bytes += found.len() + CELL_OVERHEAD_BYTES;
             workspace.reserve_element_memory(bytes)?;
@@ -126,12 +150,12 @@ impl SortOptions {
     }
 
     /// The indexes of the elements, in sorted order.
-    fn order(&self, from: &impl Collection, workspace: &mut Workspace<'_>) -> RunResult<Vec<usize>> {
-        let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
-        for (index, element) in from.names().enumerate() {
-            let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, workspace)?;
+    fn sorted_indexes(&self, source: &impl Collection, workspace: &mut Workspace<'_>) -> RunResult<Vec<usize>> {
+        let (mut entries, mut bytes) = (Vec::with_capacity(source.len()), 0);
+        for (index, element) in source.names().enumerate() {
+            let text = look_up(self.by.as_deref().unwrap_or(ELEMENT_ITSELF), element, workspace)?;
             // The sort itself cannot be interrupted, and many elements may name the same long value. So bound and charge the bytes first.
-            let length = weight.as_ref().map_or(0, Bytes::len);
+            let length = text.as_ref().map_or(0, Bytes::len);
             bytes += length;
             if bytes > REPLY_BYTES_MAX {
                 return Err(ApiError::TooLarge(format!(
@@ -139,18 +163,17 @@ impl SortOptions {
                 ))
                 .into());
             }
-            workspace.budget.pay(4 * length)?;
-            let number = weight.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
-            rows.push((number, weight, index));
+            workspace.budget.pay(STEPS_PER_COMPARED_BYTE * length)?;
+            let number = text.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
+            entries.push(SortEntry { text, number, index });
         }
-        // A row is the number, the text it came from, and the element's index. With `ALPHA` all numbers are 0, so the texts decide.
-        // Otherwise equal numbers are ordered by the elements themselves.
-        rows.sort_by(|one, other| {
+        // With `ALPHA` all numbers are 0, so the texts decide. Otherwise equal numbers are ordered by the elements themselves.
+        entries.sort_by(|one, other| {
             let (one, other) = if self.is_descending { (other, one) } else { (one, other) };
-            let texts = || if self.is_alpha { one.1.cmp(&other.1) } else { from.name(one.2).cmp(from.name(other.2)) };
-            one.0.total_cmp(&other.0).then_with(texts)
+            let break_tie = || if self.is_alpha { one.text.cmp(&other.text) } else { source.name(one.index).cmp(source.name(other.index)) };
+            one.number.total_cmp(&other.number).then_with(break_tie)
         });
-        Ok(rows.into_iter().map(|(.., index)| index).collect())
+        Ok(entries.into_iter().map(|entry| entry.index).collect())
     }
 }
 
@@ -168,8 +191,9 @@ fn look_up(pattern: &[u8], element: &[u8], workspace: &mut Workspace<'_>) -> Res
     workspace.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
     let mut halves = pattern.splitn(2, |byte| *byte == b'*');
     let Some((before, after)) = halves.next().zip(halves.next()) else {
-        return Ok((pattern == b"#").then(|| Bytes::copy_from_slice(element)));
+        return Ok((pattern == ELEMENT_ITSELF).then(|| Bytes::copy_from_slice(element)));
     };
+    // An arrow counts only if a field name follows it.
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
     let value = workspace.load_undeclared(&[before, element, after].concat())?;

@@ -80,9 +80,9 @@ impl ZaddOptions {
     ) -> Result<Request, Refusal> {
         let first_group = args.len() - scores.len() * width;
         let first_member = first_group + width - 1;
-        edit(args, limits, QuotaGrowth::Arguments, move |set: &SortedSet, editor, reply| {
-            let members = editor.args.from(first_member).step_by(width);
-            charge_searches(set, scores.len(), editor.workspace)?;
+        edit(args, limits, QuotaGrowth::Arguments, move |set: &SortedSet, context, reply| {
+            let members = context.args.from(first_member).step_by(width);
+            charge_searches(set, scores.len(), context.workspace)?;
             let stored_scores = set.scores(members.clone());
             let (mut changed_scores, mut reply_count, mut last_score) = (BTreeMap::new(), 0, None);
             for ((stored, member), given) in stored_scores.into_iter().zip(members).zip(&scores) {
@@ -98,7 +98,7 @@ impl ZaddOptions {
             }
             if !changed_scores.is_empty() {
                 let after = set.with(changed_scores.into_iter().map(|(member, score)| (score, member)));
-                editor.save(&after, if self.increments { "zincr" } else { "zadd" })?;
+                context.save(&after, if self.increments { "zincr" } else { "zadd" })?;
             }
             if self.increments {
                 score_or_nil(last_score, reply);
@@ -138,9 +138,9 @@ fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, 
 }
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |set: &SortedSet, editor, reply| {
-        charge_searches(set, editor.args.len() - 2, editor.workspace)?;
-        editor.save_if_resized_and_reply(set, &set.without(editor.args.from(2)), "zrem", reply)
+    edit(args, limits, QuotaGrowth::Nothing, |set: &SortedSet, context, reply| {
+        charge_searches(set, context.args.len() - 2, context.workspace)?;
+        context.save_if_resized_and_reply(set, &set.without(context.args.from(2)), "zrem", reply)
     })
 }
 

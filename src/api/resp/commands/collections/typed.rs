@@ -5,15 +5,17 @@
 //! | --- | --- |
 //! | [`read`] | a read whose cost can be estimated from the value's length |
 //! | [`query`] | a read that is charged as it proceeds |
-//! | [`edit`] | a write of one key |
-//! | [`repeatable`] | the body of a command on several keys |
+//! | [`edit_request`] | a write of one key |
+//! | [`command_fn`] | the body of a command on several keys |
 //!
 //! A command gets a copy of its arguments when it runs, because Redis reports some errors in them only after it has read the key. A
 //! command first validates, then saves, then replies. So an error reply leaves neither a change nor half a reply.
 //!
 //! - A `Workspace` is a running command's access to its rows and its CPU budget. Work is charged before it is done, in *steps* of about a
 //!   nanosecond.
+//! - A `ReadCommand` computes a reply from a key's value alone, without a workspace. That is the fastest kind of read.
 //! - A collection is *flat* (one value) or, if it is large, *paged* (a *head* under its key, and a tree of further rows).
+//!   `Form` is either of the two.
 
 use std::marker::PhantomData;
 
@@ -38,7 +40,7 @@ const VISIT_STEPS: usize = 8;
 const STEPS_PER_BYTE_MAX: usize = 8;
 /// A search through a flat collection is estimated at one step for this many bytes.
 const SEARCHED_BYTES_PER_STEP: usize = 4;
-/// A command is charged for at most this many searches through a collection. Many names are hashed instead, and found in a single pass.
+/// A command is charged for at most this many searches through a collection. More names go into a hash set, and need a single pass.
 pub(super) const CHARGED_SEARCHES_MAX: usize = 8;
 /// The cost in steps of handling one argument after the key.
 const ARGUMENT_STEPS: usize = 2 * ELEMENT_STEPS;
@@ -162,6 +164,7 @@ impl Workspace<'_> {
         if collection.is_empty() {
             self.buffer.put(key, None);
         } else {
+            // The commands of a batch share one write, and a paged collection counts that write only once.
             let is_first_change = !self.buffer.is_written(key);
             let value = self.encode_collection(collection.form(), C::KIND, is_first_change)?;
             self.buffer.replace(key, value);
@@ -191,7 +194,8 @@ impl Workspace<'_> {
 /// The cost in steps of copying a collection's value and visiting each element in it.
 pub(super) fn pass_steps(collection: &impl Collection) -> usize {
     let bytes = collection.bytes().len();
-    copy_steps(bytes) + if collection.is_paged() { bytes } else { VISIT_STEPS * collection.len() }
+    let visit_steps = if collection.is_paged() { bytes } else { VISIT_STEPS * collection.len() };
+    copy_steps(bytes) + visit_steps
 }
 
 /// The cost class of a read.
@@ -210,14 +214,14 @@ impl ReadCost {
 }
 
 /// A read of one collection of type `C`, which `answer` computes from the collection and the command's arguments.
-struct TypedView<C, F> {
+struct CollectionRead<C, F> {
     cost: ReadCost,
     owned_args: OwnedArgs,
     answer: F,
     collection_type: PhantomData<fn(C)>,
 }
 
-impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> CollectionRead<C, F> {
     /// Writes the reply from the opened collection, or the error if it could not be opened.
     fn write_reply(&self, decoded: Result<C, Refusal>, reply: &mut Reply<'_>) {
         match decoded {
@@ -227,11 +231,12 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
     }
 }
 
-impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView<C, F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for CollectionRead<C, F> {
     fn reply_bytes(&self, head: &Value) -> usize {
-        // The mean size of an element times their number, and at most the whole collection.
         let (ReadCost::Elements(count), Ok(form)) = (self.cost, Form::without_pages(head)) else { return 0 };
-        (form.weight() / form.len(C::KIND).max(1)).saturating_mul(count).min(form.weight())
+        let total_bytes = form.weight();
+        let mean_element_bytes = total_bytes / form.len(C::KIND).max(1);
+        mean_element_bytes.saturating_mul(count).min(total_bytes)
     }
 
     fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
@@ -240,7 +245,7 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView
     }
 }
 
-impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for TypedView<C, F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for CollectionRead<C, F> {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
         self.write_reply(decode(value, Form::flat), reply);
     }
@@ -289,8 +294,8 @@ pub(super) fn read<C: Collection>(
     cost: ReadCost,
     answer: impl Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    // A view of a key without a value runs on the connection's task, whatever it costs. So a command with many arguments runs as a query
-    // instead, which is charged for them.
+    // If the key is absent, a `ReadCommand` runs on the connection's task without an estimate of its cost. So a command with many arguments
+    // runs as a query instead, which is charged for them.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
         return query(args, limits, move |collection: &C, args, workspace, reply| {
             workspace.budget.pay(STEPS_PER_BYTE_MAX * collection.bytes().len())?;
@@ -301,7 +306,7 @@ pub(super) fn read<C: Collection>(
 
     Ok(Request::view(
         limits.key(args.at(1))?,
-        TypedView { cost, owned_args: OwnedArgs::copy(args), answer, collection_type: PhantomData },
+        CollectionRead { cost, owned_args: OwnedArgs::copy(args), answer, collection_type: PhantomData },
     ))
 }
 
@@ -327,7 +332,8 @@ pub(super) fn query<C: Collection>(
     ))
 }
 
-/// Wraps a command's body so that it can run many times: keeps a copy of the arguments, charges for them, and replies with refusals.
+/// Wraps a command's body, which runs after its keys are read, and again if its write conflicts. The wrapper keeps a copy of the arguments,
+/// charges for them, and turns a refusal into the reply.
 pub(super) fn repeatable<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static>(
     args: Args<'_>,
     run: F,
@@ -340,13 +346,13 @@ pub(super) fn repeatable<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> 
 }
 
 /// The arguments and the workspace of a command that changes one key.
-pub(super) struct Editor<'a, 'w> {
+pub(super) struct CommandContext<'a, 'w> {
     pub(super) args: Args<'a>,
     pub(super) workspace: &'a mut Workspace<'w>,
     pub(super) key: &'a Key,
 }
 
-impl Editor<'_, '_> {
+impl CommandContext<'_, '_> {
     pub(super) fn save(&mut self, after: &impl Collection, event: &str) -> RunResult {
         self.workspace.save(self.key, after, event)
     }
@@ -367,7 +373,7 @@ impl Editor<'_, '_> {
     }
 }
 
-/// What an edit counts against its org's quota.
+/// What a write of one key counts against its org's quota.
 #[derive(Clone, Copy)]
 pub(super) enum QuotaGrowth {
     Nothing,
@@ -379,7 +385,7 @@ pub(super) fn edit<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
     quota_growth: QuotaGrowth,
-    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
+    change: impl Fn(&C, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     edit_at(1, args, limits, quota_growth, change)
 }
@@ -390,17 +396,17 @@ pub(super) fn edit_at<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
     quota_growth: QuotaGrowth,
-    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
+    change: impl Fn(&C, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let growth = match quota_growth {
         QuotaGrowth::Nothing => 0,
         // The overhead is doubled to allow for a score with each argument.
         QuotaGrowth::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
     };
-    let longest_arg = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
+    let longest_argument_bytes = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
     let owned_args = OwnedArgs::copy(args);
     Ok(Request::edit(limits.key(args.at(key_index))?, growth, move |key, workspace, reply| {
-        workspace.check_element(longest_arg)?;
+        workspace.check_element(longest_argument_bytes)?;
         if owned_args.args().len() > SHORT_TIMEOUT_PAGED_ARGUMENTS_MAX
             && workspace.buffer.get(key).is_some_and(|value| value.is_paged())
         {
@@ -409,7 +415,7 @@ pub(super) fn edit_at<C: Collection>(
         workspace.budget.pay(argument_steps(&owned_args))?;
         let result = workspace
             .open_and_charge(key)
-            .and_then(|before| change(&before, &mut Editor { args: owned_args.args(), workspace, key }, reply));
+            .and_then(|before| change(&before, &mut CommandContext { args: owned_args.args(), workspace, key }, reply));
         result.or_else(|error| error.write_reply(reply))
     }))
 }

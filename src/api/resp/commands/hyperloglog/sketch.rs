@@ -278,7 +278,7 @@ fn sigma(share: f64) -> f64 {
     }
     let powers =
         std::iter::successors(Some((share * share, 1.0)), |(power, weight)| Some((power * power, weight * 2.0)));
-    converged(share, powers.map(|(power, weight): (f64, f64)| power * weight))
+    sum_until_converged(share, powers.map(|(power, weight): (f64, f64)| power * weight))
 }
 
 /// (1 − x − Σ (1 − x^(2^−k))² · 2^−k) / 3, for the share of registers that are not saturated.
@@ -287,11 +287,11 @@ fn tau(share: f64) -> f64 {
         return 0.0;
     }
     let roots = std::iter::successors(Some((share.sqrt(), 0.5)), |(root, weight)| Some((root.sqrt(), weight / 2.0)));
-    converged(1.0 - share, roots.map(|(root, weight): (f64, f64)| -(1.0 - root).powi(2) * weight)) / 3.0
+    sum_until_converged(1.0 - share, roots.map(|(root, weight): (f64, f64)| -(1.0 - root).powi(2) * weight)) / 3.0
 }
 
 /// Adds terms until one makes no difference.
-fn converged(mut sum: f64, terms: impl Iterator<Item = f64>) -> f64 {
+fn sum_until_converged(mut sum: f64, terms: impl Iterator<Item = f64>) -> f64 {
     for term in terms {
         if sum + term == sum {
             break;

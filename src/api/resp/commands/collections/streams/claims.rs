@@ -1,13 +1,14 @@
 //! The *pending* entries of a stream's consumer group, which were delivered but not yet acknowledged: acknowledging them (`XACK`), listing
 //! them (`XPENDING`), and giving them to another consumer (`XCLAIM`, `XAUTOCLAIM`).
 //!
-//! `workspace.charge_pending_entries(count, name_bytes)` and `workspace.charge_elements(elements)` charge work to the command's budget
-//! before it is done. A pending entry counts as four elements. `check_reply_size` fails once the reply is too large.
+//! - A `CommandContext` has a running command's arguments, its key and its `workspace`, which gives access to rows, memory and CPU time.
+//!   The `charge_` methods account for work before it is done.
+//! - A `StreamEdit` collects changes to a stream, which are then applied and saved together.
 
 use super::super::arguments::refuse;
-use super::super::typed::{Editor, QuotaGrowth, RunResult, check_reply_size, edit, query, repeatable};
+use super::super::typed::{CommandContext, QuotaGrowth, RunResult, check_reply_size, edit, query, repeatable};
 use super::common::{
-    ReadingConsumer, clamp_to_usize, id_range, named_group, parse_id, parse_ids, range_start, write_entry, write_id,
+    ELEMENTS_PER_PENDING_ENTRY, ReadingConsumer, clamp_to_usize, id_range, named_group, parse_id, parse_ids, range_start, write_entry, write_id,
 };
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::commands::spec::{O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
@@ -18,16 +19,17 @@ use crate::api::resp::workspace::Workspace;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
 use crate::types::Causes;
 
-/// Each entry has the name, the number of arguments (negative: at least that many), the flag, the key positions and the parser.
+/// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
+/// arguments and `l` the size limits.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, QuotaGrowth::Nothing, acknowledge))
+    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, QuotaGrowth::Nothing, xack))
         .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
-    Spec::new("xpending", -3, "readonly", ONE_KEY, pending)
+    Spec::new("xpending", -3, "readonly", ONE_KEY, xpending)
         .about("stream", "5.0.0", O_REPLY_LENGTH, "The pending entries of a group"),
-    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| claim_request(a, l, claim))
+    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| claim_request(a, l, xclaim))
         .about("stream", "5.0.0", O_LOG, "Gives pending entries to another consumer"),
-    Spec::new("xautoclaim", -6, "write", ONE_KEY, claim_idle)
+    Spec::new("xautoclaim", -6, "write", ONE_KEY, xautoclaim)
         .about("stream", "6.2.0", O_REPLY_LENGTH, "Gives a consumer the entries that have been pending for long"),
 ];
 
@@ -37,23 +39,23 @@ const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
 const AUTOCLAIM_SCAN_FACTOR: usize = 10;
 
 /// `XACK key group id...`
-fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
-    let (group, mut acknowledged) = (editor.args.at(2), 0);
+fn xack(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let (group, mut acknowledged) = (context.args.at(2), 0);
     if stream.group(group).is_some() {
-        let (ids, mut edit) = (parse_ids(editor.args, 3)?, stream.edit());
-        editor.workspace.charge_pending_entries(ids.len(), group.len())?;
-        acknowledged = ids.into_iter().filter(|id| edit.remove_pending(group, *id)).count();
+        let (ids, mut changes) = (parse_ids(context.args, 3)?, stream.edit());
+        context.workspace.charge_pending_entries(ids.len(), group.len())?;
+        acknowledged = ids.into_iter().filter(|id| changes.remove_pending(group, *id)).count();
         // Redis has no keyspace notification for `XACK`.
-        editor.workspace.save_edit(editor.key, edit, Causes::UNANNOUNCED)?;
+        context.workspace.save_edit(context.key, changes, Causes::UNANNOUNCED)?;
     }
     reply.count(acknowledged);
     Ok(())
 }
 
 /// `XPENDING key group [[IDLE min-idle] start end count [consumer]]`. The short form replies with a summary.
-fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+fn xpending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     match args.len() {
-        3 => return query(args, limits, summary),
+        3 => return query(args, limits, write_pending_summary),
         6..=9 => {}
         _ => return Err(syntax()),
     }
@@ -72,7 +74,10 @@ fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 break;
             }
             workspace.charge_elements(1)?;
-            listed.extend(Some(stream.pending_at(index)).filter(|pending| is_idle(pending, idle_min, now)));
+            let pending = stream.pending_at(index);
+            if is_idle(&pending, idle_min, now) {
+                listed.push(pending);
+            }
         }
         reply.array(listed.len());
         for PendingEntry { id, consumer, delivered_at, deliveries } in listed {
@@ -88,7 +93,7 @@ fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// How many entries are pending, the first and the last, and how many each consumer has.
-fn summary(stream: &Stream, args: Args<'_>, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
+fn write_pending_summary(stream: &Stream, args: Args<'_>, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
     let group = named_group(stream, args)?.name;
     let (indexes, consumers) = (stream.pending(&group, None), stream.consumers(&group));
     workspace.charge_pending_entries(consumers.len(), 0)?;
@@ -119,22 +124,22 @@ fn is_idle(pending: &PendingEntry, idle_min: i64, now: i64) -> bool {
 }
 
 /// Parses an integer, or refuses the command with the message `otherwise`.
-fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
+fn integer_or_error(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
     parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
 }
 
-/// Builds the request of a claim. It is an atomic command, and not an *edit* (a read-modify-write command on one key) like `XACK`. An
-/// edit's growth is estimated in advance, whereas here the quota counts the bytes that are actually added.
+/// Builds the request of a claim. A claim adds an amount of data that is not known in advance. So it runs as an atomic command, for which
+/// the quota counts the bytes that are actually added.
 fn claim_request(
     args: Args<'_>,
     limits: Limits<'_>,
-    claim: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
+    take_over: impl Fn(&Stream, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let keys = vec![key.clone()];
     let run = repeatable(args, move |args, workspace, reply| {
         let stream = workspace.open_and_charge(&key)?;
-        claim(&stream, &mut Editor { args, workspace, key: &key }, reply)
+        take_over(&stream, &mut CommandContext { args, workspace, key: &key }, reply)
     });
     Ok(Request::atomic(keys, run))
 }
@@ -161,6 +166,8 @@ struct Claim<'a> {
     /// The consumer that takes the entries over.
     reader: ReadingConsumer,
     options: ClaimOptions,
+    /// In Unix milliseconds.
+    now: i64,
     /// The claimed ids, with the indexes of their entries.
     claimed: Vec<(StreamId, usize)>,
     /// The ids that were pending, but whose entries are deleted.
@@ -172,22 +179,26 @@ impl<'a> Claim<'a> {
         stream: &'a Stream,
         group: &ConsumerGroup,
         options: ClaimOptions,
-        editor: &Editor<'_, '_>,
+        context: &CommandContext<'_, '_>,
     ) -> RunResult<Self> {
-        let reader = ReadingConsumer::new(stream, &group.name, editor.args.at(3), editor.workspace.now_unix_millis())?;
+        let now = context.workspace.now_unix_millis();
+        let reader = ReadingConsumer::new(stream, &group.name, context.args.at(3), now)?;
         let (claimed, dropped) = Default::default();
-        Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), reader, options, claimed, dropped })
+        Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), reader, options, now, claimed, dropped })
     }
 
     /// Takes over one entry, if it has been idle for long enough. If the entry was deleted from the stream, it stops being pending.
-    fn claim(&mut self, id: StreamId) {
+    fn claim_entry(&mut self, id: StreamId) {
         let ClaimOptions { idle_min, delivered_at, deliveries, is_forced, is_just_id } = self.options;
         let Some(index) = self.stream.find_entry(id) else {
-            return self.dropped.extend(self.edit.remove_pending(&self.group, id).then_some(id));
+            let was_pending = self.edit.remove_pending(&self.group, id);
+            if was_pending {
+                self.dropped.push(id);
+            }
+            return;
         };
-        let now = self.reader.state.seen_at;
-        // The entry's delivery count so far.
-        let before = match self.edit.pending_entry(&self.group, id) {
+        let now = self.now;
+        let deliveries_before = match self.edit.pending_entry(&self.group, id) {
             Some(pending) if is_idle(&pending, idle_min, now) => pending.deliveries,
             None if is_forced => 1,
             _ => return,
@@ -196,25 +207,25 @@ impl<'a> Claim<'a> {
             id,
             consumer: self.reader.state.name.clone(),
             delivered_at: delivered_at.unwrap_or(now),
-            deliveries: deliveries.unwrap_or(before.saturating_add(i64::from(!is_just_id))),
+            deliveries: deliveries.unwrap_or(deliveries_before.saturating_add(i64::from(!is_just_id))),
         };
         self.edit.set_pending(&self.group, pending);
         self.claimed.push((id, index));
     }
 
-    /// Saves the stream, and replies with `head` and the entries. Returns the ids that were dropped.
+    /// Saves the stream, calls `write_prefix`, and writes the claimed entries. Returns the ids that were dropped.
     fn finish(
         mut self,
-        editor: &mut Editor<'_, '_>,
+        context: &mut CommandContext<'_, '_>,
         reply: &mut Reply<'_>,
-        head: impl FnOnce(&mut Reply<'_>),
+        write_prefix: impl FnOnce(&mut Reply<'_>),
     ) -> RunResult<Vec<StreamId>> {
-        let event = self.reader.record_and_name_event(&self.group, !self.claimed.is_empty(), &mut self.edit);
-        // `after` is the stream with the edit applied. There is none if nothing has changed.
-        if let Some(after) = editor.workspace.apply_delivery(self.stream, self.edit) {
-            editor.save(&after, event)?;
+        let event = self.reader.keyspace_event();
+        self.reader.record(&self.group, !self.claimed.is_empty(), &mut self.edit);
+        if let Some(changed_stream) = context.workspace.apply_delivery(self.stream, self.edit) {
+            context.save(&changed_stream, event)?;
         }
-        head(reply);
+        write_prefix(reply);
         reply.array(self.claimed.len());
         for (id, index) in self.claimed {
             if self.options.is_just_id {
@@ -229,74 +240,74 @@ impl<'a> Claim<'a> {
 }
 
 /// `XCLAIM key group consumer min-idle id... [options]`
-fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
-    let (args, now) = (editor.args, editor.workspace.now_unix_millis());
+fn xclaim(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let (args, now) = (context.args, context.workspace.now_unix_millis());
     let group = named_group(stream, args)?;
-    let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XCLAIM")?.max(0);
+    let idle_min = integer_or_error(args.at(4), "Invalid min-idle-time argument for XCLAIM")?.max(0);
     let ids: Vec<_> = args.from(5).map_while(|word| parse_id(word).ok()).collect();
-    let (mut words, mut last_id) = (OptionReader::new(args, 5 + ids.len()), StreamId::ZERO);
+    let (mut option_reader, mut last_id) = (OptionReader::new(args, 5 + ids.len()), StreamId::ZERO);
     let mut options = ClaimOptions { idle_min, ..ClaimOptions::default() };
-    let operand = |word, option: &str| integer_or(word, &format!("Invalid {option} option argument for XCLAIM"));
-    while words.remaining() > 0 {
-        if words.take_flag("FORCE") {
+    let operand = |word, option: &str| integer_or_error(word, &format!("Invalid {option} option argument for XCLAIM"));
+    while option_reader.remaining() > 0 {
+        if option_reader.take_flag("FORCE") {
             options.is_forced = true;
-        } else if words.take_flag("JUSTID") {
+        } else if option_reader.take_flag("JUSTID") {
             options.is_just_id = true;
-        } else if words.take_with_operands("IDLE", 1) {
-            options.delivered_at = now.checked_sub(operand(words.next_arg(), "IDLE")?);
-        } else if words.take_with_operands("TIME", 1) {
-            options.delivered_at = Some(operand(words.next_arg(), "TIME")?);
-        } else if words.take_with_operands("RETRYCOUNT", 1) {
-            options.deliveries = Some(operand(words.next_arg(), "RETRYCOUNT")?).filter(|count| *count >= 0);
-        } else if words.take_with_operands("LASTID", 1) {
-            last_id = parse_id(words.next_arg())?;
+        } else if option_reader.take_with_operands("IDLE", 1) {
+            options.delivered_at = now.checked_sub(operand(option_reader.next_arg(), "IDLE")?);
+        } else if option_reader.take_with_operands("TIME", 1) {
+            options.delivered_at = Some(operand(option_reader.next_arg(), "TIME")?);
+        } else if option_reader.take_with_operands("RETRYCOUNT", 1) {
+            options.deliveries = Some(operand(option_reader.next_arg(), "RETRYCOUNT")?).filter(|count| *count >= 0);
+        } else if option_reader.take_with_operands("LASTID", 1) {
+            last_id = parse_id(option_reader.next_arg())?;
         } else {
-            return refuse(&format!("Unrecognized XCLAIM option '{}'", excerpt(words.next_arg())));
+            return refuse(&format!("Unrecognized XCLAIM option '{}'", excerpt(option_reader.next_arg())));
         }
     }
     // As in Redis, a delivery time that is negative or in the future is replaced by the current time.
     options.delivered_at.take_if(|at| !(0..=now).contains(at));
-    editor.workspace.charge_pending_entries(ids.len(), group.name.len() + args.at(3).len())?;
-    let mut claiming = Claim::new(stream, &group, options, editor)?;
+    context.workspace.charge_pending_entries(ids.len(), group.name.len() + args.at(3).len())?;
+    let mut claim = Claim::new(stream, &group, options, context)?;
     if last_id > group.last_delivered_id {
-        claiming.edit.set_group(ConsumerGroup { last_delivered_id: last_id, ..group });
+        claim.edit.set_group(ConsumerGroup { last_delivered_id: last_id, ..group });
     }
-    ids.into_iter().for_each(|id| claiming.claim(id));
-    claiming.finish(editor, reply, |_| {}).map(drop)
+    ids.into_iter().for_each(|id| claim.claim_entry(id));
+    claim.finish(context, reply, |_| {}).map(drop)
 }
 
 /// `XAUTOCLAIM key group consumer min-idle start [COUNT count] [JUSTID]`. Scans the pending entries from `start`, and replies with the id
 /// at which to continue, the claimed entries, and the ids whose entries were deleted.
-fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
-    let (start, mut words) = (range_start(args.at(5))?, OptionReader::new(args, 6));
+fn xautoclaim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let idle_min = integer_or_error(args.at(4), "Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
+    let (start, mut option_reader) = (range_start(args.at(5))?, OptionReader::new(args, 6));
     let (mut options, mut count) = (ClaimOptions { idle_min, ..ClaimOptions::default() }, AUTOCLAIM_COUNT_DEFAULT);
-    while words.remaining() > 0 {
-        if words.take_with_operands("COUNT", 1) {
-            let given = parse_i64(words.next_arg()).filter(|count| (1..=AUTOCLAIM_COUNT_MAX).contains(count));
+    while option_reader.remaining() > 0 {
+        if option_reader.take_with_operands("COUNT", 1) {
+            let given = parse_i64(option_reader.next_arg()).filter(|count| (1..=AUTOCLAIM_COUNT_MAX).contains(count));
             count =
                 given.map_or_else(|| refuse::<_, Refusal>("COUNT must be > 0"), |count| Ok(clamp_to_usize(count)))?;
-        } else if words.take_flag("JUSTID") {
+        } else if option_reader.take_flag("JUSTID") {
             options.is_just_id = true;
         } else {
             return Err(syntax());
         }
     }
-    claim_request(args, limits, move |stream, editor, reply| {
-        let group = named_group(stream, editor.args)?;
+    claim_request(args, limits, move |stream, context, reply| {
+        let group = named_group(stream, context.args)?;
         let mut indexes = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
         let scan_max = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(indexes.len());
-        editor.workspace.charge_pending_entries(count.min(scan_max), group.name.len() + editor.args.at(3).len())?;
-        let mut claiming = Claim::new(stream, &group, options, editor)?;
+        context.workspace.charge_pending_entries(count.min(scan_max), group.name.len() + context.args.at(3).len())?;
+        let mut claim = Claim::new(stream, &group, options, context)?;
         for index in indexes.by_ref().take(scan_max) {
-            editor.workspace.charge_elements(4)?;
-            claiming.claim(stream.pending_at(index).id);
-            if claiming.claimed.len() + claiming.dropped.len() == count {
+            context.workspace.charge_elements(ELEMENTS_PER_PENDING_ENTRY)?;
+            claim.claim_entry(stream.pending_at(index).id);
+            if claim.claimed.len() + claim.dropped.len() == count {
                 break;
             }
         }
         let cursor = indexes.next().map_or(StreamId::ZERO, |index| stream.pending_at(index).id);
-        let dropped = claiming.finish(editor, reply, |reply| {
+        let dropped = claim.finish(context, reply, |reply| {
             reply.array(3);
             write_id(cursor, reply);
         })?;

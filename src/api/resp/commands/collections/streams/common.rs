@@ -5,6 +5,7 @@
 //! - An *id* is `<milliseconds>-<sequence number>`.
 //! - A *pending* entry was delivered to a consumer and is not acknowledged yet.
 //! - A stream is stored as *cells*: its header, its entries, and the records of its groups, consumers and pending entries.
+//! - A `StreamEdit` collects changes to a stream, which are then applied together.
 
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -23,7 +24,7 @@ use crate::types::{Causes, Key};
 /// The longest id that Redis parses.
 const ID_BYTES_MAX: usize = 127;
 /// A pending entry is charged like this many elements of a collection: two for each of the two cells in which it is stored.
-const ELEMENTS_PER_PENDING_ENTRY: usize = 4;
+pub(super) const ELEMENTS_PER_PENDING_ENTRY: usize = 4;
 
 /// Parses an id, and refuses `-` and `+`. If its sequence number is left out, it is 0.
 pub(super) fn parse_id(word: &[u8]) -> Result<StreamId, Refusal> {
@@ -36,7 +37,7 @@ pub(super) fn parse_id_with_default(word: &[u8], sequence: u64) -> Result<Stream
     id.map_or_else(|| refuse("Invalid stream ID specified as stream command argument"), Ok)
 }
 
-/// Parses an id, or `-` or `+`.
+/// Parses an id, `-` (the lowest id) or `+` (the highest). A sequence number that is left out defaults to `sequence`.
 pub(super) fn id_or_end(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
     match word {
         b"-" => Ok(StreamId::ZERO),
@@ -80,7 +81,7 @@ pub(super) fn subcommand_syntax(args: Args<'_>) -> Refusal {
     Refusal::new(format!("ERR unknown subcommand or wrong number of arguments for '{word}'. Try {command} HELP."))
 }
 
-/// The group that the second argument names, in the stream of the first.
+/// The group of a command of the form `COMMAND key group ...`.
 pub(super) fn named_group(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
     stream.group(args.at(2)).ok_or_else(|| no_group(args.at(1), args.at(2), ""))
 }
@@ -90,7 +91,7 @@ pub(super) fn no_group(key: &[u8], group: &[u8], context: &str) -> Refusal {
     Refusal::new(format!("NOGROUP No such key '{}' or consumer group '{}'{context}", excerpt(key), excerpt(group)))
 }
 
-/// The group that a subcommand names after its key.
+/// The group of a command of the form `COMMAND SUBCOMMAND key group ...`.
 pub(super) fn group_of_subcommand(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
     let (key, group) = (excerpt(args.at(2)), excerpt(args.at(3)));
     let missing = || Refusal::new(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"));
@@ -124,19 +125,17 @@ impl ReadingConsumer {
         Ok(Self { state, is_new: known.is_none() })
     }
 
-    /// Records the consumer in `edit`, and returns the keyspace event for the whole change. `UNANNOUNCED` means that Redis has no event for
-    /// it.
-    pub(super) fn record_and_name_event(
-        mut self,
-        group: &[u8],
-        has_got_entries: bool,
-        edit: &mut StreamEdit<'_>,
-    ) -> &'static str {
-        if has_got_entries {
+    /// The keyspace event of the consumer's command. Redis has one only if the command creates the consumer.
+    pub(super) fn keyspace_event(&self) -> &'static str {
+        if self.is_new { "xgroup-createconsumer" } else { Causes::UNANNOUNCED }
+    }
+
+    /// Records in `edit` that the consumer was seen now, and if it `has_received_entries`, that it was active now.
+    pub(super) fn record(mut self, group: &[u8], has_received_entries: bool, edit: &mut StreamEdit<'_>) {
+        if has_received_entries {
             self.state.active_at = Some(self.state.seen_at);
         }
         edit.set_consumer(group, self.state);
-        if self.is_new { "xgroup-createconsumer" } else { Causes::UNANNOUNCED }
     }
 }
 
@@ -160,14 +159,15 @@ impl Workspace<'_> {
         let after = edit.changed()?;
         self.buffer.set_only_removes_or_moves(true);
         let (cells_before, cells_after) = (before.len(), after.len());
+        // New cells are bookkeeping for a new consumer or new pending entries. Their bytes count against that margin.
         if cells_after > cells_before {
             self.buffer.add_overhead(edit_bytes);
         }
         Some(after)
     }
 
-    /// Charges memory and work for `count` pending entries that a command reads or changes. `name_bytes` is the size of the names that each
-    /// repeats.
+    /// Charges memory and work for `count` pending entries that a command reads or changes. `name_bytes` is the size of the group's and the
+    /// consumer's names, which every pending entry stores.
     pub(super) fn charge_pending_entries(&self, count: usize, name_bytes: usize) -> RunResult {
         self.reserve_element_memory(
             count.saturating_mul(ELEMENTS_PER_PENDING_ENTRY * (HELD_ELEMENT_BYTES + name_bytes)),

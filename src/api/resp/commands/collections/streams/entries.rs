@@ -38,7 +38,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 const NODE_ENTRIES_MAX: usize = 100;
 const NODE_BYTES_MAX: usize = 4 * 1024;
 /// An id takes this many more bytes here than in Redis. They are left out when the size of a node is estimated.
-const ID_BYTES: usize = 16;
+const ID_EXTRA_BYTES: usize = 16;
 /// The most entries that trimming with `~` removes without a `LIMIT`.
 const TRIM_LIMIT_DEFAULT: usize = 100 * NODE_ENTRIES_MAX;
 
@@ -51,7 +51,7 @@ fn exists(stream: &Stream) -> bool {
 #[derive(Clone, Copy)]
 enum RequestedId {
     /// `*`
-    Any,
+    Auto,
     /// `<millis>-*`
     AtMillis(u64),
     Exact(StreamId),
@@ -60,7 +60,7 @@ enum RequestedId {
 impl RequestedId {
     fn parse(word: &[u8]) -> Result<Self, Refusal> {
         if word == b"*" {
-            return Ok(Self::Any);
+            return Ok(Self::Auto);
         }
         match word.strip_suffix(b"-*").filter(|millis| !millis.contains(&b'-')) {
             Some(millis) => parse_id(millis).map(|id| Self::AtMillis(id.millis)),
@@ -74,7 +74,7 @@ impl RequestedId {
             return refuse("The stream has exhausted the last possible ID, unable to add more items");
         };
         let id = match self {
-            Self::Any => next.max(StreamId { millis: now.try_into().unwrap_or(0), sequence: 0 }),
+            Self::Auto => next.max(StreamId { millis: now.try_into().unwrap_or(0), sequence: 0 }),
             Self::AtMillis(millis) if millis == next.millis => next,
             Self::AtMillis(millis) => StreamId { millis, sequence: 0 },
             Self::Exact(id) => id,
@@ -176,7 +176,7 @@ impl TrimOptions {
 fn round_down_to_whole_nodes(stream: &Stream, count: usize) -> usize {
     // The mean is taken over all that the stream stores, which includes its header and the records of its groups.
     let (stored_bytes, stored_records) = (stream.form().weight(), stream.len());
-    let entry_bytes = (stored_bytes / stored_records.max(1)).saturating_sub(ID_BYTES);
+    let entry_bytes = (stored_bytes / stored_records.max(1)).saturating_sub(ID_EXTRA_BYTES);
     let node_entries = (NODE_BYTES_MAX / entry_bytes.max(1)).clamp(1, NODE_ENTRIES_MAX);
     // Nodes are counted from the first entry ever added, so the oldest node may have lost some entries already.
     let header = stream.header();
@@ -195,7 +195,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             break;
         }
     }
-    let requested = if options.remaining() > 0 { RequestedId::parse(options.next_arg())? } else { RequestedId::Any };
+    let requested = if options.remaining() > 0 { RequestedId::parse(options.next_arg())? } else { RequestedId::Auto };
     trimming.check(false)?;
     let first_field = args.len() - options.remaining();
     if options.remaining() == 0 || !options.remaining().is_multiple_of(2) {
@@ -207,22 +207,22 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if matches!(requested, RequestedId::Exact(StreamId::ZERO)) {
         return refuse("The ID specified in XADD must be greater than 0-0");
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |stream: &Stream, editor, reply| {
+    edit(args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
         if !exists(stream) && !may_create {
             reply.nil();
             return Ok(());
         }
-        let fields_and_values = editor.args.from(first_field);
-        let id = requested.after(stream.header().last_id, editor.workspace.now_unix_millis())?;
-        editor.workspace.check_element(fields_and_values.clone().map(<[u8]>::len).sum())?;
+        let fields_and_values = context.args.from(first_field);
+        let id = requested.after(stream.header().last_id, context.workspace.now_unix_millis())?;
+        context.workspace.check_element(fields_and_values.clone().map(<[u8]>::len).sum())?;
         let mut edit = stream.edit();
         edit.set_entry(id, fields_and_values);
         edit.header.entries_added = edit.header.entries_added.saturating_add(1);
         let added = edit.finish();
         let trimmed = trimming.apply(&added).map(|(trimmed, _)| trimmed);
-        editor.save(trimmed.as_ref().unwrap_or(&added), "xadd")?;
+        context.save(trimmed.as_ref().unwrap_or(&added), "xadd")?;
         if trimmed.is_some() {
-            editor.workspace.buffer.add_keyspace_event(editor.key, "xtrim");
+            context.workspace.buffer.add_keyspace_event(context.key, "xtrim");
         }
         write_id(id, reply);
         Ok(())
@@ -237,10 +237,10 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     trimming.check(true)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
         let trimmed = trimming.apply(stream);
         if let Some((after, _)) = &trimmed {
-            editor.save(after, "xtrim")?;
+            context.save(after, "xtrim")?;
         }
         reply.count(trimmed.map_or(0, |(_, count)| count));
         Ok(())
@@ -268,12 +268,12 @@ fn range(args: Args<'_>, limits: Limits<'_>, is_reverse: bool) -> Result<Request
 }
 
 fn delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |stream: &Stream, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, |stream: &Stream, context, reply| {
         let mut deleted = 0;
         if exists(stream) {
             let mut edit = stream.edit();
-            deleted = parse_ids(editor.args, 2)?.into_iter().filter(|id| edit.delete_entry(*id)).count();
-            editor.workspace.save_edit(editor.key, edit, "xdel")?;
+            deleted = parse_ids(context.args, 2)?.into_iter().filter(|id| edit.delete_entry(*id)).count();
+            context.workspace.save_edit(context.key, edit, "xdel")?;
         }
         reply.count(deleted);
         Ok(())
@@ -298,7 +298,7 @@ fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         }
     }
-    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, editor, reply| {
+    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
         let mut edit = stream.edit();
         if !exists(stream) {
             return refuse("no such key");
@@ -313,7 +313,7 @@ fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         if max_deleted != StreamId::ZERO {
             edit.header.max_deleted_id = max_deleted;
         }
-        editor.save(&edit.finish(), "xsetid")?;
+        context.save(&edit.finish(), "xsetid")?;
         reply.ok();
         Ok(())
     })

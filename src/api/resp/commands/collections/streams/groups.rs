@@ -4,7 +4,7 @@
 //! The id `$` means the stream's last id. The string passed to `save` or `save_edit` names the keyspace event.
 
 use super::super::arguments::refuse;
-use super::super::typed::{Editor, QuotaGrowth, RunResult, edit_at};
+use super::super::typed::{CommandContext, QuotaGrowth, RunResult, edit_at};
 use super::common::{ReadingConsumer, checked_name, group_of_subcommand, id_or_end, parse_id, subcommand_syntax};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
@@ -41,15 +41,15 @@ fn change(
     args: Args<'_>,
     limits: Limits<'_>,
     adds: QuotaGrowth,
-    run: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
+    run: impl Fn(&Stream, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
     edit_at(
         2,
         args,
         limits,
         adds,
-        move |stream: &Stream, editor, reply| {
-            if stream.is_empty() { refuse(NO_STREAM) } else { run(stream, editor, reply) }
+        move |stream: &Stream, context, reply| {
+            if stream.is_empty() { refuse(NO_STREAM) } else { run(stream, context, reply) }
         },
     )
 }
@@ -76,8 +76,8 @@ fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Re
 /// `XGROUP CREATE key group id [MKSTREAM] [ENTRIESREAD n]`: at most 8 arguments.
 fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, may_create) = options_of(args, true)?;
-    edit_at(2, args, limits, QuotaGrowth::Arguments, move |stream: &Stream, editor, reply| {
-        let args = editor.args;
+    edit_at(2, args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
+        let args = context.args;
         if stream.is_empty() && !may_create {
             return refuse(NO_STREAM);
         } else if args.len() > 8 {
@@ -89,7 +89,7 @@ fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         let mut edit = stream.edit();
         edit.set_group(ConsumerGroup { name: checked_name(args.at(3))?, last_delivered_id, entries_read });
-        editor.save(&edit.finish(), "xgroup-create")?;
+        context.save(&edit.finish(), "xgroup-create")?;
         reply.ok();
         Ok(())
     })
@@ -98,48 +98,48 @@ fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `XGROUP SETID key group id [ENTRIESREAD n]`: at most 7 arguments.
 fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, _) = options_of(args, false)?;
-    change(args, limits, QuotaGrowth::Nothing, move |stream, editor, reply| {
-        let (args, group) = (editor.args, group_of_subcommand(stream, editor.args)?);
+    change(args, limits, QuotaGrowth::Nothing, move |stream, context, reply| {
+        let (args, group) = (context.args, group_of_subcommand(stream, context.args)?);
         if args.len() > 7 {
             return Err(subcommand_syntax(args).into());
         }
         let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { id_or_end(args.at(4), 0)? };
         let mut edit = stream.edit();
         edit.set_group(ConsumerGroup { last_delivered_id, entries_read, ..group });
-        editor.save(&edit.finish(), "xgroup-setid")?;
+        context.save(&edit.finish(), "xgroup-setid")?;
         reply.ok();
         Ok(())
     })
 }
 
-fn destroy(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
-    let (name, mut edit) = (editor.args.at(3), stream.edit());
+fn destroy(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let (name, mut edit) = (context.args.at(3), stream.edit());
     edit.remove_group(name);
-    editor.workspace.save_edit(editor.key, edit, "xgroup-destroy")?;
+    context.workspace.save_edit(context.key, edit, "xgroup-destroy")?;
     reply.count(usize::from(stream.group(name).is_some()));
     Ok(())
 }
 
-fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
-    let group = group_of_subcommand(stream, editor.args)?.name;
-    let reader = ReadingConsumer::new(stream, &group, editor.args.at(4), editor.workspace.now_unix_millis())?;
+fn create_consumer(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let group = group_of_subcommand(stream, context.args)?.name;
+    let reader = ReadingConsumer::new(stream, &group, context.args.at(4), context.workspace.now_unix_millis())?;
     let (is_new, mut edit) = (reader.is_new, stream.edit());
     if is_new {
-        // Record the consumer in `edit`. `false`: it has received no entries.
-        let event = reader.record_and_name_event(&group, false, &mut edit);
-        editor.workspace.save_edit(editor.key, edit, event)?;
+        let (event, has_received_entries) = (reader.keyspace_event(), false);
+        reader.record(&group, has_received_entries, &mut edit);
+        context.workspace.save_edit(context.key, edit, event)?;
     }
     reply.count(usize::from(is_new));
     Ok(())
 }
 
-fn delete_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
-    let (group, name) = (group_of_subcommand(stream, editor.args)?.name, editor.args.at(4));
+fn delete_consumer(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    let (group, name) = (group_of_subcommand(stream, context.args)?.name, context.args.at(4));
     let (pending, mut edit) = (stream.pending(&group, Some(name)).len(), stream.edit());
     // Charge the command's work budget for the consumer's pending entries, which are removed with it.
-    editor.workspace.charge_pending_entries(pending, group.len())?;
+    context.workspace.charge_pending_entries(pending, group.len())?;
     edit.remove_consumer(&group, name);
-    editor.workspace.save_edit(editor.key, edit, "xgroup-delconsumer")?;
+    context.workspace.save_edit(context.key, edit, "xgroup-delconsumer")?;
     reply.count(pending);
     Ok(())
 }

@@ -56,7 +56,7 @@ fn field<'r, 'b>(reply: &'r mut Reply<'b>, name: &str) -> &'r mut Reply<'b> {
 
 /// Checks the reply's size, and charges the command's budget of processor work as for four elements.
 /// Called before each group, consumer or pending entry of a reply.
-fn pay_one(workspace: &Workspace<'_>, reply: &Reply<'_>) -> RunResult {
+fn charge_item(workspace: &Workspace<'_>, reply: &Reply<'_>) -> RunResult {
     check_reply_size(reply)?;
     workspace.charge_elements(4)
 }
@@ -66,7 +66,7 @@ fn consumers(stream: &Stream, args: Args<'_>, workspace: &Workspace<'_>, reply: 
     let indexes = stream.consumers(&group);
     reply.array(indexes.len());
     for consumer in indexes.map(|index| stream.consumer_at(index)) {
-        pay_one(workspace, reply)?;
+        charge_item(workspace, reply)?;
         reply.map(4);
         field(reply, "name").bulk(&consumer.name);
         field(reply, "pending").count(stream.pending(&group, Some(&consumer.name)).len());
@@ -80,7 +80,7 @@ fn groups(stream: &Stream, _: Args<'_>, workspace: &Workspace<'_>, reply: &mut R
     let indexes = stream.groups();
     reply.array(indexes.len());
     for group in indexes.map(|index| stream.group_at(index)) {
-        pay_one(workspace, reply)?;
+        charge_item(workspace, reply)?;
         reply.map(6);
         field(reply, "name").bulk(&group.name);
         field(reply, "consumers").count(stream.consumers(&group.name).len());
@@ -151,7 +151,7 @@ fn full_group(
         field(reply, "pel-count").count(all.len());
         field(reply, "pending").array(count.min(all.len()));
         for entry in all.take(count).map(|index| stream.pending_at(index)) {
-            pay_one(workspace, reply)?;
+            charge_item(workspace, reply)?;
             reply.array(if consumer.is_some() { 3 } else { 4 });
             write_id(entry.id, reply);
             if consumer.is_none() {
@@ -162,7 +162,7 @@ fn full_group(
         }
         Ok(())
     };
-    pay_one(workspace, reply)?;
+    charge_item(workspace, reply)?;
     reply.map(7);
     field(reply, "name").bulk(&group.name);
     progress(stream, group, reply);
@@ -170,7 +170,7 @@ fn full_group(
     let consumers = stream.consumers(&group.name);
     field(reply, "consumers").array(consumers.len());
     for consumer in consumers.map(|index| stream.consumer_at(index)) {
-        pay_one(workspace, reply)?;
+        charge_item(workspace, reply)?;
         reply.map(5);
         field(reply, "name").bulk(&consumer.name);
         field(reply, "seen-time").integer(consumer.seen_at);

@@ -2,6 +2,9 @@
 //!
 //! In place of an id, `$` means the stream's last id when the command begins, and `>` the entries that the group has not got yet. An
 //! entry that was delivered to a group's consumer is *pending* until the consumer acknowledges it.
+//!
+//! `workspace` is a running command's access to rows, memory and CPU time. A `StreamEdit` collects changes to a stream, which are then
+//! applied together.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -30,15 +33,14 @@ use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
 use crate::types::Key;
 
-/// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
-/// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
+/// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum.
 /// `names_streams(n)` says that the keys follow the word `STREAMS`, which is argument `n` or a later one.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("xread", -4, "readonly", NO_KEY, read)
+    Spec::new("xread", -4, "readonly", NO_KEY, xread)
         .about("stream", "5.0.0", O_REPLY_LENGTH, "The entries of streams after given ids; it may wait for some")
         .names_streams(1).blocking(),
-    Spec::new("xreadgroup", -7, "write", NO_KEY, read_group)
+    Spec::new("xreadgroup", -7, "write", NO_KEY, xreadgroup)
         .about("stream", "5.0.0", O_REPLY_LENGTH, "Gives a consumer new entries, or its pending ones; it may wait for some")
         .names_streams(4).blocking(),
 ];
@@ -132,6 +134,7 @@ impl StreamRead {
             run(&self, workspace, reply).or_else(|error| error.write_reply(reply).map(|()| true))
         };
         match block {
+            // Reading a stream moves nothing to another key, and removes nothing that would have to be put back.
             Some(timeout) => Request::blocking(Wait { keys, awaited, target: None, put_back: None, timeout }, program),
             None if awaited.is_read() => {
                 MultiKeyOp::Query(keys, Box::new(move |workspace, reply| program(workspace, reply).map(drop))).into()
@@ -159,7 +162,10 @@ fn write_reply(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) ->
         reply.begin_map_pair();
         reply.bulk(&bytes_of(key));
         match found {
-            FoundEntries::New(indexes) => write_entries(stream, indexes.clone(), false, reply),
+            FoundEntries::New(indexes) => {
+                let is_reverse = false;
+                write_entries(stream, indexes.clone(), is_reverse, reply);
+            }
             FoundEntries::Pending(entries) => {
                 reply.array(entries.len());
                 for (id, index) in entries {
@@ -183,8 +189,9 @@ fn write_pending(stream: &Stream, id: StreamId, index: Option<usize>, reply: &mu
 }
 
 /// `XREAD`.
-fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let mut read = StreamRead::parse(args, limits, false)?;
+fn xread(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let is_xreadgroup = false;
+    let mut read = StreamRead::parse(args, limits, is_xreadgroup)?;
     read.block_only_if_all_ids(|id_arg| id_arg == b"$" || parse_id(id_arg).is_ok());
     // The id after which each stream is read. For `$` it is unset. If the command blocks, the executor then sets it to the stream's last
     // id, through `Awaited::EntryAfter`.
@@ -213,7 +220,8 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             let indexes = take_first(stream.entries_after(*after), read.count);
             if !indexes.is_empty() {
                 // Charge for the entries that are returned.
-                let mean_entry_bytes = stream.form().weight() / stream.len();
+                let stream_bytes = stream.form().weight();
+                let mean_entry_bytes = stream_bytes / stream.len();
                 let bytes = mean_entry_bytes.saturating_mul(indexes.len());
                 workspace.budget.pay(indexes.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
                 found.push((key, stream, FoundEntries::New(indexes)));
@@ -224,35 +232,37 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// `XREADGROUP`. It writes, because the group records what was delivered to which consumer.
-fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let mut read = StreamRead::parse(args, limits, true)?;
+fn xreadgroup(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let is_xreadgroup = true;
+    let mut read = StreamRead::parse(args, limits, is_xreadgroup)?;
     read.block_only_if_all_ids(|id_arg| parse_history_id(id_arg) == Ok(None));
-    let [group, consumer] = read.names.clone().unwrap_or_default();
-    let awaited = Awaited::Undelivered { group: group.clone(), count: read.count };
+    let [group_name, consumer] = read.names.clone().unwrap_or_default();
+    let awaited = Awaited::Undelivered { group: group_name.clone(), count: read.count };
     Ok(read.into_request(awaited, move |read, workspace, reply| {
         // First open all streams and check the arguments, so that an error changes nothing. A key may come twice, and is saved once:
         // `streams` has each key's current stream, and the keyspace event to save it with if it has changed.
-        let (mut streams, mut wanted) = (BTreeMap::new(), Vec::new());
+        let (mut streams, mut requested) = (BTreeMap::new(), Vec::new());
         for (key, id_arg) in read.streams() {
             let stream: Stream = workspace.open_and_charge(key)?;
-            stream.group(&group).ok_or_else(|| no_group(&bytes_of(key), &group, " in XREADGROUP with GROUP option"))?;
-            wanted.push((key, parse_history_id(id_arg)?));
+            stream.group(&group_name).ok_or_else(|| no_group(&bytes_of(key), &group_name, " in XREADGROUP with GROUP option"))?;
+            requested.push((key, parse_history_id(id_arg)?));
             streams.insert(key, (stream, None));
         }
         // Then deliver from each stream in turn, and finally save those that have changed.
         let (now, mut found) = (workspace.now_unix_millis(), Vec::new());
-        for (key, after) in wanted {
+        for (key, after) in requested {
             let Some((stream, event)) = streams.get_mut(key) else { continue };
-            let reader = ReadingConsumer::new(stream, &group, &consumer, now)?;
-            let state = stream.group(&group).unwrap_or_default();
-            let mut delivery = GroupDelivery { stream, edit: stream.edit(), group: state, consumer: &consumer, now };
+            let reader = ReadingConsumer::new(stream, &group_name, &consumer, now)?;
+            let group = stream.group(&group_name).unwrap_or_default();
+            let mut delivery = GroupDelivery { stream, edit: stream.edit(), group, consumer: &consumer, now };
             let delivered = match after {
                 Some(after) => Some(delivery.redeliver_pending(after, read.count, workspace)?),
                 None => delivery.deliver_new(read, workspace)?,
             };
             let mut edit = delivery.edit;
             let is_active = read.needs_ack && matches!(delivered, Some(FoundEntries::New(_)));
-            let new_event = reader.record_and_name_event(&group, is_active, &mut edit);
+            let new_event = reader.keyspace_event();
+            reader.record(&group_name, is_active, &mut edit);
             if let Some(delivered) = delivered {
                 found.push((key, stream.clone(), delivered));
             }
@@ -300,7 +310,9 @@ impl GroupDelivery<'_> {
             return Ok(None);
         }
         workspace.charge_pending_entries(indexes.len(), group.name.len() + consumer.len())?;
-        stream.walk_entries(indexes.clone(), false, |entry| {
+        let is_reverse = false;
+        stream.walk_entries(indexes.clone(), is_reverse, |entry| {
+            // Makes this entry the last one that was delivered to `group`. The stream itself does not change.
             stream.advance(group, entry.id);
             if read.needs_ack {
                 let pending =
