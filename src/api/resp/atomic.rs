@@ -40,8 +40,8 @@ pub(super) enum AtomicItem {
 }
 
 impl From<MultiKeyOp> for AtomicItem {
-    fn from(several: MultiKeyOp) -> Self {
-        Self::Operation(Operation::MultiKey(several))
+    fn from(multi_key_op: MultiKeyOp) -> Self {
+        Self::Operation(Operation::MultiKey(multi_key_op))
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) struct ClientFilter {
 pub(super) struct Clients {
     /// The address that Redis shows for both ends of a connection to the Unix socket.
     unix_address: String,
-    known: Mutex<ClientTable>,
+    table: Mutex<ClientTable>,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ pub(super) struct Client {
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
     /// A copy of the connection's settings and activity, which the connection updates with `publish_session` and `publish_activity`.
-    shown: Mutex<(Session, Activity)>,
+    published: Mutex<(Session, Activity)>,
     /// The state of `CLIENT TRACKING` (client-side caching), if it is on.
     pub(super) tracking: Mutex<Option<Tracking>>,
     pub(super) invalidations: Arc<Invalidations>,
@@ -88,39 +88,39 @@ pub(super) struct Activity {
 impl Clients {
     /// An empty registry, for the Unix socket at `path`.
     pub(super) fn at(path: &str) -> Self {
-        Self { unix_address: format!("{path}:0"), known: Mutex::default() }
+        Self { unix_address: format!("{path}:0"), table: Mutex::default() }
     }
 
     /// Registers a connection, until it [leaves](Self::unregister).
     pub(super) fn register(&self, now: Duration, addresses: Option<[SocketAddr; 2]>) -> Arc<Client> {
         let addresses = addresses.map(|both| both.map(|address| address.to_string()));
-        let mut known = self.known.lock();
-        known.last_id += 1;
-        let id = known.last_id;
-        let shown = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
+        let mut table = self.table.lock();
+        table.last_id += 1;
+        let id = table.last_id;
+        let published = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
         let (killed, tracking, invalidations) = Default::default();
-        let client = Arc::new(Client { id, opened: now, addresses, killed, shown, tracking, invalidations });
-        known.clients.insert(id, Arc::clone(&client));
+        let client = Arc::new(Client { id, opened: now, addresses, killed, published, tracking, invalidations });
+        table.clients.insert(id, Arc::clone(&client));
         client
     }
 
     pub(super) fn unregister(&self, client: &Client) {
-        self.known.lock().clients.remove(&client.id);
+        self.table.lock().clients.remove(&client.id);
     }
 
     /// How many connections were ever registered.
     pub(super) fn entered(&self) -> i64 {
-        self.known.lock().last_id
+        self.table.lock().last_id
     }
 
     /// How many connections have key tracking on.
     pub(super) fn tracking(&self) -> usize {
-        self.known.lock().clients.values().filter(|client| client.shown.lock().0.is_tracking).count()
+        self.table.lock().clients.values().filter(|client| client.published.lock().0.is_tracking).count()
     }
 
     /// The connection with this id, if `me` may see it.
     pub(super) fn visible(&self, id: i64, me: &Client, caller: &Caller) -> Option<Arc<Client>> {
-        let found = self.known.lock().clients.get(&id).cloned();
+        let found = self.table.lock().clients.get(&id).cloned();
         found.filter(|client| id == me.id || caller.may(Want::Read(&client.session().keyspace.base_shard())))
     }
 
@@ -130,37 +130,37 @@ impl Clients {
     }
 
     /// The connections that match the filter, and that `me` may see or kill.
-    fn find(&self, which: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
+    fn find(&self, filter: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
         let matches_filter = |client: &&Arc<Client>| {
-            let (session, activity) = &*client.shown.lock();
+            let (session, activity) = &*client.published.lock();
             let is = |wanted: Option<&Bytes>, value: &str| wanted.is_none_or(|wanted| *wanted == value.as_bytes());
             let (is_me, [address, local_address]) = (client.id == me.id, self.addresses(client));
-            which.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
-                && which.kind.is_none_or(|kind| kind == activity.kind())
-                && is(which.address.as_ref(), address)
-                && is(which.local_address.as_ref(), local_address)
-                && is(which.user.as_ref(), &session.user())
-                && if is_me { !which.skip_me } else { may(session) }
+            filter.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
+                && filter.kind.is_none_or(|kind| kind == activity.kind())
+                && is(filter.address.as_ref(), address)
+                && is(filter.local_address.as_ref(), local_address)
+                && is(filter.user.as_ref(), &session.user())
+                && if is_me { !filter.skip_me } else { may(session) }
         };
-        self.known.lock().clients.values().filter(matches_filter).cloned().collect()
+        self.table.lock().clients.values().filter(matches_filter).cloned().collect()
     }
 
     /// One line for each matching connection.
     pub(super) fn list(
         &self,
-        which: &ClientFilter,
+        filter: &ClientFilter,
         me: &Client,
         caller: &Caller,
         is_blocked: impl Fn(i64) -> bool,
     ) -> String {
-        let found = self.find(which, me, |session| caller.may(Want::Read(&session.keyspace.base_shard())));
+        let found = self.find(filter, me, |session| caller.may(Want::Read(&session.keyspace.base_shard())));
         found.iter().map(|client| self.line(client, is_blocked(client.id), caller.monotonic())).collect()
     }
 
     /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
     /// not killed here: it has to close itself.
-    pub(super) fn kill(&self, which: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
-        let found = self.find(which, me, |session| caller.may(Want::Write(&session.keyspace.base_shard())));
+    pub(super) fn kill(&self, filter: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
+        let found = self.find(filter, me, |session| caller.may(Want::Write(&session.keyspace.base_shard())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())
@@ -169,7 +169,7 @@ impl Clients {
     /// The line that Redis 7.2 reports for a connection. A field that has no counterpart here shows Redis' empty value.
     pub(super) fn line(&self, client: &Client, is_blocked: bool, now: Duration) -> String {
         let redirect = client.redirect();
-        let (session, activity) = &*client.shown.lock();
+        let (session, activity) = &*client.published.lock();
         let [address, local_address] = self.addresses(client);
         // Redis' flags: subscriber, in `MULTI`, blocked, tracking, Unix socket. `N` stands for none of them.
         let mut flags = String::new();
@@ -181,7 +181,7 @@ impl Clients {
             (client.addresses.is_none(), 'U'),
         ]
         .iter()
-        .filter(|(is_so, _)| *is_so)
+        .filter(|(is_set, _)| *is_set)
         .for_each(|(_, flag)| flags.push(*flag));
         let flags = if flags.is_empty() { "N" } else { &flags };
         let (age, idle) = (now.saturating_sub(client.opened).as_secs(), now.saturating_sub(activity.last).as_secs());
@@ -211,19 +211,19 @@ impl Clients {
 impl Client {
     /// The connection's current settings.
     pub(super) fn session(&self) -> Session {
-        self.shown.lock().0.clone()
+        self.published.lock().0.clone()
     }
 
     /// Makes the connection's changed settings visible to other connections.
     pub(super) fn publish_session(&self, session: &Session) {
-        self.shown.lock().0 = session.clone();
+        self.published.lock().0 = session.clone();
     }
 
     /// Makes the connection's last command and its activity visible to other connections.
     pub(super) fn publish_activity(&self, command: &'static str, activity: Activity) {
-        let mut shown = self.shown.lock();
-        shown.0.command = command;
-        shown.1 = activity;
+        let mut published = self.published.lock();
+        published.0.command = command;
+        published.1 = activity;
     }
 
     /// The id of the connection that gets this one's invalidations: 0 for itself, -1 if tracking is off.

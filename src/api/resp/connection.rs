@@ -1,7 +1,11 @@
 //! The state of one RESP connection, which runs its commands concurrently if they allow it, and replies in order.
 //!
-//! A command is answered at once, or joins `running`. If it has to wait for earlier commands (see `Order`), it is `held_back`, and nothing
-//! after it is parsed. Nothing starts while too much is in flight or unread (`is_full`).
+//! A command is either answered at once, or becomes a future in `running`. If it has to wait for earlier commands (see `Order`), it becomes
+//! the `waiting_request`, and nothing after it is parsed. Nothing starts while too much is in flight or unread (`must_pause_commands`).
+//!
+//! - An *edit* is a read-modify-write command on one key, such as `HSET`.
+//! - The *sequence* is the connection's scripts, transactions and atomic multi-key commands (such as `RENAME`) that are in flight. They
+//!   need not wait for each other, because the executor keeps them in order.
 //!
 //! [`Connection::dispatch`] starts commands and never waits. The rest of the connection's work is in other files:
 //!
@@ -63,7 +67,7 @@ const LARGE_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 pub(super) enum Order {
     /// Those on this key.
     Key(Address),
-    /// All but those that can follow it in the [`Sequence`], the connection's pipeline of scripts, transactions and moves.
+    /// All of them, except further commands of the sequence, and commands with a constant reply, such as `PING`.
     Sequence,
     /// All of them.
     Exclusive,
@@ -72,14 +76,13 @@ pub(super) enum Order {
 /// The result of an asynchronous command that has finished.
 pub(super) struct Finished {
     /// The position of its reply in the order of replies.
-    pub(super) slot: u64,
+    pub(super) reply_index: u64,
     pub(super) order: Order,
     pub(super) cost: CommandCost,
     pub(super) class: Class,
     pub(super) started: Duration,
-    /// The command's name, and its first arguments for the slow log.
     pub(super) name: &'static str,
-    pub(super) head: CommandHead,
+    pub(super) slow_log_args: CommandHead,
     pub(super) response: CommandResponse,
 }
 
@@ -95,66 +98,80 @@ pub(in crate::api) enum Ended {
 }
 
 pub(super) struct Connection {
+    // ---- The client and its settings ----
     pub(super) caller: Caller,
     pub(super) shared: Arc<Shared>,
+    /// This connection's entry in the node's table of clients, which `CLIENT LIST` shows.
     pub(super) client: Arc<Client>,
-    /// When the last command was read.
-    last_command_at: Duration,
     pub(super) session: Session,
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
+
+    // ---- Input ----
     pub(super) parser: Parser,
     pub(super) input: ReadBuffer,
-    /// The work done since the connection last yielded to other tasks, in *steps* of about a nanosecond each.
-    pub(super) slice: Slice,
-    pub(super) replies: Replies,
-    /// Counts the bytes of replies that the client has not read yet, against a limit.
-    pub(super) backlog: Arc<Backlog>,
-    pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
-    pub(super) in_flight: ConnectionInFlight,
-    /// The memory that is reserved for `input` and the commands in flight.
-    pub(super) input_memory: Reservation,
-    /// The memory that is reserved for the largest reply, until the client has read all replies.
-    pub(super) reply_memory: Option<Reservation>,
-    /// Why the command being read is discarded, if the reason is not its size.
-    pub(super) discard_reason: Option<ApiError>,
-    /// The keys that have a command of this connection in flight.
-    pub(super) busy_keys: HashSet<Address, Seeded>,
-    /// The number of edits (read-modify-write commands) in flight on each busy key that has only edits in flight.
-    pub(super) queued_edits: KeyMap<Address, usize>,
-    pub(super) subscriptions: Option<Box<Subscriptions>>,
-    /// The connection has to wait until the peers have processed what it has subscribed to or published.
-    pub(super) waits_for_peers: bool,
-    /// Queues the commands after `MULTI`, and refuses commands after a failed login.
-    pub(super) multi_and_login: MultiAndLogin,
-    pub(super) watched: SharedWatched,
-    /// An exclusive command is running: one that all later commands wait for.
-    pub(super) is_exclusive_running: bool,
-    /// That command is a blocking pop of a TCP client, and the memory budget allows reading the input after it.
-    pub(super) reads_ahead: bool,
-    /// The scripts, transactions and moves in flight, which the executor keeps in order.
-    pub(super) sequence: Sequence,
-    /// Counts the connection as a worker (a job queue consumer, see `workers.rs`), from its first blocking pop on.
-    pub(super) worker: Option<CountGuard>,
-    /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
-    pub(super) is_loading: bool,
-    /// A command that must wait for others, and its size in the input.
-    pub(super) held_back: Option<(Request, usize)>,
     /// The input holds no further complete command.
     pub(super) needs_input: bool,
     /// The client will send no more, or the connection has stopped reading.
     pub(super) input_ended: bool,
     /// The input broke the protocol, so nothing more of it is parsed.
     pub(super) has_protocol_error: bool,
-    /// The trace span of the command that was read last, until the command is answered or its job takes the span over.
+    /// Input is read although no command can start, to notice if a TCP client leaves during its blocking pop. Cleared if memory is short.
+    pub(super) reads_ahead: bool,
+    /// Why the command being read is discarded, if the reason is not its size.
+    pub(super) discard_reason: Option<ApiError>,
+
+    // ---- Output ----
+    pub(super) replies: Replies,
+    /// Counts the bytes of replies that the client has not read yet, against a limit.
+    pub(super) backlog: Arc<Backlog>,
+
+    // ---- Commands in flight, and their order ----
+    pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
+    /// Counts the commands in `running` and their sizes, against the limits of the connection and of its org.
+    pub(super) in_flight: ConnectionInFlight,
+    /// The keys that have a command of this connection in flight.
+    pub(super) busy_keys: HashSet<Address, Seeded>,
+    /// How many edits are in flight on a busy key. A further edit of such a key starts at once, because the executor keeps edits in order.
+    pub(super) queued_edits: KeyMap<Address, usize>,
+    /// An exclusive command is running: one that all later commands wait for.
+    pub(super) is_exclusive_running: bool,
+    pub(super) sequence: Sequence,
+
+    // ---- CPU time and memory ----
+    /// Counts the work done since the connection last yielded to other tasks.
+    pub(super) slice: Slice,
+    /// The memory that is reserved for `input` and the commands in flight.
+    pub(super) input_memory: Reservation,
+    /// The memory that is reserved for the largest reply, until the client has read all replies.
+    pub(super) reply_memory: Option<Reservation>,
+
+    // ---- What earlier commands have set up ----
+    pub(super) subscriptions: Option<Box<Subscriptions>>,
+    /// The connection has to wait until the peers have processed what it has subscribed to or published.
+    pub(super) waits_for_peers: bool,
+    /// Queues the commands after `MULTI`, and refuses commands after a failed login.
+    pub(super) multi_and_login: MultiAndLogin,
+    /// The keys of `WATCH`, with their versions.
+    pub(super) watched: SharedWatched,
+    /// Counts the connection as a worker (a job queue consumer, see `workers.rs`), from its first blocking pop on.
+    pub(super) worker: Option<CountGuard>,
+    /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
+    pub(super) is_loading: bool,
+
+    // ---- The command that was read last ----
+    last_command_at: Duration,
+    /// The parsed command and its size in the input, while it has to wait for earlier commands.
+    pub(super) held_back: Option<(Request, usize)>,
+    /// The command's trace span, until the command is answered or its future takes the span over.
     pub(super) span: Option<TraceSpan>,
-    /// The arguments of that command, if it may have to be forwarded to another node.
+    /// The command's arguments, if it may have to be forwarded to another node.
     pub(super) raw_args: Option<Arc<OwnedArgs>>,
-    /// The first arguments of that command, for the slow log.
+    /// The command's first arguments, in case it turns out to be slow.
     pub(super) head: CommandHead,
 }
 
-/// Whether a command could be begun.
+/// Whether a command could be started.
 pub(super) enum Begun {
     Yes,
     /// The command has to wait for others, and is the first to start once they have ended.
@@ -213,12 +230,12 @@ impl Connection {
         &self.caller.metrics().resp
     }
 
-    pub(super) fn count_commands(&self, begun: u64) {
-        self.metrics().requests.increment(begun);
-        self.shared.commands.fetch_add(begun, Ordering::Relaxed);
+    pub(super) fn count_commands(&self, count: u64) {
+        self.metrics().requests.increment(count);
+        self.shared.commands.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Publishes this connection's activity to the client registry. `has_begun`: a command has begun, so the idle time starts over.
+    /// Updates this connection's entry in the table of clients. If a command `has_begun`, the connection's idle time starts over.
     pub(super) fn publish_activity(&mut self, has_begun: bool) {
         if has_begun {
             self.last_command_at = self.caller.monotonic();
@@ -262,6 +279,7 @@ impl Connection {
         let is_all_sent = || self.replies.bytes() + self.backlog.queued() == 0;
         self.reply_memory.take_if(|_| is_all_sent());
         self.backlog.hold(self.replies.bytes());
+        // The replies of the sequence keep their own reservations only while the output is paused.
         if !self.sequence.unread_reservations.is_empty() && !self.is_output_full() {
             self.sequence.unread_reservations.clear();
         }
@@ -312,6 +330,7 @@ impl Connection {
         }
     }
 
+    /// What an asynchronous command needs of its connection, as a copy that the command can own.
     pub(super) fn context(&self) -> Context {
         Context {
             caller: self.caller.clone(),
@@ -326,8 +345,8 @@ impl Connection {
     }
 
     /// The size estimate of a command on one key whose reply may be the value.
-    pub(super) fn cost_with_reply(&self, at: &Address, input_bytes: usize) -> CommandCost {
-        CommandCost::of_row(input_bytes, self.caller.value_bytes(at), Some(self.value_bytes_max))
+    pub(super) fn cost_with_reply(&self, address: &Address, input_bytes: usize) -> CommandCost {
+        CommandCost::of_row(input_bytes, self.caller.value_bytes(address), Some(self.value_bytes_max))
     }
 
     /// The statistics of the command that was read last.
@@ -367,7 +386,7 @@ impl Connection {
     /// Frees the buffer that one large reply has left behind.
     pub(super) fn shrink_output(&mut self) {
         let output = &mut self.replies.output;
-        // The buffer's capacity does not show its real size, because it excludes the part that has been sent.
+        // `capacity` excludes the part that has been sent. `try_reclaim` succeeds only if the whole allocation has this many bytes.
         if output.is_empty() && output.try_reclaim(IDLE_BUFFER_BYTES_MAX + 1) {
             *output = BytesMut::new();
         }

@@ -1,4 +1,9 @@
 //! A connection's subscriptions, and what is pushed to it between replies: published messages and cache invalidations.
+//!
+//! An *invalidation* tells a client that uses `CLIENT TRACKING` that a key in its cache has changed.
+//!
+//! When too many replies are unread, or its time slice is used up, a connection stops writing (`must_pause_replies`). It then starts no
+//! command either, and neither does it while too many are in flight (`must_pause_commands` covers both).
 
 use super::connection::{Begun, Connection, OUTPUT_BYTES_MAX};
 use super::pubsub::{Publish, SubscriptionChange, Subscriptions};
@@ -12,33 +17,34 @@ impl Connection {
         self.session.version == Version::Resp2 && self.subscriptions.is_some()
     }
 
-    /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest comes back as `NotYet`.
+    /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest is returned as `Deferred`.
     pub(super) fn pubsub(&mut self, mut change: SubscriptionChange) -> Begun {
         // Messages that arrived before an unsubscribe are delivered before it is confirmed.
-        while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.must_deliver_before(&mut change)) {
+        if let Some(subscriptions) = &mut self.subscriptions {
+            subscriptions.count_messages_due_before(&mut change);
+        }
+        while self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.has_messages_due()) {
             if self.is_full() {
                 return Begun::NotYet(Request::SubscriptionChange(change));
             }
             self.deliver_chunk();
         }
         let Self { caller, session, slice, .. } = self;
-        // Creates the connection's `Subscriptions`, if it has none yet. `slice` counts the work done since the task last yielded.
-        let create = || {
-            Subscriptions::new(
-                caller.messages(),
-                caller.service().pools.subscriptions.reservation_for(&session.keyspace.shard.org),
-            )
-        };
-        let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(create())), Ok(()));
-        self.replies.write(session.version, |reply| {
-            outcome = subscriptions.change(&mut change, &session.keyspace, caller, slice, reply);
+        let subscriptions = self.subscriptions.get_or_insert_with(|| {
+            let reservation = caller.service().pools.subscriptions.reservation_for(&session.keyspace.shard.org);
+            Box::new(Subscriptions::new(caller.messages(), reservation))
         });
+        let mut outcome = Ok(());
+        self.replies.write(session.version, |reply| {
+            outcome = subscriptions.apply_change(&mut change, &session.keyspace, caller, slice, reply);
+        });
+        // A connection without any subscription leaves the subscribed state.
         self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
         // The connection waits until the other nodes have processed the changed subscriptions.
         self.waits_for_peers = true;
         match outcome {
             Err(refusal) => self.refuse(&refusal),
-            Ok(()) if change.has_no_names() => {}
+            Ok(()) if change.is_finished() => {}
             Ok(()) => return Begun::NotYet(Request::SubscriptionChange(change)),
         }
         Begun::Yes
@@ -68,12 +74,12 @@ impl Connection {
             let version = self.session.version;
             // RESP2 has no push replies, so there an invalidation is a message on a special channel. Without a subscriber it is dropped.
             if version == Version::Resp3
-                || self.subscriptions.as_ref().is_some_and(|some| some.has_channel(tracking::CHANNEL))
+                || self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.has_channel(tracking::CHANNEL))
             {
                 self.answer(|reply| pending.write(version, reply));
             }
         }
-        while self.subscriptions.as_ref().is_some_and(|some| some.is_notified)
+        while self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.is_notified)
             && !self.is_output_full()
             && !self.session.ended
         {
@@ -82,20 +88,20 @@ impl Connection {
     }
 
     /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
-    /// `backlog.reached_limit()` is the limit on unread replies that has been reached, if any.
     pub(super) fn takes_invalidations(&self) -> bool {
-        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.reached_limit().is_none() && !self.session.ended
+        let has_too_many_unread_replies = self.backlog.reached_limit().is_some();
+        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && !has_too_many_unread_replies && !self.session.ended
     }
 
     /// Writes one chunk of the subscriptions' messages.
     fn deliver_chunk(&mut self) {
         let Some(subscriptions) = &mut self.subscriptions else { return };
-        let mut cut = Ok(());
+        let mut result = Ok(());
         self.replies
-            .write(self.session.version, |reply| cut = subscriptions.deliver(&self.caller, &mut self.slice, reply));
-        if let Err(cut) = cut {
+            .write(self.session.version, |reply| result = subscriptions.deliver(&self.caller, &mut self.slice, reply));
+        if let Err(error) = result {
             // Redis also disconnects a subscriber whose buffer overflows. Here the client gets an error first.
-            self.give_up(&cut);
+            self.give_up(&error);
             self.subscriptions = None;
         }
     }

@@ -2,10 +2,11 @@
 //!
 //! - A command on one key waits only for earlier commands on that key.
 //! - Most other commands are *exclusive*: they run after all earlier commands, and before all later ones.
-//! - Scripts, transactions and moves need not wait for each other, because the executor keeps them in order. Those in flight are the
-//!   connection's *sequence*.
+//! - Scripts, transactions and atomic multi-key commands (such as `RENAME`) need not wait for each other, because the executor keeps them
+//!   in order. Those in flight are the connection's *sequence*.
 //!
-//! An *edit* is a read-modify-write command on one key, such as `HSET`.
+//! An *edit* is a read-modify-write command on one key, such as `HSET`. A `Job` is a command without keys that has to wait for the node,
+//! such as `SCAN`.
 
 use std::sync::Arc;
 
@@ -38,10 +39,7 @@ impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
         let is_sequenced = fits_sequence(&request, bytes) && self.allows_sequence();
-        // Such a request starts although the earlier commands of the sequence are still in flight.
-        let extends_sequence = is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity();
-        let waits_for_sequence = !self.sequence.is_empty() && !extends_sequence && !can_overtake_sequence(&request);
-        if self.is_exclusive_running || waits_for_sequence {
+        if self.is_blocked_by_exclusive_or_sequence(&request, is_sequenced) {
             return Begun::NotYet(request);
         }
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
@@ -49,23 +47,19 @@ impl Connection {
             self.answer_while_loading(request);
             return Begun::Yes;
         }
-        // `CLIENT TRACKING`: record the keys before they are read, so that no change between the read and the record is missed.
-        if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
-            let Self { session, caller, shared, client, .. } = self;
-            let command = session.commands;
-            HandlerContext { session, caller, shared, client }.track(&request, command);
-        }
+        self.track_keys(&request);
         match request {
-            Request::OnKey(key, single) => match self.session.keyspace.address(key) {
-                Ok(at) if self.is_key_busy(&at) && !self.is_edit_after_edits(&at, &single) => {
-                    return Begun::NotYet(Request::OnKey(at.key, single));
+            Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
+                Ok(address) if self.is_key_busy(&address) && !self.is_edit_after_edits(&address, &single_key_op) => {
+                    return Begun::NotYet(Request::OnKey(address.key, single_key_op));
                 }
-                Ok(at) => self.begin_on_key(at, single, bytes),
+                Ok(address) => self.begin_on_key(address, single_key_op, bytes),
                 Err(error) => self.fail(&error),
             },
             Request::Immediate(immediate) => self.answer_immediately(immediate),
+            // These three kinds wait for every command in flight.
             Request::Exclusive(_) | Request::SubscriptionChange(_) | Request::Publish(_)
-                if !self.running.is_empty() && !extends_sequence =>
+                if !self.running.is_empty() && !self.extends_sequence(is_sequenced) =>
             {
                 return Begun::NotYet(request);
             }
@@ -74,6 +68,35 @@ impl Connection {
             Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
         }
         Begun::Yes
+    }
+
+    /// Whether the request has to wait for a running exclusive command, or for the sequence. `is_sequenced`: it belongs in the sequence.
+    fn is_blocked_by_exclusive_or_sequence(&self, request: &Request, is_sequenced: bool) -> bool {
+        if self.is_exclusive_running {
+            return true;
+        }
+        if self.sequence.is_empty() {
+            return false;
+        }
+        !self.extends_sequence(is_sequenced) && !can_overtake_sequence(request)
+    }
+
+    /// Whether a request can be added to a sequence whose earlier commands are still in flight.
+    fn extends_sequence(&self, is_sequenced: bool) -> bool {
+        is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity()
+    }
+
+    /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.
+    fn track_keys(&mut self, request: &Request) {
+        if !self.session.is_tracking {
+            return;
+        }
+        // An exclusive request waits while other commands are running. Its keys are recorded when it is tried again.
+        if self.running.is_empty() || matches!(request, Request::OnKey(..)) {
+            let Self { session, caller, shared, client, .. } = self;
+            let command_number = session.commands;
+            HandlerContext { session, caller, shared, client }.track(request, command_number);
+        }
     }
 
     /// Whether to reply with `LOADING`, because the cluster is still restoring its data. Clients know that error, and wait. An
@@ -90,7 +113,7 @@ impl Connection {
         if let Request::Exclusive(Exclusive::Job(Job { fallback: Some(handler), .. })) = request {
             return self.run_handler(handler);
         }
-        // Even a refused `EXEC` ends the watches.
+        // Even a refused `EXEC` clears the keys of `WATCH`.
         if matches!(request, Request::Exclusive(Exclusive::Exec(_) | Exclusive::ExecWithArguments)) {
             *self.watched.lock() = Watched::default();
         }
@@ -106,50 +129,51 @@ impl Connection {
     }
 
     /// Whether an earlier command of this connection is still running on the key.
-    fn is_key_busy(&self, at: &Address) -> bool {
-        !self.busy_keys.is_empty() && self.busy_keys.contains(at)
+    fn is_key_busy(&self, address: &Address) -> bool {
+        !self.busy_keys.is_empty() && self.busy_keys.contains(address)
     }
 
     /// Whether the command may start although its key is busy. An edit may follow earlier edits, because the executor keeps them in order.
-    fn is_edit_after_edits(&self, at: &Address, single: &SingleKeyOp) -> bool {
-        matches!(single, SingleKeyOp::Edit { .. }) && self.queued_edits.contains_key(at)
+    fn is_edit_after_edits(&self, address: &Address, single_key_op: &SingleKeyOp) -> bool {
+        matches!(single_key_op, SingleKeyOp::Edit { .. }) && self.queued_edits.contains_key(address)
     }
 
     /// Starts a command on one key. `start` takes which later commands wait for it, its class for metrics, its cost and its future.
-    fn begin_on_key(&mut self, at: Address, single: SingleKeyOp, bytes: usize) {
-        match single {
-            SingleKeyOp::Read(view) => self.begin_read(at, view, bytes),
-            SingleKeyOp::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
+    fn begin_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
+        match single_key_op {
+            SingleKeyOp::Read(read_command) => self.begin_read(address, read_command, bytes),
+            SingleKeyOp::Write(..) if self.must_go_through_executor(&address) => self.begin_edit(address, single_key_op, bytes),
             // A write whose reply needs the previous value, such as `GETSET`.
-            SingleKeyOp::Write(update, answer) if answer.needs == Needs::ValueBefore => {
-                let cost = self.cost_with_reply(&at, bytes);
-                let job = self.context().exchange(at.clone(), update, answer);
-                self.start(Order::Key(at), Class::Write, cost, job);
+            SingleKeyOp::Write(update, outcome_reply) if outcome_reply.needs == Needs::ValueBefore => {
+                let cost = self.cost_with_reply(&address, bytes);
+                let job = self.context().exchange(address.clone(), update, outcome_reply);
+                self.start(Order::Key(address), Class::Write, cost, job);
             }
-            SingleKeyOp::Write(update, answer) => {
-                let stored_bytes = self.caller.value_bytes(&at);
-                let job = self.context().write(at.clone(), stored_bytes, update, answer);
-                self.start(Order::Key(at), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
+            SingleKeyOp::Write(update, outcome_reply) => {
+                let stored_bytes = self.caller.value_bytes(&address);
+                let job = self.context().write(address.clone(), stored_bytes, update, outcome_reply);
+                self.start(Order::Key(address), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
             }
-            SingleKeyOp::Edit { .. } => self.begin_edit(at, single, bytes),
+            SingleKeyOp::Edit { .. } => self.begin_edit(address, single_key_op, bytes),
         }
     }
 
     /// Whether a plain write has to go through the executor, because batches are using its key or the key is hot.
-    fn has_to_queue(&self, at: &Address) -> bool {
+    fn must_go_through_executor(&self, address: &Address) -> bool {
         self.session.write_consistency == Consistency::Quorum
-            && self.shared.executor.must_queue_write(at, self.caller.service())
+            && self.shared.executor.must_queue_write(address, self.caller.service())
     }
 
-    fn begin_edit(&mut self, at: Address, single: SingleKeyOp, bytes: usize) {
-        let queued = self.queued_edits.entry(at.clone()).or_default();
+    /// Queues a command on one key in the executor.
+    fn begin_edit(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
+        let queued = self.queued_edits.entry(address.clone()).or_default();
         *queued += 1;
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
-        let stored_bytes = if is_first { self.caller.value_bytes(&at) } else { Some(0) };
-        let cost = CommandCost::of_row(bytes, stored_bytes, None).at_least(single.growth().min(self.value_bytes_max));
-        let job = self.context().edit(at.clone(), stored_bytes.filter(|_| is_first), single);
-        self.start(Order::Key(at), Class::Write, cost, job);
+        let stored_bytes = if is_first { self.caller.value_bytes(&address) } else { Some(0) };
+        let cost = CommandCost::of_row(bytes, stored_bytes, None).at_least(single_key_op.growth().min(self.value_bytes_max));
+        let job = self.context().edit(address.clone(), stored_bytes.filter(|_| is_first), single_key_op);
+        self.start(Order::Key(address), Class::Write, cost, job);
     }
 
     /// Answers a command about the connection or the server, which needs no key.
@@ -209,30 +233,31 @@ impl Connection {
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
         self.client.publish_session(&self.session);
-        self.renew_tracking();
+        self.reapply_tracking();
         Ok(())
     }
 
     /// Moves `CLIENT TRACKING` to the connection's new shard. If its prefixes cannot be tracked there, closes the connection, which makes
     /// the client empty its cache.
-    fn renew_tracking(&mut self) {
+    fn reapply_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
-            self.session.ended |=
-                tracking.reapply_options(&self.shared.trackers, &self.caller, &self.session.keyspace).is_err();
+            let result = tracking.reapply_options(&self.shared.trackers, &self.caller, &self.session.keyspace);
+            self.session.ended |= result.is_err();
         }
     }
 
     /// Switches to the login's token and shard. The selected database number does not change, as in Redis.
     fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
-        let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
-        let caller = self.caller.log_in(named.and_then(Keyspace::single_shard), login.token);
+        // `requested` is `None` if the user name leaves the keyspace as it is.
+        let (requested, current) = (login.keyspace.as_ref(), &self.session.keyspace);
+        let caller = self.caller.log_in(requested.and_then(Keyspace::single_shard), login.token);
         let logged_in = caller.and_then(|caller| {
-            let keyspace = named.unwrap_or(current).select(current.database())?;
+            let keyspace = requested.unwrap_or(current).select(current.database())?;
             Ok((caller, keyspace))
         });
         self.multi_and_login.on_login(logged_in.is_ok());
         (self.caller, self.session.keyspace) = logged_in?;
-        self.renew_tracking();
+        self.reapply_tracking();
         if login.wants_quorum_reads {
             self.session.read_consistency = Consistency::Quorum;
         }
@@ -244,7 +269,7 @@ impl Connection {
         self.slice.spend(LARGE_ITEM_STEPS);
         let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
         match exclusive {
-            Exclusive::Keys(several) => self.begin_on_keys(context, several, bytes, sequence),
+            Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, sequence),
             Exclusive::Script(call) => match context.find_script(call) {
                 Ok(call) => self.begin_script(context, call, bytes, sequence),
                 Err(refusal) => self.refuse(&refusal),
@@ -252,7 +277,7 @@ impl Connection {
             Exclusive::Job(job) if job.may_write => {
                 self.start(Order::Exclusive, Class::Other, bytes, (job.run)(context))
             }
-            Exclusive::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
+            Exclusive::Job(job) => self.start_cancellable(Class::Other, bytes, (job.run)(context)),
             Exclusive::Watch(keys) => {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
                 self.start(Order::Exclusive, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
@@ -270,11 +295,11 @@ impl Connection {
     fn begin_on_keys(
         &mut self,
         context: Context,
-        several: MultiKeyOp,
+        multi_key_op: MultiKeyOp,
         bytes: usize,
         sequence: Option<Arc<SequenceTag>>,
     ) {
-        match several {
+        match multi_key_op {
             MultiKeyOp::Blocking(pop) => {
                 self.count_as_worker(&pop);
                 // Over TCP, only reading on to the end of the input shows that a blocked client has left.
@@ -286,19 +311,19 @@ impl Connection {
                 self.start(Order::Exclusive, Class::Write, bytes, context.put_each(pairs));
             }
             MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) => {
-                let (order, group) = (order_of(sequence.as_deref()), AtomicGroup::of(several));
+                let (order, group) = (order_of(sequence.as_deref()), AtomicGroup::of(multi_key_op));
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
-            MultiKeyOp::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
+            MultiKeyOp::Query(keys, program) => self.start_cancellable(Class::Read, bytes, context.query(keys, program)),
             MultiKeyOp::ReadEach(keys, reply_kind) => {
-                self.start_read(Class::Read, bytes, context.read_each(keys, reply_kind))
+                self.start_cancellable(Class::Read, bytes, context.read_each(keys, reply_kind))
             }
             MultiKeyOp::DeleteEach(keys) => {
                 self.start(Order::Exclusive, Class::Write, bytes, context.delete_each(keys))
             }
             MultiKeyOp::InvalidArguments(key, invalid) => {
-                self.start_read(Class::Read, bytes, context.reply_to_invalid(key, invalid))
+                self.start_cancellable(Class::Read, bytes, context.reply_to_invalid(key, invalid))
             }
         }
     }
@@ -320,7 +345,7 @@ impl Connection {
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
-        // A read-only script is cancelled if its client leaves.
+        // A read-only script is cancelled if its client leaves. It goes through the executor like any script, and is counted like one.
         let presence = self.caller.presence().clone();
         self.start(order, Class::Write, bytes, async move { presence.unless_disconnected(job).await? });
     }
@@ -339,7 +364,7 @@ impl Connection {
 
     /// Starts a job that is cancelled if its client leaves. A job that may write is not cancelled, because a client need not wait for
     /// its reply.
-    fn start_read(
+    fn start_cancellable(
         &mut self,
         class: Class,
         bytes: usize,

@@ -140,7 +140,7 @@ mod tests {
 
     /// The expected words are what `redis-server` replies to `ECHO` and `MGET` with such lines.
     #[test]
-    fn lines_are_cut_and_quoted_as_redis_does() {
+    fn lines_are_split_and_unquoted_as_in_redis() {
         type Case = (&'static [u8], Option<&'static [&'static [u8]]>);
         let cases: [Case; 18] = [
             (b"", Some(&[])),

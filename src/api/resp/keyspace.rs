@@ -74,7 +74,7 @@ impl Keyspace {
     /// This user's keys in `database`.
     pub(super) fn select(&self, database: u8) -> Result<Self, ApiError> {
         let ShardId { org, namespace } = self.base_shard();
-        Ok(Self { shard: ShardId { org, namespace: numbered(namespace, database)? }, database, ..*self })
+        Ok(Self { shard: ShardId { org, namespace: namespace_of_database(namespace, database)? }, database, ..*self })
     }
 
     /// Every database that this user can select, in order.
@@ -97,7 +97,7 @@ impl Keyspace {
             |(kind, namespace, _): &(&str, &str, &str)| CANONICAL_KINDS.contains(kind) && !namespace.is_empty();
         let named = ns_from_key(key).filter(|parts| self.is_org_wide && is_canonical(parts));
         let Some((_, namespace, _)) = named else { return Ok(Cow::Borrowed(&self.shard)) };
-        let namespace = numbered(Namespace::parse(namespace)?, self.database)?;
+        let namespace = namespace_of_database(Namespace::parse(namespace)?, self.database)?;
         Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace }))
     }
 
@@ -112,7 +112,7 @@ impl Keyspace {
 }
 
 /// The namespace that holds this database of `namespace`.
-fn numbered(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
+fn namespace_of_database(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
     if database == 0 {
         return Ok(namespace);
     }

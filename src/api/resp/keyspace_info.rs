@@ -14,7 +14,7 @@ use crate::store::KeyCounts;
 use crate::types::{KeyMap, ShardId};
 
 /// A count that took at least this long is cached.
-const COSTLY_FROM: Duration = Duration::from_millis(10);
+const CACHE_THRESHOLD: Duration = Duration::from_millis(10);
 /// A cached count stays valid for this many times as long as it took.
 const CACHE_TTL_FACTOR: u32 = 20;
 
@@ -37,13 +37,13 @@ impl KeyCountCache {
         self.last.lock().get(shard).filter(|(until, _)| now < *until).map(|(_, counts)| *counts)
     }
 
-    fn keep(&self, shard: ShardId, counts: KeyCounts, now: Duration, took: Duration) {
+    fn insert(&self, shard: ShardId, counts: KeyCounts, now: Duration, took: Duration) {
         let mut last = self.last.lock();
         last.remove(&shard);
         if last.len() >= CACHED_SHARDS_MAX {
             last.retain(|_, (until, _)| now < *until);
         }
-        if took >= COSTLY_FROM && last.len() < CACHED_SHARDS_MAX {
+        if took >= CACHE_THRESHOLD && last.len() < CACHED_SHARDS_MAX {
             last.insert(shard, (now + took * CACHE_TTL_FACTOR, counts));
         }
     }
@@ -90,14 +90,14 @@ async fn cached_or_count(context: &Context, shard: &ShardId) -> Option<KeyCounts
     let (service, shared) = (context.caller.service(), Arc::clone(&context.shared));
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));
     let permit = Arc::clone(&shared.key_counts.counting).lock_owned().await;
-    if let Some(kept) = shared.key_counts.get(shard, clock.monotonic()) {
-        return Some(kept);
+    if let Some(cached) = shared.key_counts.get(shard, clock.monotonic()) {
+        return Some(cached);
     }
     // The count is cached even if the caller has stopped waiting for it.
     let count = move |_: &_| {
         let (_permit, began) = (permit, clock.monotonic());
         let (counts, now) = (found.key_counts()?, clock.monotonic());
-        shared.key_counts.keep(found.id().clone(), counts, now, now.saturating_sub(began));
+        shared.key_counts.insert(found.id().clone(), counts, now, now.saturating_sub(began));
         Ok(counts)
     };
     service.blocking(Some(&shard.org), count).await.ok()
@@ -112,11 +112,11 @@ mod tests {
         let cache = KeyCountCache::default();
         let shard = |number: usize| ShardId::parse("org", &format!("n{number}")).unwrap();
         for number in 0..=CACHED_SHARDS_MAX {
-            cache.keep(shard(number), KeyCounts::default(), Duration::ZERO, COSTLY_FROM);
+            cache.insert(shard(number), KeyCounts::default(), Duration::ZERO, CACHE_THRESHOLD);
         }
         assert_eq!(cache.last.lock().len(), CACHED_SHARDS_MAX);
-        let later = COSTLY_FROM * CACHE_TTL_FACTOR;
-        cache.keep(shard(CACHED_SHARDS_MAX), KeyCounts::default(), later, COSTLY_FROM);
+        let later = CACHE_THRESHOLD * CACHE_TTL_FACTOR;
+        cache.insert(shard(CACHED_SHARDS_MAX), KeyCounts::default(), later, CACHE_THRESHOLD);
         assert!(cache.get(&shard(CACHED_SHARDS_MAX), later).is_some());
     }
 }

@@ -1,7 +1,7 @@
 //! The Redis protocol front end (the Redis *dialect*): RESP2 and, after `HELLO 3`, RESP3.
 //!
 //! ```text
-//!   bytes ─► parse ─► admission ─► commands ─► request ─► dispatch ─┬─► reads, shortcuts ──┬─► service
+//!   bytes ─► parse ─► admission ─► commands ─► request ─► dispatch ─┬─► reads, fast_paths ─┬─► service
 //!                                                                   └─► executor ──────────┘
 //!   bytes ◄─ replies ◄─ reply
 //! ```
@@ -30,6 +30,7 @@ mod context;
 mod delivery;
 mod dispatch;
 mod executor;
+mod fast_paths;
 mod inline;
 mod input;
 mod invalid_arguments;
@@ -54,7 +55,6 @@ mod sequence;
 mod serve;
 mod session;
 mod shard_counts;
-mod shortcuts;
 mod slow_log;
 mod spans;
 mod statistics;

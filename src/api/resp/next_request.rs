@@ -46,17 +46,20 @@ impl Connection {
                     (bytes, Some(inline_args))
                 }
                 Ok(Step::Incomplete) => {
-                    // Once the input is used up outside a transaction, the pipeline has ended, and so has its refusal with `LOADING`.
+                    // After one `LOADING` error, the rest of the client's pipeline is refused too. The pipeline ends here, if the input
+                    // is used up outside a transaction.
                     if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
                         self.is_loading = false;
                     }
                     self.needs_input = true;
                     return None;
                 }
+                // A part of a command that is being discarded.
                 Ok(Step::Skip(bytes)) => {
                     self.input.advance(bytes);
                     continue;
                 }
+                // The last part of such a command.
                 Ok(Step::TooLarge(bytes)) => {
                     self.reject_discarded(bytes);
                     continue;
@@ -106,8 +109,10 @@ impl Connection {
             self.raw_args = Some(Arc::new(OwnedArgs::copy(args)));
         }
         self.head.set(args);
-        if parsed.is_err() {
-            spec_named(args).iter().for_each(|spec| self.shared.statistics.of(spec.name).rejected.add(1));
+        if parsed.is_err()
+            && let Ok(spec) = spec_named(args)
+        {
+            self.shared.statistics.of(spec.name).rejected.add(1);
         }
         self.slice.spend(parse_steps(&parsed, bytes));
         self.consume(bytes);
@@ -141,9 +146,12 @@ impl Connection {
         let service = self.caller.service();
         service.peers.get().is_some()
             && match request {
-                Request::OnKey(_, SingleKeyOp::Write(_, answer)) => {
-                    answer.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
+                Request::OnKey(_, SingleKeyOp::Write(_, outcome_reply)) => {
+                    // A plain write goes through the executor only if it has to check the old value's type, as `GETSET` does, or if its
+                    // key is hot.
+                    outcome_reply.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
                 }
+                // Read-modify-write commands, scripts, and commands on several keys.
                 Request::OnKey(_, SingleKeyOp::Edit { .. })
                 | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
                 _ => false,
@@ -192,6 +200,7 @@ impl Connection {
             // The memory budget does not cover the rest of this command, so the rest is discarded.
             self.parser.skip();
             self.discard_reason = Some(busy);
+            // Parses on, which drops the buffered part of the command from the input.
             self.begin_all();
             // Releases the memory that the command had reserved.
             let _ = self.reserve_memory();
@@ -205,14 +214,15 @@ impl Connection {
     }
 
     fn input_capacity_wanted(&self) -> usize {
-        self.input.wanted(self.may_read().then(|| self.parser.needed()))
+        let bytes_needed = self.may_read().then(|| self.parser.needed());
+        self.input.wanted(bytes_needed)
     }
 
     /// Reserves memory for the size that the input buffer is about to have, filled or not, minus the size of one read.
     fn reserve_memory(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_capacity_wanted().saturating_sub(READ_BYTES).max(self.input.len());
-        let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let kept_bytes = held_bytes + self.in_flight.input_bytes + self.multi_and_login.queued_bytes();
-        self.input_memory.resize(input_bytes + self.parser.args_capacity_bytes() + kept_bytes)
+        let waiting_request_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
+        let parsed_command_bytes = waiting_request_bytes + self.in_flight.input_bytes + self.multi_and_login.queued_bytes();
+        self.input_memory.resize(input_bytes + self.parser.args_capacity_bytes() + parsed_command_bytes)
     }
 }

@@ -10,9 +10,11 @@
 //!
 //! The 0 is the database. A pattern that does not name a database reports on the selected one.
 //!
-//! A subscription stays with the shard that the connection had selected when it subscribed. After a login as `<org>/*`, a channel or
-//! pattern whose key names a namespace (`wf/mail/…`, see `keyspace.rs`) stays with that namespace. As in Redis, changes made while no
-//! client is subscribed are not reported later, and a subscriber that reads too slowly is disconnected.
+//! A subscription stays with the shard that the connection had selected when it subscribed. The exception is a connection that has logged
+//! in to a whole org, as the user `<org>/*`. There a key such as `wf/mail/1` lives in the namespace that its second segment names (`mail`),
+//! so a channel or pattern that spells out such a key watches that namespace.
+//!
+//! As in Redis, changes made while no client is subscribed are not reported later, and a subscriber that reads too slowly is disconnected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -49,19 +51,19 @@ const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
 
 const KEYSPACE: &str = "__keyspace@";
 const KEYEVENT: &str = "__keyevent@";
-const EVENTS: [&str; 3] = ["set", "del", "expired"];
+const STRING_EVENTS: [&str; 3] = ["set", "del", "expired"];
 
-/// A shard, and the database number that appears in its channel names. Unrelated to the origin node of a write.
+/// A shard, and the database number that appears in its channel names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Origin {
+struct ShardAndDatabase {
     shard: ShardId,
     database: u8,
 }
 
-/// Where the changes come from that one channel or pattern reports.
+/// One subscribed channel or pattern: which changes it can match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Source {
-    origin: Origin,
+struct Subscription {
+    location: ShardAndDatabase,
     /// Only changes of keys with this prefix can match.
     prefix: String,
     /// The compiled pattern. Empty for a channel.
@@ -70,22 +72,23 @@ struct Source {
 
 /// A notification, to be sent to every subscription that it matches.
 #[derive(Debug)]
-struct Notice {
-    origin: Origin,
+struct Notification {
+    location: ShardAndDatabase,
     channel: Vec<u8>,
     message: Vec<u8>,
     /// The last pattern that was tried, if the time slice ended before all were tried.
-    after: Option<Bytes>,
+    last_tried_pattern: Option<Bytes>,
 }
 
 /// The subscriptions of a connection that can match keyspace notifications.
 #[derive(Debug, Default)]
 pub(super) struct Notifications {
-    channels: BTreeMap<Bytes, Source>,
-    patterns: BTreeMap<Bytes, Source>,
-    watches: BTreeMap<Origin, Watch>,
+    channels: BTreeMap<Bytes, Subscription>,
+    patterns: BTreeMap<Bytes, Subscription>,
+    /// One watch on the change feed for each shard that a subscription needs.
+    watches: BTreeMap<ShardAndDatabase, Watch>,
     /// The pending notifications: those of one chunk of changes from each watch.
-    notices: VecDeque<Notice>,
+    pending: VecDeque<Notification>,
 }
 
 impl Notifications {
@@ -93,33 +96,33 @@ impl Notifications {
         self.channels.len() + self.patterns.len()
     }
 
-    /// Whether `name` is subscribed to here. `by` says if it is a channel, a pattern, or a channel of `SSUBSCRIBE`, which never matches.
-    pub(super) fn has(&mut self, by: TopicKind, name: &Bytes) -> bool {
-        by != TopicKind::ShardChannel && self.of(by).contains_key(name)
+    /// Whether `name` is subscribed to here. `kind` says if it is a channel, a pattern, or a channel of `SSUBSCRIBE`, which never matches.
+    pub(super) fn has(&mut self, kind: TopicKind, name: &Bytes) -> bool {
+        kind != TopicKind::ShardChannel && self.subscriptions_mut(kind).contains_key(name)
     }
 
-    fn of(&mut self, by: TopicKind) -> &mut BTreeMap<Bytes, Source> {
-        if by == TopicKind::Pattern { &mut self.patterns } else { &mut self.channels }
+    fn subscriptions_mut(&mut self, kind: TopicKind) -> &mut BTreeMap<Bytes, Subscription> {
+        if kind == TopicKind::Pattern { &mut self.patterns } else { &mut self.channels }
     }
 
     /// Subscribes to all `names` that can match keyspace notifications, or on an error to none. `notifier` is notified when there are
     /// changes.
     pub(super) fn subscribe<'a>(
         &mut self,
-        by: TopicKind,
+        kind: TopicKind,
         names: impl Iterator<Item = &'a Bytes>,
         keyspace: &Keyspace,
         caller: &Caller,
         notifier: &Arc<Notify>,
     ) -> Result<(), Refusal> {
-        // Find the source of each name that can match, and check the limit, before anything is changed.
-        let (mut count, mut sources) = (self.len(), BTreeMap::new());
-        for name in names.filter(|_| by != TopicKind::ShardChannel) {
-            if !sources.contains_key(name)
-                && let Some(source) = source(by, name, keyspace)?
+        // Parse each name that can match, and check the limit, before anything is changed.
+        let (mut count, mut added) = (self.len(), BTreeMap::new());
+        for name in names.filter(|_| kind != TopicKind::ShardChannel) {
+            if !added.contains_key(name)
+                && let Some(subscription) = parse_subscription(kind, name, keyspace)?
             {
-                count += usize::from(!self.of(by).contains_key(name));
-                sources.insert(name.clone(), source);
+                count += usize::from(!self.subscriptions_mut(kind).contains_key(name));
+                added.insert(name.clone(), subscription);
             }
             if count > SUBSCRIPTIONS_MAX {
                 let why = format!(
@@ -128,19 +131,21 @@ impl Notifications {
                 return Err(ApiError::Busy(why).into());
             }
         }
-        if sources.is_empty() {
+        if added.is_empty() {
             return Ok(());
         }
         // Add the subscriptions, and keep what they replace, to roll back if the store refuses the watches.
         let before: Vec<_> =
-            sources.into_iter().map(|(name, source)| (name.clone(), self.of(by).insert(name, source))).collect();
-        let Err(why) = self.watch(caller, notifier) else { return Ok(()) };
-        for (name, source) in before {
-            self.of(by).remove(&name);
-            self.of(by).extend(source.map(|source| (name, source)));
+            added.into_iter().map(|(name, subscription)| (name.clone(), self.subscriptions_mut(kind).insert(name, subscription))).collect();
+        let Err(why) = self.sync_watches(caller, notifier) else { return Ok(()) };
+        for (name, subscription) in before {
+            match subscription {
+                Some(replaced) => self.subscriptions_mut(kind).insert(name, replaced),
+                None => self.subscriptions_mut(kind).remove(&name),
+            };
         }
         // The previous subscriptions are within the limits, so this cannot fail.
-        let _ = self.watch(caller, notifier);
+        let _ = self.sync_watches(caller, notifier);
         Err(why.into())
     }
 
@@ -152,31 +157,31 @@ impl Notifications {
         notifier: &Arc<Notify>,
     ) {
         let before = self.len();
-        for by in [TopicKind::Channel, TopicKind::Pattern] {
-            self.of(by).retain(|name, _| is_kept(by, name));
+        for kind in [TopicKind::Channel, TopicKind::Pattern] {
+            self.subscriptions_mut(kind).retain(|name, _| is_kept(kind, name));
         }
         if self.len() < before {
             // Fewer subscriptions than before are always within the limits.
-            let _ = self.watch(caller, notifier);
+            let _ = self.sync_watches(caller, notifier);
         }
     }
 
     /// Watches what is subscribed to, and nothing else.
-    fn watch(&mut self, caller: &Caller, notifier: &Arc<Notify>) -> Result<(), ApiError> {
-        let mut wanted: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
-        for source in self.channels.values().chain(self.patterns.values()) {
-            wanted.entry(source.origin.clone()).or_default().push(source.prefix.clone());
+    fn sync_watches(&mut self, caller: &Caller, notifier: &Arc<Notify>) -> Result<(), ApiError> {
+        let mut wanted: BTreeMap<ShardAndDatabase, Vec<String>> = BTreeMap::new();
+        for subscription in self.channels.values().chain(self.patterns.values()) {
+            wanted.entry(subscription.location.clone()).or_default().push(subscription.prefix.clone());
         }
-        self.watches.retain(|origin, _| wanted.contains_key(origin));
-        for (origin, mut prefixes) in wanted {
+        self.watches.retain(|location, _| wanted.contains_key(location));
+        for (location, mut prefixes) in wanted {
             prefixes.sort_unstable();
             prefixes.dedup();
             let failed = |error| ApiError::from_store(error, Written::No);
-            match self.watches.get(&origin) {
+            match self.watches.get(&location) {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
-                    let watch = caller.subscribe(&origin.shard, prefixes, notifier)?;
-                    self.watches.insert(origin, watch);
+                    let watch = caller.subscribe(&location.shard, prefixes, notifier)?;
+                    self.watches.insert(location, watch);
                 }
             }
         }
@@ -191,52 +196,52 @@ impl Notifications {
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<bool, ApiError> {
-        let has_more = !self.notices.is_empty() || self.take(caller, slice)?;
+        let has_more = !self.pending.is_empty() || self.fill_pending(caller, slice)?;
         while !slice.is_overdrawn()
-            && let Some(mut notice) = self.notices.pop_front()
+            && let Some(mut notification) = self.pending.pop_front()
         {
-            notice.after = self.write_notice(&notice, slice, reply)?;
-            if notice.after.is_some() {
-                self.notices.push_front(notice);
+            notification.last_tried_pattern = self.write_notification(&notification, slice, reply)?;
+            if notification.last_tried_pattern.is_some() {
+                self.pending.push_front(notification);
             }
         }
-        Ok(has_more || !self.notices.is_empty())
+        Ok(has_more || !self.pending.is_empty())
     }
 
     /// Takes a chunk of changes from each watch. Returns true if a watch has more.
-    fn take(&mut self, caller: &Caller, slice: &mut Slice) -> Result<bool, ApiError> {
+    fn fill_pending(&mut self, caller: &Caller, slice: &mut Slice) -> Result<bool, ApiError> {
         let mut has_more = false;
         // A change makes two notifications, by key and by event. Each may go to its channel and to every pattern.
         let events_max = (CHUNK_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
-        for (origin, watch) in &self.watches {
+        for (location, watch) in &self.watches {
             // The token may have been revoked in the meantime.
-            caller.check_permission(Want::Read(&origin.shard))?;
+            caller.check_permission(Want::Read(&location.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
             for event in &events {
-                self.notices.extend(event_names(event).into_iter().flat_map(|what| notices(origin, event, what)));
+                self.pending.extend(event_names(event).into_iter().flat_map(|event_name| notifications_of(location, event, event_name)));
             }
         }
         Ok(has_more)
     }
 
     /// Writes a notification for each subscription that matches. If the time slice ends first, returns the last pattern that was tried.
-    fn write_notice(
+    fn write_notification(
         &self,
-        notice: &Notice,
+        notification: &Notification,
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<Option<Bytes>, ApiError> {
-        let (name, message) = (&*notice.channel, &*notice.message);
+        let (name, message) = (&*notification.channel, &*notification.message);
         slice.spend(ITEM_STEPS + name.len());
-        if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.origin == notice.origin) {
+        if notification.last_tried_pattern.is_none() && self.channels.get(name).is_some_and(|subscription| subscription.location == notification.location) {
             reply.push(3);
             [b"message", name, message].iter().for_each(|part| reply.bulk(part));
         }
-        let from = notice.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        for (pattern, source) in
-            self.patterns.range((from, Bound::Unbounded)).filter(|(_, source)| source.origin == notice.origin)
+        let from = notification.last_tried_pattern.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        for (pattern, subscription) in
+            self.patterns.range((from, Bound::Unbounded)).filter(|(_, subscription)| subscription.location == notification.location)
         {
             let budget = Budget::of_steps(MATCH_STEPS_MAX);
             let too_costly = |_| {
@@ -244,7 +249,7 @@ impl Notifications {
                     "a pattern took more than {MATCH_STEPS_MAX} steps over one key: use a simpler one"
                 ))
             };
-            if source.glob.matches(name, &budget).map_err(too_costly)? {
+            if subscription.glob.matches(name, &budget).map_err(too_costly)? {
                 reply.push(4);
                 [b"pmessage", &**pattern, name, message].iter().for_each(|part| reply.bulk(part));
             }
@@ -272,60 +277,61 @@ fn event_names(event: &Event) -> Vec<&'static str> {
     }
 }
 
-/// The two notifications of a change: one on the channel of its key, and one on the channel of the event `what`.
-fn notices(origin: &Origin, event: &Event, what: &str) -> [Notice; 2] {
+/// The two notifications of a change: one on the channel of its key, and one on the channel of the event `event_name`.
+fn notifications_of(location: &ShardAndDatabase, event: &Event, event_name: &str) -> [Notification; 2] {
     let key = &*bytes_of(&event.key);
-    [(KEYSPACE, key, what.as_bytes()), (KEYEVENT, what.as_bytes(), key)].map(|(kind, subject, message)| Notice {
-        origin: origin.clone(),
-        channel: [channel_head(kind, origin.database).as_bytes(), subject].concat(),
+    let notification = |family: &str, channel_suffix: &[u8], message: &[u8]| Notification {
+        location: location.clone(),
+        channel: [channel_prefix(family, location.database).as_bytes(), channel_suffix].concat(),
         message: message.to_owned(),
-        after: None,
-    })
+        last_tried_pattern: None,
+    };
+    [notification(KEYSPACE, key, event_name.as_bytes()), notification(KEYEVENT, event_name.as_bytes(), key)]
 }
 
-fn channel_head(kind: &str, database: u8) -> String {
-    format!("{kind}{database}__:")
+fn channel_prefix(family: &str, database: u8) -> String {
+    format!("{family}{database}__:")
 }
 
-/// The database that the beginning of a channel names.
+/// The database that the beginning of a channel names: 3 for `__keyspace@3__:`.
 fn named_database(literal: &[u8]) -> Option<u8> {
-    let rest = [KEYSPACE, KEYEVENT].iter().find_map(|kind| literal.strip_prefix(kind.as_bytes()))?;
+    let rest = [KEYSPACE, KEYEVENT].iter().find_map(|family| literal.strip_prefix(family.as_bytes()))?;
     database(rest.split(|byte| *byte == b'_').next()?).ok()
 }
 
-/// The source of the changes that the channel or pattern `name` reports, on a connection with this keyspace. `None` if it cannot match any
-/// keyspace notification.
-fn source(by: TopicKind, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
+/// Finds the shard and the keys that the channel or pattern `name` reports on, for a connection with this keyspace. `None` if it cannot
+/// match any keyspace notification.
+fn parse_subscription(kind: TopicKind, name: &[u8], keyspace: &Keyspace) -> Result<Option<Subscription>, Refusal> {
     // `literal` is the part before any wildcard. Every notification channel begins with `_`.
-    let literal = if by == TopicKind::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
+    let literal = if kind == TopicKind::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
     if literal.first().is_some_and(|first| *first != b'_') {
         return Ok(None);
     }
     let database = named_database(&literal).unwrap_or(keyspace.database());
     let keyspace = keyspace.select(database)?;
-    let [by_key, by_event] = [KEYSPACE, KEYEVENT].map(|kind| channel_head(kind, database));
-    let source = |shard, prefix: &str| Source {
-        origin: Origin { shard, database },
+    let [by_key, by_event] = [KEYSPACE, KEYEVENT].map(|family| channel_prefix(family, database));
+    let new_subscription = |shard, prefix: &str| Subscription {
+        location: ShardAndDatabase { shard, database },
         prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
-        glob: if by == TopicKind::Pattern { Glob::new(name) } else { Glob::default() },
+        glob: if kind == TopicKind::Pattern { Glob::new(name) } else { Glob::default() },
     };
     // The name is in `__keyspace@N__:`, so it gives a key, or a prefix of keys, and only those are watched.
     if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
-        if by == TopicKind::Channel {
+        if kind == TopicKind::Channel {
             let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
             let shard = keyspace.shard_of(key.as_str())?.into_owned();
-            return Ok(Some(source(shard, key.as_str())));
+            return Ok(Some(new_subscription(shard, key.as_str())));
         }
         let (shard, prefix) = keyspace.of_pattern(key)?;
-        return Ok(Some(source(shard, &prefix)));
+        return Ok(Some(new_subscription(shard, &prefix)));
     }
     // Otherwise all keys of the shard are watched, if the name can match an event's channel or, as `__key*` does, any key's channel.
-    let could_be = |channel: &str| {
-        if by == TopicKind::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
+    let can_match = |channel: &str| {
+        if kind == TopicKind::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
     };
-    let is_event = EVENTS.iter().chain(Causes::NAMES).any(|event| could_be(&format!("{by_event}{event}")));
-    let may_be_keyspace = by == TopicKind::Pattern && by_key.as_bytes().starts_with(&literal);
-    Ok((is_event || may_be_keyspace).then(|| source(keyspace.shard.clone(), "")))
+    let is_event = STRING_EVENTS.iter().chain(Causes::NAMES).any(|event| can_match(&format!("{by_event}{event}")));
+    let may_be_keyspace = kind == TopicKind::Pattern && by_key.as_bytes().starts_with(&literal);
+    Ok((is_event || may_be_keyspace).then(|| new_subscription(keyspace.shard.clone(), "")))
 }
 
 #[cfg(test)]
@@ -333,41 +339,41 @@ mod tests {
     use super::*;
 
     /// The namespace and the key prefix that a subscription of the user `acme/*` watches.
-    fn found(by: TopicKind, name: &str) -> Option<(String, String)> {
+    fn watched_by(kind: TopicKind, name: &str) -> Option<(String, String)> {
         let keyspace = Keyspace::of_user(b"acme/*").unwrap().unwrap();
-        let source = source(by, name.as_bytes(), &keyspace).ok()??;
-        Some((source.origin.shard.namespace.to_string(), source.prefix))
+        let subscription = parse_subscription(kind, name.as_bytes(), &keyspace).ok()??;
+        Some((subscription.location.shard.namespace.to_string(), subscription.prefix))
     }
 
     #[test]
     fn a_subscription_watches_the_namespace_and_prefix_that_it_names() {
         // U+FDD0 followed by `empty` is how the empty key is stored. There is no database 16. Some event names begin with `x`, such as
         // `xadd`, but none with `y`.
-        let at = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
-        for (by, name, expected) in [
-            (TopicKind::Channel, "__keyspace@0__:a", at("default", "a")),
-            (TopicKind::Channel, "__keyspace@0__:a*", at("default", "a*")),
-            (TopicKind::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
-            (TopicKind::Channel, "__keyspace@0__:", at("default", "\u{fdd0}empty")),
-            (TopicKind::Channel, "__keyspace@1__:a", at("default.1", "a")),
+        let watches = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
+        for (kind, name, expected) in [
+            (TopicKind::Channel, "__keyspace@0__:a", watches("default", "a")),
+            (TopicKind::Channel, "__keyspace@0__:a*", watches("default", "a*")),
+            (TopicKind::Channel, "__keyspace@0__:wf/mail/1", watches("mail", "wf/mail/1")),
+            (TopicKind::Channel, "__keyspace@0__:", watches("default", "\u{fdd0}empty")),
+            (TopicKind::Channel, "__keyspace@1__:a", watches("default.1", "a")),
             (TopicKind::Channel, "__keyspace@16__:a", None),
-            (TopicKind::Channel, "__keyevent@0__:set", at("default", "")),
-            (TopicKind::Channel, "__keyevent@0__:del", at("default", "")),
-            (TopicKind::Channel, "__keyevent@0__:expired", at("default", "")),
+            (TopicKind::Channel, "__keyevent@0__:set", watches("default", "")),
+            (TopicKind::Channel, "__keyevent@0__:del", watches("default", "")),
+            (TopicKind::Channel, "__keyevent@0__:expired", watches("default", "")),
             (TopicKind::Channel, "news", None),
-            (TopicKind::Pattern, "__keyspace@0__:a*", at("default", "a")),
-            (TopicKind::Pattern, "__keyspace@0__:wf/mail/*", at("mail", "wf/mail/")),
-            (TopicKind::Pattern, "__keyspace@0__:wf/ma*", at("default", "wf/ma")),
-            (TopicKind::Pattern, "__keyspace@0__:a\\*", at("default", "a*")),
-            (TopicKind::Pattern, "__key*", at("default", "")),
-            (TopicKind::Pattern, "*", at("default", "")),
-            (TopicKind::Pattern, "__keyevent@0__:*", at("default", "")),
-            (TopicKind::Pattern, "__keyevent@0__:s?t", at("default", "")),
-            (TopicKind::Pattern, "__keyevent@0__:x*", at("default", "")),
+            (TopicKind::Pattern, "__keyspace@0__:a*", watches("default", "a")),
+            (TopicKind::Pattern, "__keyspace@0__:wf/mail/*", watches("mail", "wf/mail/")),
+            (TopicKind::Pattern, "__keyspace@0__:wf/ma*", watches("default", "wf/ma")),
+            (TopicKind::Pattern, "__keyspace@0__:a\\*", watches("default", "a*")),
+            (TopicKind::Pattern, "__key*", watches("default", "")),
+            (TopicKind::Pattern, "*", watches("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:*", watches("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:s?t", watches("default", "")),
+            (TopicKind::Pattern, "__keyevent@0__:x*", watches("default", "")),
             (TopicKind::Pattern, "__keyevent@0__:y*", None),
             (TopicKind::Pattern, "news*", None),
         ] {
-            assert_eq!(found(by, name), expected, "{by:?} {name}");
+            assert_eq!(watched_by(kind, name), expected, "{kind:?} {name}");
         }
     }
 }

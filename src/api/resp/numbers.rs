@@ -13,7 +13,7 @@ pub(super) fn shortest(number: f64) -> String {
         return if number == 0.0 { number.to_string() } else { (number as i64).to_string() };
     }
     let text = format!("{number:e}");
-    let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
+    let Some((digits, exponent)) = mantissa_and_exponent(&text) else { return text.to_lowercase() };
     let count = i32::try_from(digits.bytes().filter(u8::is_ascii_digit).count()).unwrap_or(i32::MAX);
     // The number is its digits, read as an integer, times 10^shift. The thresholds for using an exponent are those of Redis.
     let shift = exponent - count + 1;
@@ -28,7 +28,7 @@ pub(super) fn rounded(number: f64, precision: usize) -> String {
     }
     let decimals = precision.saturating_sub(1);
     let text = format!("{number:.decimals$e}");
-    let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
+    let Some((digits, exponent)) = mantissa_and_exponent(&text) else { return text.to_lowercase() };
     // As in C: no exponent is written if it is at least -4 and less than `precision`.
     match decimals.checked_add_signed(-exponent as isize) {
         Some(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")).to_owned(),
@@ -37,7 +37,7 @@ pub(super) fn rounded(number: f64, precision: usize) -> String {
 }
 
 /// The digits and the exponent of what `{:e}` wrote. `None` if the number is not finite.
-fn parts(text: &str) -> Option<(&str, i32)> {
+fn mantissa_and_exponent(text: &str) -> Option<(&str, i32)> {
     let (digits, exponent) = text.split_once('e')?;
     Some((digits, exponent.parse().ok()?))
 }
@@ -63,18 +63,18 @@ fn parse_unsigned_float_prefix(text: &[u8]) -> Option<(f64, usize)> {
         return Some((number, word.len()));
     }
     if starts_with_ignore_case(text, "0x")
-        && let Some(digits) = numeral(text.get(2..)?, 16, b'p')
+        && let Some(digits) = numeral_prefix(text.get(2..)?, 16, b'p')
     {
         let exponent = if digits.contains(['p', 'P']) { "" } else { "p0" };
         let number = Double::from_str_r(&format!("0x{digits}{exponent}"), Round::NearestTiesToEven).ok()?.value;
         return Some((f64::from_bits(u64::try_from(number.to_bits()).ok()?), digits.len() + 2));
     }
-    let digits = numeral(text, 10, b'e')?;
+    let digits = numeral_prefix(text, 10, b'e')?;
     Some((digits.parse().ok()?, digits.len()))
 }
 
-/// The digits at the start of a text, including their point and the exponent after `mark`.
-fn numeral(text: &[u8], radix: u32, mark: u8) -> Option<&str> {
+/// The digits at the start of a text, including their point and the exponent after `exponent_letter`.
+fn numeral_prefix(text: &[u8], radix: u32, exponent_letter: u8) -> Option<&str> {
     let digits = |from, radix| text.iter().skip(from).take_while(|byte| char::from(**byte).is_digit(radix)).count();
     let whole = digits(0, radix);
     let fraction = (text.get(whole) == Some(&b'.')).then(|| digits(whole + 1, radix));
@@ -82,7 +82,7 @@ fn numeral(text: &[u8], radix: u32, mark: u8) -> Option<&str> {
         return None;
     }
     let mut end = whole + fraction.map_or(0, |count| count + 1);
-    if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&mark)) {
+    if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&exponent_letter)) {
         let from = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
         if let count @ 1.. = digits(from, 10) {
             end = from + count;

@@ -1,10 +1,12 @@
 //! The kinds of operation that a command on keys is parsed into, and how each is applied to a transaction buffer. Pure.
 //!
-//! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `shortcuts.rs` has faster paths
-//! to the same result for the kinds that need no transaction buffer.
+//! [`Operation::apply`] defines what each kind means, whether in a transaction, in a script or alone. `fast_paths/` reaches the same
+//! results faster for the kinds that need no transaction buffer.
 //!
-//! A command runs in a [`Workspace`], which holds that buffer and a budget of CPU *steps*, each about a nanosecond. Work is charged to the
-//! budget before it is done.
+//! - A `Workspace` holds the transaction buffer and a budget of CPU *steps*, each about a nanosecond. Work is charged before it is done.
+//! - A `ReadCommand` computes a reply from a key's value, and an `OutcomeReply` from the outcome of an update.
+//! - A `CommandFn` is a closure that implements any other command.
+//! - A `Stop` interrupts a command: it has failed, or it has to be run again with more pages, memory or time.
 
 use std::sync::Arc;
 
@@ -26,7 +28,6 @@ pub(super) enum Operation {
 
 /// A command on one key. It runs concurrently with commands on other keys.
 pub(super) enum SingleKeyOp {
-    /// A read. The view computes the reply from the key's value.
     Read(Box<dyn View>),
     /// An update that is evaluated within a single Paxos round, and how its outcome becomes the reply.
     Write(Update, &'static OutcomeReply),
@@ -54,7 +55,7 @@ pub(super) enum MultiKeyOp {
     Blocking(Arc<BlockingPop>),
 }
 
-/// The most keys that one command may wait for. Each takes a key watch on the change feed. Celery names four for each queue.
+/// The most keys that one command may wait for. Each takes a key watch on the change feed. The job queue Celery names four per queue.
 pub(super) const WAITED_KEYS_MAX: usize = 1_024;
 
 /// What the reply to a read of many keys contains.
@@ -81,15 +82,15 @@ impl Operation {
         }
     }
 
-    /// Whether the values that the operation stores only result from removing or moving data, so that an org at its quota may run it.
+    /// Whether the operation only removes or moves data, so that an org at its quota may run it.
     fn may_write_at_quota(&self) -> bool {
         match self {
             Self::SingleKey(_, SingleKeyOp::Write(update, _)) => {
                 matches!(update.change, Change::Del | Change::Expire(_))
             }
-            Self::SingleKey(_, single) => single.growth() == 0,
+            Self::SingleKey(_, single_key_op) => single_key_op.growth() == 0,
             // `DeleteEach` needs no exemption, because it stores no value.
-            Self::MultiKey(several) => matches!(several, MultiKeyOp::Blocking(_)),
+            Self::MultiKey(multi_key_op) => matches!(multi_key_op, MultiKeyOp::Blocking(_)),
         }
     }
 
@@ -100,10 +101,10 @@ impl Operation {
         workspace.reserve_memory(MemoryUse::Rows, workspace.buffer.bytes())?;
         workspace.buffer.set_only_removes_or_moves(self.may_write_at_quota());
         match self {
-            Self::SingleKey(key, single) => workspace.run_command(|workspace| single.apply(key, workspace, reply)),
-            Self::MultiKey(several) => {
+            Self::SingleKey(key, single_key_op) => workspace.run_command(|workspace| single_key_op.apply(key, workspace, reply)),
+            Self::MultiKey(multi_key_op) => {
                 workspace.budget.pay(self.keys().len() * ITEM_STEPS)?;
-                workspace.run_command(|workspace| several.apply(workspace, reply))
+                workspace.run_command(|workspace| multi_key_op.apply(workspace, reply))
             }
         }
     }
@@ -124,23 +125,23 @@ impl SingleKeyOp {
         // Unlike `get`, `peek` does not make the transaction depend on the key.
         let length = workspace.buffer.peek(key).len();
         match self {
-            Self::Read(view) => {
-                workspace.budget.pay(copy_steps(length) + view.steps(length))?;
-                match (workspace.buffer.get(key), view.as_paged()) {
-                    (Some(head), Some(view)) if head.is_paged() => view.answer_paged(&head, workspace, reply)?,
-                    (value, _) => view.answer(value.as_ref(), reply),
+            Self::Read(read_command) => {
+                workspace.budget.pay(copy_steps(length) + read_command.steps(length))?;
+                match (workspace.buffer.get(key), read_command.as_paged()) {
+                    (Some(head), Some(read_command)) if head.is_paged() => read_command.answer_paged(&head, workspace, reply)?,
+                    (value, _) => read_command.answer(value.as_ref(), reply),
                 }
             }
-            Self::Write(update, answer) => {
+            Self::Write(update, outcome_reply) => {
                 workspace.budget.pay(copy_steps(length + update.change.weight()))?;
-                if answer.needs == Needs::ValueBefore
+                if outcome_reply.needs == Needs::ValueBefore
                     && reply.wrong_type_if_collection(workspace.buffer.get(key).as_ref())
                 {
                     return Ok(());
                 }
-                // If no outcome is needed, an update that does not depend on the current value does not count as a read of the key.
-                let needs_outcome = answer.needs != Needs::Condition;
-                answer.write(&workspace.buffer.update(key, update, needs_outcome), reply);
+                // A blind write, such as a plain `SET`, counts as a read of the key only if its reply needs more than the verdict.
+                let needs_outcome = outcome_reply.needs != Needs::Condition;
+                outcome_reply.write(&workspace.buffer.update(key, update, needs_outcome), reply);
             }
             Self::Edit { program, .. } => program(workspace, reply)?,
         }
@@ -179,6 +180,7 @@ impl MultiKeyOp {
                 reply.ok();
             }
             Self::InvalidArguments(key, invalid) => invalid.answer(buffer.get(key).as_ref(), reply),
+            // In a transaction or a script, a blocking pop does not wait, whether or not it has found an element.
             Self::Blocking(pop) => (pop.program)(workspace, reply).map(drop)?,
         }
         Ok(())

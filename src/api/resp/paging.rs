@@ -3,8 +3,8 @@
 //! - *flat*: one value.
 //! - *paged*: a head under the collection's key, and a tree of further rows, the *pages*.
 //!
-//! These methods extend `Workspace`, a running command's access to rows, pages, memory and CPU budget. A `Stop` ends the current attempt to
-//! run the command.
+//! These methods extend `Workspace`, a running command's access to rows, pages, memory and CPU budget. A `Stop` is the error with
+//! which a command fails, or asks to be run again with more pages, memory or time.
 
 use std::rc::Rc;
 
@@ -28,8 +28,10 @@ impl Workspace<'_> {
     }
 
     /// The value to store under the collection's key. The collection's pages are written when the command ends.
-    /// A head counts the bytes that its writes have carried. One write may encode it several times, so only the change for which
-    /// `is_first_change` is set adds to that count.
+    ///
+    /// Several commands of a batch may change the same collection, and all their changes go to the replicas as one write. A paged
+    /// collection counts its writes, to decide when the changes that its head has buffered move into the pages. So that a batch counts
+    /// only once, `is_first_change` is true only for the first of its commands.
     pub(super) fn encode_collection(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
         let (value, changed_pages) = self.resources.encode_for_write(form, kind, is_first_change, self.budget)?;
         if let Some(changed_pages) = changed_pages {
@@ -39,7 +41,7 @@ impl Workspace<'_> {
         Ok(value)
     }
 
-    /// Ends the whole transaction if an element is too long, as one from a script or a dump can be.
+    /// Fails if an element is too long, as one from a script or a dump can be.
     pub(super) fn check_element(&self, bytes: usize) -> Result<(), ApiError> {
         let max = self.buffer.value_bytes_max();
         if bytes > max { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
@@ -53,13 +55,15 @@ impl Workspace<'_> {
     /// The whole collection in the flat form, which may take at most `bytes_max` bytes.
     pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
         let form = self.decode_collection(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
-        if form.weight() > SHORT_TIMEOUT_BYTES_MAX {
+        let total_bytes = form.weight();
+        if total_bytes > SHORT_TIMEOUT_BYTES_MAX {
             self.require_long_timeout()?;
         }
-        let bytes_max = bytes_max.min(self.resources.memory_bounds().transaction);
+        let transaction_bytes_max = self.resources.memory_bounds().transaction;
+        let bytes_max = bytes_max.min(transaction_bytes_max);
         // Two copies: the flat form, and the dump or the new pages made from it.
-        self.reserve_memory(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
-        self.budget.pay(FLATTEN_STEPS_PER_BYTE * form.weight())?;
+        self.reserve_memory(MemoryUse::Copies, 2 * total_bytes.min(bytes_max))?;
+        self.budget.pay(FLATTEN_STEPS_PER_BYTE * total_bytes)?;
         let too_large = || {
             ApiError::TooLarge(format!(
                 "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once ([node] memory_max): read it in ranges or by a scan",

@@ -51,7 +51,7 @@ pub(super) struct Parser {
     /// The next byte of the buffer to look at.
     at: usize,
     /// The number of arguments still to come. `None` until the array's header is read.
-    missing: Option<usize>,
+    args_left: Option<usize>,
     /// The length of the argument whose header was read.
     bulk: Option<usize>,
     args: Vec<Range<usize>>,
@@ -91,7 +91,7 @@ impl Parser {
 
     /// True if a command has begun and not ended, even if none of it is left in the buffer.
     pub(super) fn is_midway(&self) -> bool {
-        self.missing.is_some()
+        self.args_left.is_some()
     }
 
     /// From now on the command being read is thrown away as it arrives, and ends as [`Step::TooLarge`].
@@ -102,7 +102,7 @@ impl Parser {
     /// Forgets the command that was read, once its bytes are gone from the buffer.
     pub(super) fn reset(&mut self) {
         self.at = 0;
-        self.missing = None;
+        self.args_left = None;
         self.bulk = None;
         self.args.clear();
         self.args.shrink_to(IDLE_ARGS_MAX);
@@ -113,22 +113,22 @@ impl Parser {
 
     /// Continues parsing. `buf` begins where the command began, except for the bytes that [`Step::Skip`] has dropped.
     pub(super) fn next(&mut self, buf: &[u8]) -> Result<Step, ProtocolError> {
-        let mut missing = match self.missing {
-            Some(missing) => missing,
+        let mut args_left = match self.args_left {
+            Some(args_left) => args_left,
             None if buf.first().is_some_and(|first| *first != b'*') => return self.inline(buf),
             None => match self.head(buf)? {
                 Some(count) => count,
                 None => return Ok(Step::Incomplete),
             },
         };
-        while missing > 0 {
-            self.missing = Some(missing);
+        while args_left > 0 {
+            self.args_left = Some(args_left);
             if !self.argument(buf)? {
                 return Ok(self.pause());
             }
-            missing -= 1;
+            args_left -= 1;
         }
-        self.missing = Some(0);
+        self.args_left = Some(0);
         Ok(if self.skipping { Step::TooLarge(self.at) } else { Step::Command(self.at) })
     }
 

@@ -2,8 +2,15 @@
 //! [notifications](super::notifications).
 //!
 //! - The node's *hub* routes published messages into the *mailbox* of each subscribed connection.
-//! - A subscription is to a channel, a pattern or a shard channel. Its *scope* is the namespace whose channels it sees.
-//! - A `Slice` counts CPU work in *steps* of about a nanosecond. After each time slice of work, the connection yields to other tasks.
+//! - A subscription is to a channel, a pattern or a *shard channel*. That is Redis' term for a channel of `SSUBSCRIBE`, and has nothing to
+//!   do with this program's shards.
+//! - A subscription's *scope* is the namespace whose channels it sees.
+//! - CPU work is counted in *steps* of about a nanosecond. After each time slice of work, the connection yields to other tasks.
+//!
+//! A connection carries out a [`SubscriptionChange`] in this order:
+//!
+//! 1. It calls `count_messages_due_before`, and delivers messages while `has_messages_due`. Only an unsubscribe has any.
+//! 2. It calls `apply_change` once in each time slice, until the change `is_finished` or has failed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,7 +36,7 @@ const SUBSCRIPTIONS_MAX: usize = 128 * 1024;
 
 /// A change of a connection's subscriptions. A change with many names takes several time slices.
 pub(super) struct SubscriptionChange {
-    by: TopicKind,
+    kind: TopicKind,
     /// The channels or patterns that are not processed yet.
     names: VecDeque<Bytes>,
     phase: ChangePhase,
@@ -46,16 +53,17 @@ enum ChangePhase {
 }
 
 impl SubscriptionChange {
-    pub(super) fn subscribe(by: TopicKind, names: VecDeque<Bytes>) -> Self {
-        Self { by, names, phase: ChangePhase::BeforeSubscribing }
+    pub(super) fn subscribe(kind: TopicKind, names: VecDeque<Bytes>) -> Self {
+        Self { kind, names, phase: ChangePhase::BeforeSubscribing }
     }
 
     /// Without names, unsubscribes from all subscriptions of that kind.
-    pub(super) fn unsubscribe(by: TopicKind, names: VecDeque<Bytes>) -> Self {
-        Self { by, names, phase: ChangePhase::BeforeUnsubscribing }
+    pub(super) fn unsubscribe(kind: TopicKind, names: VecDeque<Bytes>) -> Self {
+        Self { kind, names, phase: ChangePhase::BeforeUnsubscribing }
     }
 
-    pub(super) fn has_no_names(&self) -> bool {
+    /// Whether all names are processed. Meaningful only after `apply_change`.
+    pub(super) fn is_finished(&self) -> bool {
         self.names.is_empty()
     }
 
@@ -65,7 +73,7 @@ impl SubscriptionChange {
 
     /// The first element of the confirmation that the client gets for each name.
     fn confirmation_name(&self) -> &'static [u8] {
-        match (self.by, self.is_unsubscribe()) {
+        match (self.kind, self.is_unsubscribe()) {
             (TopicKind::Channel, false) => b"subscribe",
             (TopicKind::Pattern, false) => b"psubscribe",
             (TopicKind::ShardChannel, false) => b"ssubscribe",
@@ -79,7 +87,7 @@ impl SubscriptionChange {
 /// The arguments of `PUBLISH` and `SPUBLISH`.
 #[derive(Clone)]
 pub(super) struct Publish {
-    pub(super) by: TopicKind,
+    pub(super) kind: TopicKind,
     pub(super) channel: Bytes,
     pub(super) payload: Bytes,
 }
@@ -90,7 +98,7 @@ impl Publish {
         let scope = keyspace.base_shard();
         caller.check_permission(Want::Write(&scope))?;
         caller.charge_request(&scope.org)?;
-        Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
+        Ok(Publication { channel: Topic::new(scope, self.kind, self.channel), payload: self.payload })
     }
 
     /// Publishes from a transaction or a script: the message waits in the transaction buffer until the transaction has taken effect.
@@ -114,7 +122,7 @@ impl Publish {
 pub(super) struct Subscriptions {
     hub: Arc<Hub>,
     mailbox: Arc<Mailbox>,
-    /// A subscription stays with the namespace that the connection had when it was made.
+    /// The scope of each subscription, by kind and name. A subscription stays with the namespace in which it was made.
     scopes: BTreeMap<TopicKind, BTreeMap<Bytes, ShardId>>,
     notifications: Notifications,
     /// The memory that the subscriptions take, which `reservation` reserves.
@@ -141,8 +149,8 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn count(&self, by: TopicKind) -> usize {
-        self.scopes.get(&by).map_or(0, BTreeMap::len)
+    pub(super) fn count(&self, kind: TopicKind) -> usize {
+        self.scopes.get(&kind).map_or(0, BTreeMap::len)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -153,8 +161,8 @@ impl Subscriptions {
         self.scope(TopicKind::Channel, &Bytes::from_static(name)).is_some()
     }
 
-    fn scope(&self, by: TopicKind, name: &Bytes) -> Option<&ShardId> {
-        self.scopes.get(&by)?.get(name)
+    fn scope(&self, kind: TopicKind, name: &Bytes) -> Option<&ShardId> {
+        self.scopes.get(&kind)?.get(name)
     }
 
     /// Waits until there is something to deliver, and sets `is_notified`. Never returns if that flag is set already.
@@ -172,16 +180,21 @@ impl Subscriptions {
         }
     }
 
-    /// True while there are undelivered messages that arrived before an unsubscribing `change`.
-    pub(super) fn must_deliver_before(&mut self, change: &mut SubscriptionChange) -> bool {
+    /// Notes how many messages have arrived before an unsubscribing `change`. Only the first call for a change has an effect.
+    pub(super) fn count_messages_due_before(&mut self, change: &mut SubscriptionChange) {
         if change.phase == ChangePhase::BeforeUnsubscribing {
-            (change.phase, self.due_before_unsubscribe) = (ChangePhase::Unsubscribing, self.mailbox.waiting());
+            change.phase = ChangePhase::Unsubscribing;
+            self.due_before_unsubscribe = self.mailbox.waiting();
         }
+    }
+
+    /// Whether some of those messages are still to be delivered.
+    pub(super) fn has_messages_due(&self) -> bool {
         self.due_before_unsubscribe > 0
     }
 
-    /// Processes and confirms names until the time slice ends. An error applies to all remaining names.
-    pub(super) fn change(
+    /// Carries out as much of the change as fits into the time slice. Must not be called again once the change is finished or has failed.
+    pub(super) fn apply_change(
         &mut self,
         change: &mut SubscriptionChange,
         keyspace: &Keyspace,
@@ -189,26 +202,39 @@ impl Subscriptions {
         slice: &mut Slice,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
-        let (by, scope) = (change.by, keyspace.base_shard());
+        let kind = change.kind;
         if change.phase == ChangePhase::BeforeSubscribing {
-            self.notifications.subscribe(by, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
+            self.notifications.subscribe(kind, change.names.iter(), keyspace, caller, &self.mailbox.notifier)?;
             change.phase = ChangePhase::Subscribing;
-        } else if change.has_no_names() {
-            // An unsubscribe without names applies to all subscriptions of its kind.
-            change.names.extend(self.scopes.entry(by).or_default().keys().cloned());
-            if change.has_no_names() {
+        } else if change.names.is_empty() {
+            // An unsubscribe without names applies to all subscriptions of its kind. If there are none, it is confirmed with nil.
+            change.names.extend(self.scopes.entry(kind).or_default().keys().cloned());
+            if change.names.is_empty() {
                 self.confirm(change, None, reply);
             }
         }
+        Ok(self.process_names(change, &keyspace.base_shard(), caller, slice, reply)?)
+    }
+
+    /// Subscribes to or unsubscribes from one name after the other, and confirms each. Ends with the time slice, or at the first error.
+    fn process_names(
+        &mut self,
+        change: &mut SubscriptionChange,
+        scope: &ShardId,
+        caller: &Caller,
+        slice: &mut Slice,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), ApiError> {
+        let kind = change.kind;
         let mut outcome = Ok(());
         while outcome.is_ok()
             && let Some(name) = change.names.pop_front()
         {
             slice.spend(ITEM_STEPS);
             if change.is_unsubscribe() {
-                self.remove(by, &name, slice);
+                self.remove(kind, &name, slice);
             } else {
-                outcome = self.add(Topic::new(scope.clone(), by, name.clone()), caller, slice);
+                outcome = self.add(Topic::new(scope.clone(), kind, name.clone()), caller, slice);
             }
             if outcome.is_ok() {
                 self.confirm(change, Some(&name), reply);
@@ -219,35 +245,36 @@ impl Subscriptions {
         }
         // End the keyspace notifications of names that were removed, or that an error has kept from being added.
         if outcome.is_err() || change.is_unsubscribe() {
-            let is_kept = |by, name: &Bytes| self.scopes.get(&by).is_some_and(|names| names.contains_key(name));
+            let is_kept = |kind, name: &Bytes| self.scopes.get(&kind).is_some_and(|names| names.contains_key(name));
             self.notifications.retain(is_kept, caller, &self.mailbox.notifier);
             // The reservation only shrinks, so this cannot fail.
             let _ = self.reservation.resize(self.bytes);
         }
-        Ok(outcome?)
+        outcome
     }
 
     /// Writes the confirmation for one name, with the number of subscriptions that the connection now has. Shard channels are counted
     /// separately from channels and patterns.
     fn confirm(&self, change: &SubscriptionChange, name: Option<&[u8]>, reply: &mut Reply<'_>) {
-        let sharded = self.count(TopicKind::ShardChannel);
+        let shard_channel_count = self.count(TopicKind::ShardChannel);
         reply.push(3);
         reply.bulk(change.confirmation_name());
         reply.bulk_or_nil(name);
-        reply.count(if change.by == TopicKind::ShardChannel { sharded } else { self.len() - sharded });
+        reply.count(if change.kind == TopicKind::ShardChannel { shard_channel_count } else { self.len() - shard_channel_count });
     }
 
     fn add(&mut self, topic: Topic, caller: &Caller, slice: &mut Slice) -> Result<(), ApiError> {
         if self.scope(topic.kind, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
-        // The user `org/*` may have the right to see changes in a key's namespace, but not the channels of the default namespace. Such a
-        // subscription gets only keyspace notifications, and is not registered with the hub.
+        // After a login to a whole org, a subscription can name a key in another namespace than `topic.scope`. The caller may have the
+        // right to read only that other namespace. Then it gets only keyspace notifications, and is not registered with the hub.
         let is_notifications_only =
             !caller.may(Want::Read(&topic.scope)) && self.notifications.has(topic.kind, &topic.name);
         if !is_notifications_only {
             caller.check_permission(Want::Read(&topic.scope))?;
         }
+        // The connection may have subscribed to the same name in another scope. The new subscription replaces that one.
         self.remove(topic.kind, &topic.name, slice);
         if self.len() >= SUBSCRIPTIONS_MAX {
             return Err(ApiError::Busy(format!(
@@ -263,9 +290,9 @@ impl Subscriptions {
         Ok(())
     }
 
-    fn remove(&mut self, by: TopicKind, name: &Bytes, slice: &mut Slice) {
-        if let Some(scope) = self.scopes.get_mut(&by).and_then(|names| names.remove(name)) {
-            let topic = Topic::new(scope, by, name.clone());
+    fn remove(&mut self, kind: TopicKind, name: &Bytes, slice: &mut Slice) {
+        if let Some(scope) = self.scopes.get_mut(&kind).and_then(|names| names.remove(name)) {
+            let topic = Topic::new(scope, kind, name.clone());
             self.hub.unsubscribe(&topic, &self.mailbox, slice);
             self.bytes -= topic.weight();
         }
@@ -285,20 +312,21 @@ impl Subscriptions {
         for delivery in &deliveries {
             let Publication { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
-            let (by, name) = delivery
-                .pattern
-                .as_ref()
-                .map_or((channel.kind, &channel.name), |pattern| (TopicKind::Pattern, pattern));
-            if last_authorized != Some((by, name, &channel.scope)) {
+            // The subscription through which the message has come.
+            let (kind, name) = match &delivery.pattern {
+                Some(pattern) => (TopicKind::Pattern, pattern),
+                None => (channel.kind, &channel.name),
+            };
+            if last_authorized != Some((kind, name, &channel.scope)) {
                 // Nothing may follow the confirmation that a subscription has ended.
-                if self.scope(by, name) != Some(&channel.scope) {
+                if self.scope(kind, name) != Some(&channel.scope) {
                     continue;
                 }
                 // The token may have been revoked in the meantime.
                 caller.check_permission(Want::Read(&channel.scope))?;
-                last_authorized = Some((by, name, &channel.scope));
+                last_authorized = Some((kind, name, &channel.scope));
             }
-            let parts: &[&[u8]] = match by {
+            let parts: &[&[u8]] = match kind {
                 TopicKind::Channel => &[b"message", name, payload],
                 TopicKind::Pattern => &[b"pmessage", name, &channel.name, payload],
                 TopicKind::ShardChannel => &[b"smessage", name, payload],
@@ -315,8 +343,8 @@ impl Drop for Subscriptions {
     /// Unsubscribes from everything. What does not fit into one time slice is left to a spawned task.
     fn drop(&mut self) {
         let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), Slice::default());
-        let topics_of_kind = |(by, names): (TopicKind, BTreeMap<_, _>)| {
-            names.into_iter().map(move |(name, scope)| Topic::new(scope, by, name))
+        let topics_of_kind = |(kind, names): (TopicKind, BTreeMap<_, _>)| {
+            names.into_iter().map(move |(name, scope)| Topic::new(scope, kind, name))
         };
         let mut topics = std::mem::take(&mut self.scopes).into_iter().flat_map(topics_of_kind);
         while !slice.is_overdrawn() {
@@ -327,6 +355,7 @@ impl Drop for Subscriptions {
         runtime.spawn(async move {
             for topic in topics {
                 hub.unsubscribe(&topic, &mailbox, &mut slice);
+                // `unsubscribe` has counted its own work, so this only yields if the time slice is used up.
                 slice.spend_and_yield(0).await;
             }
         });

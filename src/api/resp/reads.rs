@@ -3,6 +3,10 @@
 //! Consecutive reads of one shard form a *run*, and share one access to the shard. A read that cannot be answered at once becomes an
 //! asynchronous *job*, for which the connection's later commands on that key wait (`Order::Key`).
 //!
+//! ```text
+//!   begin_read ─► answer_run_locally ─► answer_run ─► for each read: read_and_answer ─► answer_from_value
+//! ```
+//!
 //! CPU work is counted in *steps* of about a nanosecond, so that the connection yields to other tasks after each time slice.
 
 use super::connection::{Connection, Order};
@@ -18,10 +22,10 @@ use crate::store::Reads;
 use crate::store::error::Error as StoreError;
 use crate::types::{Key, ShardId, Value};
 
-/// A read, and the size of its command in bytes. The `view` computes the reply from the key's value.
+/// A read, and the size of its command in bytes. The `read_command` computes the reply from the key's value.
 struct PendingRead {
     key: Key,
-    view: Box<dyn View>,
+    read_command: Box<dyn View>,
     bytes: usize,
 }
 
@@ -37,61 +41,62 @@ enum Deferred {
 
 impl Connection {
     /// Answers a read from the local copy if it can, and otherwise starts a job for it. `bytes` is the size of its command.
-    pub(super) fn begin_read(&mut self, Address { shard, key }: Address, view: Box<dyn View>, bytes: usize) {
-        let mut next = Some(PendingRead { key, view, bytes });
+    pub(super) fn begin_read(&mut self, Address { shard, key }: Address, read_command: Box<dyn View>, bytes: usize) {
+        let mut unanswered = Some(PendingRead { key, read_command, bytes });
         if self.session.read_consistency == Consistency::Local
-            && let Err(error) = self.read_locally(&shard, &mut next)
+            && let Err(error) = self.answer_run_locally(&shard, &mut unanswered)
         {
             return self.fail(&error);
         }
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
-        if let Some(PendingRead { key, view, bytes }) = next {
-            let at = Address { shard, key };
-            let (cost, job) = (self.cost_with_reply(&at, bytes), self.context().read(at.clone(), view));
-            self.start(Order::Key(at), Class::Read, cost, job);
+        if let Some(PendingRead { key, read_command, bytes }) = unanswered {
+            let address = Address { shard, key };
+            let (cost, job) = (self.cost_with_reply(&address, bytes), self.context().read(address.clone(), read_command));
+            self.start(Order::Key(address), Class::Read, cost, job);
         }
     }
 
-    /// Answers `next`, and the reads of the same shard that directly follow it. Leaves the first read that has to wait in `next`.
-    fn read_locally(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
+    /// Answers the `unanswered` read, and the reads of the same shard that directly follow it. Afterwards `unanswered` is the first read
+    /// that has to wait, if any.
+    fn answer_run_locally(&mut self, shard: &ShardId, unanswered: &mut Option<PendingRead>) -> Result<(), ApiError> {
         let Some(local_copy) = self.caller.shard_if_readable_now(shard)? else { return Ok(()) };
         let (started, command) = (self.caller.monotonic(), self.session.command);
-        let result = local_copy.reading(|reads| self.read_run(reads, shard, next)).flatten();
+        let result = local_copy.reading(|reader| self.answer_run(reader, shard, unanswered)).flatten();
         let took = self.caller.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
         self.shared.statistics.of(command).record_duration(took);
         match result {
-            // The read stays in `next`. Its job settles the key's undecided vote, or reopens the file.
+            // The read stays unanswered. Its job settles the key's undecided vote, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
     }
 
-    /// The loop of `read_locally`, within one access to the shard. A read stays in `next` if it would have to wait, or fails in the store.
-    fn read_run(
+    /// The loop of `answer_run_locally`. A read stays `unanswered` if it would have to wait, or fails in the store.
+    fn answer_run(
         &mut self,
-        reads: &mut Reads<'_>,
+        reader: &mut Reads<'_>,
         shard: &ShardId,
-        next: &mut Option<PendingRead>,
+        unanswered: &mut Option<PendingRead>,
     ) -> Result<(), StoreError> {
-        while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
-            let deferred = self.answer_one(reads, shard, read)?;
+        while let Some(read) = unanswered.as_ref().filter(|read| !reader.would_wait(&read.key)) {
+            let deferred = self.read_and_answer(reader, shard, read)?;
             if let Some(deferred) = deferred
-                && let Some(PendingRead { key, view, .. }) = next.take()
+                && let Some(PendingRead { key, read_command, .. }) = unanswered.take()
             {
-                self.defer(Address { shard: shard.clone(), key }, view, deferred);
+                self.start_job(Address { shard: shard.clone(), key }, read_command, deferred);
             }
             // Only the reads that went to the file are charged.
-            self.slice.spend(reads.take_file_reads() * READ_STEPS);
-            *next = self.next_read_of_run(shard);
+            self.slice.spend(reader.take_file_reads() * READ_STEPS);
+            *unanswered = self.next_read_of_run(shard);
         }
         Ok(())
     }
 
     /// Charges a read to its org's rate limit, reads the key, and writes the reply. Returns the reason if the reply needs a job instead.
-    fn answer_one(
+    fn read_and_answer(
         &mut self,
-        reads: &mut Reads<'_>,
+        reader: &mut Reads<'_>,
         shard: &ShardId,
         read: &PendingRead,
     ) -> Result<Option<Deferred>, StoreError> {
@@ -99,17 +104,25 @@ impl Connection {
             self.fail(&refused);
             return Ok(None);
         }
-        reads.get(&read.key, |row| self.answer_and_count(shard, row.map(|(value, _)| value), &*read.view))
+        reader.get(&read.key, |row| {
+            let value = row.map(|(value, _)| value);
+            let deferred = self.answer_from_value(shard, value, &*read.read_command);
+            // Count a hit or a miss. A read that has to wait for memory is repeated, and counted then.
+            if !matches!(deferred, Some(Deferred::NoMemory(_))) {
+                self.shared.statistics.note_lookup(value.is_some());
+            }
+            deferred
+        })
     }
 
-    /// Parses the next request, and returns it if it can join the run. Any other request is held back, to be started after the run. No
+    /// Parses the next request, and returns it if it can join the run. Any other request waits, to be started after the run. No
     /// read joins while the connection tracks keys for client-side caching.
     fn next_read_of_run(&mut self, shard: &ShardId) -> Option<PendingRead> {
         match self.next_request() {
-            Some((Request::OnKey(key, SingleKeyOp::Read(view)), bytes))
+            Some((Request::OnKey(key, SingleKeyOp::Read(read_command)), bytes))
                 if !self.session.is_tracking && self.is_idle_key_of_shard(shard, &key) =>
             {
-                Some(PendingRead { key, view, bytes })
+                Some(PendingRead { key, read_command, bytes })
             }
             other => {
                 self.held_back = other;
@@ -118,51 +131,43 @@ impl Connection {
         }
     }
 
-    /// Answers a read, and counts it as a hit or a miss. Returns `None` if it is answered, and otherwise why it has to be deferred.
-    fn answer_and_count(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
-        let deferred = self.answer_read(shard, value, view);
-        // A read that has to wait for memory is repeated, and counted then.
-        if !matches!(deferred, Some(Deferred::NoMemory(_))) {
-            self.shared.statistics.note_lookup(value.is_some());
-        }
-        deferred
-    }
-
-    fn answer_read(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
-        if needs_pages(view, value) {
+    /// Writes the reply to a read whose key has this value. If that is not possible at once, returns the reason instead.
+    fn answer_from_value(&mut self, shard: &ShardId, value: Option<&Value>, read_command: &dyn View) -> Option<Deferred> {
+        if needs_pages(read_command, value) {
             return value.cloned().map(Deferred::Paged);
         }
         let length = value.map_or(0, |value| value.as_bytes().len());
-        let steps = view.steps(length);
+        let steps = read_command.steps(length);
         self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
             return Some(Deferred::Expensive(value.clone()));
         }
-        // A reply within the allowance needs no reservation in the memory pool for replies.
-        if length > self.caller.service().pools.answers.allowance()
-            && view.sends_value()
+        // A small reply needs no reservation in the memory pool for replies.
+        let unreserved_bytes_max = self.caller.service().pools.answers.allowance();
+        if length > unreserved_bytes_max
+            && read_command.sends_value()
             && !self.try_reserve_reply(shard, length)
         {
             return Some(Deferred::NoMemory(length));
         }
-        self.answer(|reply| view.answer(value, reply));
+        self.answer(|reply| read_command.answer(value, reply));
         None
     }
 
     /// Starts an asynchronous job for a read that could not be answered at once.
-    fn defer(&mut self, at: Address, view: Box<dyn View>, deferred: Deferred) {
+    fn start_job(&mut self, address: Address, read_command: Box<dyn View>, deferred: Deferred) {
         let context = self.context();
         match deferred {
             Deferred::Expensive(value) => {
-                self.start(Order::Key(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
+                self.start(Order::Key(address), Class::Read, value.as_bytes().len(), context.view_large(value, read_command));
             }
             Deferred::Paged(head) => {
-                let reply_bytes = view.as_paged().map_or(0, |view| view.reply_bytes(&head));
+                let reply_bytes = read_command.as_paged().map_or(0, |paged| paged.reply_bytes(&head));
                 let cost = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
-                self.start(Order::Key(at.clone()), Class::Read, cost, context.view_paged(at, head, view));
+                self.start(Order::Key(address.clone()), Class::Read, cost, context.view_paged(address, head, read_command));
             }
             Deferred::NoMemory(length) => {
-                self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view));
+                self.start(Order::Key(address.clone()), Class::Read, length, context.read(address, read_command));
             }
         }
     }
@@ -170,7 +175,11 @@ impl Connection {
     /// Reserves memory for a reply of this size. Returns false if there is not enough.
     fn try_reserve_reply(&mut self, shard: &ShardId, bytes: usize) -> bool {
         let mut reservation = self.caller.reply_reservation(&shard.org);
-        reservation.resize(bytes).map(|()| self.keep_reply_memory(reservation)).is_ok()
+        if reservation.resize(bytes).is_err() {
+            return false;
+        }
+        self.keep_reply_memory(reservation);
+        true
     }
 
     /// True if `key` lives in `shard`, and no command on it is in flight.

@@ -107,8 +107,8 @@ impl Request {
     }
 
     /// Like `read`, for a reply that may cost more. A [`View`] computes the reply from the value, and estimates that cost.
-    pub(super) fn view(key: Key, view: impl View + 'static) -> Self {
-        Self::OnKey(key, SingleKeyOp::Read(Box::new(view)))
+    pub(super) fn view(key: Key, read_command: impl View + 'static) -> Self {
+        Self::OnKey(key, SingleKeyOp::Read(Box::new(read_command)))
     }
 
     /// A write of one key that is evaluated within a single Paxos round. `answer` turns its outcome into the reply.
@@ -223,8 +223,8 @@ impl Request {
 }
 
 impl From<MultiKeyOp> for Request {
-    fn from(several: MultiKeyOp) -> Self {
-        Self::Exclusive(Exclusive::Keys(several))
+    fn from(multi_key_op: MultiKeyOp) -> Self {
+        Self::Exclusive(Exclusive::Keys(multi_key_op))
     }
 }
 

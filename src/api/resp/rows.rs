@@ -13,15 +13,15 @@ use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::ShardId;
 
 impl Context {
-    pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.read_consistency);
-        self.with_retry(wait, at, |at, timeout| self.shared.get(&self.caller, Get { at, consistency, timeout })).await
+    pub(super) async fn get_at(&self, address: Address) -> Result<Option<Row>, ApiError> {
+        let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
+        self.with_retry(wait, address, |address, timeout| self.shared.get(&self.caller, Get { at: address, consistency, timeout })).await
     }
 
     /// Like `get_at`, and also reserves the memory for a reply that contains the value.
-    pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Reservation), ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.read_consistency);
-        self.with_retry(wait, at, |at, timeout| self.shared.get_to_send(&self.caller, Get { at, consistency, timeout }))
+    pub(super) async fn get_to_send(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
+        let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
+        self.with_retry(wait, address, |address, timeout| self.shared.get_to_send(&self.caller, Get { at: address, consistency, timeout }))
             .await
     }
 
@@ -40,27 +40,27 @@ impl Context {
     /// Applies an update to one row. `stored_bytes` is the size of the key's value, if it is known.
     pub(super) async fn update(
         &self,
-        at: Address,
+        address: Address,
         update: Update,
         stored_bytes: Option<usize>,
     ) -> Result<Outcome, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.write_consistency);
-        let write = |(at, update), timeout| {
-            self.caller.write_with_known_size(Write { at, update, consistency, timeout }, stored_bytes)
+        let (wait, consistency) = (self.outage_wait(&address.shard), self.write_consistency);
+        let write = |(address, update), timeout| {
+            self.caller.write_with_known_size(Write { at: address, update, consistency, timeout }, stored_bytes)
         };
-        self.with_retry(wait, (at, update), write).await
+        self.with_retry(wait, (address, update), write).await
     }
 
     /// Deletes a key. Returns true if it had a value.
-    pub(super) async fn delete(&self, at: Address) -> Result<bool, ApiError> {
-        if !self.shared.is_hot(&self.caller, &at, self.write_consistency) {
-            return Ok(self.update(at, Update::always(Change::Del), None).await?.before.is_some());
+    pub(super) async fn delete(&self, address: Address) -> Result<bool, ApiError> {
+        if !self.shared.is_hot(&self.caller, &address, self.write_consistency) {
+            return Ok(self.update(address, Update::always(Change::Del), None).await?.before.is_some());
         }
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.write_consistency);
+        let (wait, consistency) = (self.outage_wait(&address.shard), self.write_consistency);
         // A hot key is written through the executor. The condition makes the verdict say whether there was a value.
         let update = || Update { condition: Condition::Present, change: Change::Del };
-        let write = |at, timeout| self.shared.write(&self.caller, Write { at, update: update(), consistency, timeout });
-        Ok(Box::pin(self.with_retry(wait, at, write)).await?.verdict == Verdict::Written)
+        let write = |address, timeout| self.shared.write(&self.caller, Write { at: address, update: update(), consistency, timeout });
+        Ok(Box::pin(self.with_retry(wait, address, write)).await?.verdict == Verdict::Written)
     }
 
     /// Retries `attempt` during an outage, for up to `wait`. `attempt` gets the request, and a timeout if the usual one does not apply.

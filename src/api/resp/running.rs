@@ -1,7 +1,14 @@
 //! A connection's commands in flight: starts each as a future, and collects its reply when it has finished.
 //!
-//! Commands may finish in any order. Each reserves a *slot* in the queue of replies when it starts, so that replies are sent in the order
+//! Commands may finish in any order. Each reserves an index in the queue of replies when it starts, so that replies are sent in the order
 //! of the commands.
+//!
+//! A command's `Order` says which later commands wait for it:
+//!
+//! - `Key`: those on the same key. Only *edits* (read-modify-write commands, such as `HSET`) may be in flight on one key together.
+//! - `Exclusive`: all of them.
+//! - `Sequence`: nearly all, but scripts, transactions and atomic multi-key commands may follow each other. Those in flight are the
+//!   connection's *sequence*.
 
 use std::time::Duration;
 
@@ -30,7 +37,7 @@ impl Connection {
         Ended::Done
     }
 
-    /// Starts an asynchronous command, and reserves a slot for its reply. `order` says which later commands wait for it, and `class`
+    /// Starts an asynchronous command, and reserves a position for its reply. `order` says which later commands wait for it, and `class`
     /// whether it counts as a read or a write.
     pub(super) fn start(
         &mut self,
@@ -39,7 +46,7 @@ impl Connection {
         cost: impl Into<CommandCost>,
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
-        let slot = self.replies.reserve();
+        let reply_index = self.replies.reserve();
         let cost = cost.into();
         self.in_flight.add(&self.session.keyspace.shard.org, cost, class);
         match &order {
@@ -48,15 +55,15 @@ impl Connection {
             Order::Exclusive => self.is_exclusive_running = true,
         }
         let (started, version) = (self.caller.monotonic(), self.session.version);
-        let (name, head) = (self.session.command, self.head.clone());
+        let (name, slow_log_args) = (self.session.command, self.head.clone());
         let finished = job.map(move |result| {
             let response = result.unwrap_or_else(|why| CommandResponse::new(version, |reply| reply.failure(&why)));
-            Finished { slot, order, cost, class, started, name, head, response }
+            Finished { reply_index, order, cost, class, started, name, slow_log_args, response }
         });
         self.running.push(spans::around(self.span.take(), finished.boxed(), |finished| finished.response.error));
     }
 
-    /// Puts the reply of a finished command in its slot, and outputs the replies that are now in order.
+    /// Puts the reply of a finished command in its position, and outputs the replies that are now in order.
     pub(super) fn finish(&mut self, finished: Finished) {
         let took = self.caller.monotonic().saturating_sub(finished.started);
         self.record_statistics(&finished, took);
@@ -65,18 +72,24 @@ impl Connection {
             let _ = self.select(database);
         }
         if finished.response.closes_connection {
-            (self.held_back, self.session.ended) = (None, true);
+            // No later command runs, not even one that is already parsed.
+            self.held_back = None;
+            self.session.ended = true;
         }
         match &finished.order {
             Order::Key(key) => self.release_key(key),
             Order::Sequence => self.sequence.remove(finished.response.out.len(), finished.started + took),
-            Order::Exclusive => (self.is_exclusive_running, self.reads_ahead) = (false, false),
+            Order::Exclusive => {
+                self.is_exclusive_running = false;
+                // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.
+                self.reads_ahead = false;
+            }
         }
         self.in_flight.remove(finished.cost, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.slice.spend(READ_STEPS + copy_steps(finished.response.out.len().max(finished.cost.bytes)));
-        // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But a sequence
-        // starts commands by a guess at the size of their replies, so while the output is full, each of those keeps its own.
+        // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But the size of a
+        // sequence's replies was only estimated when its commands started. So while the output is paused, each keeps its reservation.
         if let Some(reservation) = finished.response.reservation {
             if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.is_output_full() {
                 self.sequence.unread_reservations.push(reservation);
@@ -84,20 +97,20 @@ impl Connection {
                 self.keep_reply_memory(reservation);
             }
         }
-        self.replies.fill(finished.slot, finished.response.out);
+        self.replies.fill(finished.reply_index, finished.response.out);
     }
 
     fn record_statistics(&self, finished: &Finished, took: Duration) {
-        let tallies = self.shared.statistics.of(finished.name);
+        let counters = self.shared.statistics.of(finished.name);
         if !finished.response.has_blocked {
             self.metrics().seconds(finished.class).record(took);
-            tallies.record_duration(took);
+            counters.record_duration(took);
             if took >= SLOW_FROM {
                 self.log_as_slow(finished, took);
             }
         }
         if finished.response.out.starts_with(b"-") {
-            tallies.failed.add(1);
+            counters.failed.add(1);
         }
         if let Some(label) = finished.response.error {
             self.metrics().count_error(label);
@@ -106,7 +119,7 @@ impl Connection {
 
     fn log_as_slow(&self, finished: &Finished, took: Duration) {
         let (shard, words_max) = match (&finished.order, self.session.keyspace.single_shard()) {
-            (Order::Key(at), _) => (&at.shard, usize::MAX),
+            (Order::Key(key), _) => (&key.shard, usize::MAX),
             (_, Some(shard)) => (shard, usize::MAX),
             // Log only the command's name. Its keys may belong to shards that readers of this shard must not see.
             (_, None) => (&self.session.keyspace.shard, 1),
@@ -116,7 +129,7 @@ impl Connection {
             shard: shard.clone(),
             unix_seconds: self.caller.clock_offset().date_at(self.caller.time()) / 1_000_000_000,
             took,
-            words: finished.head.words(words_max),
+            words: finished.slow_log_args.words(words_max),
             address: address.clone(),
             client_name: self.session.name.clone(),
         };
@@ -138,11 +151,14 @@ impl Connection {
     /// Keeps the memory reservation of the largest reply until all replies are sent. Smaller ones are released, because unread replies also
     /// count against the limit of the connection's backlog.
     pub(super) fn keep_reply_memory(&mut self, reservation: Reservation) {
-        self.reply_memory = self.reply_memory.take().into_iter().chain([reservation]).max_by_key(Reservation::taken);
+        if self.reply_memory.as_ref().is_none_or(|largest| reservation.taken() >= largest.taken()) {
+            self.reply_memory = Some(reservation);
+        }
     }
 
     /// Collects all other commands that have finished in the meantime, so that their replies are sent in one write.
     pub(super) fn finish_all_ready(&mut self) {
+        // The outer `None` means that no command is ready, and the inner one that none is running.
         while let Some(Some(finished)) = self.running.next().now_or_never() {
             self.finish(finished);
         }

@@ -19,7 +19,7 @@ pub(super) struct Sequence {
     len: usize,
     /// The expected size of each reply.
     reply_bytes: usize,
-    /// The memory shares of the replies that arrived while the client was not reading. They bound the cost of a wrong estimate.
+    /// The memory reservations of the replies that arrived while the client was not reading. They bound the cost of a wrong estimate.
     pub(super) unread_reservations: Vec<Reservation>,
     tag: Option<Arc<SequenceTag>>,
 }

@@ -24,16 +24,16 @@ pub(super) fn parse_item<E: From<Refusal>>(
     into_item: impl FnOnce(Request) -> Result<AtomicItem, E>,
 ) -> Result<AtomicItem, E> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-    let is_timed = Cell::new(false);
+    let has_read_clock = Cell::new(false);
     let clock = || {
-        is_timed.set(true);
+        has_read_clock.set(true);
         (caller.time(), caller.clock_offset())
     };
     let parsed = parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
     // The processor work of parsing, which each later parse charges to the transaction's budget.
     let steps = parse_steps(&parsed, raw_args.memory_bytes());
     let operation = match into_item(parsed?.1)? {
-        AtomicItem::Operation(operation) if is_timed.get() => operation,
+        AtomicItem::Operation(operation) if has_read_clock.get() => operation,
         item => return Ok(item),
     };
     let raw_args = Arc::clone(raw_args);
@@ -41,8 +41,8 @@ pub(super) fn parse_item<E: From<Refusal>>(
         workspace.budget.pay(steps)?;
         let clock = || (workspace.buffer.time(), workspace.buffer.clock_offset());
         Ok(match parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
-            Ok((_, Request::OnKey(key, single))) => Some(Operation::SingleKey(key, single)),
-            Ok((_, Request::Exclusive(Exclusive::Keys(several)))) => Some(Operation::MultiKey(several)),
+            Ok((_, Request::OnKey(key, single_key_op))) => Some(Operation::SingleKey(key, single_key_op)),
+            Ok((_, Request::Exclusive(Exclusive::Keys(multi_key_op)))) => Some(Operation::MultiKey(multi_key_op)),
             _ => None,
         })
     };

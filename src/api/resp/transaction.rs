@@ -109,8 +109,8 @@ impl Context {
     /// Converts one queued command. A command that uses no keys is answered right here.
     fn item_of(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<AtomicItem, Refusal> {
         let response = match request {
-            Request::OnKey(key, single) => return Ok(AtomicItem::Operation(Operation::SingleKey(key, single))),
-            Request::Exclusive(Exclusive::Keys(several)) => return Ok(several.into()),
+            Request::OnKey(key, single_key_op) => return Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op))),
+            Request::Exclusive(Exclusive::Keys(multi_key_op)) => return Ok(multi_key_op.into()),
             Request::Exclusive(Exclusive::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
             Request::Immediate(Immediate::Constant(answer)) => self.answer(answer),

@@ -11,7 +11,7 @@ use crate::api::admission::budget::Stop;
 use crate::store::update::{Outcome, Verdict};
 use crate::types::Value;
 
-/// Computes a reply from one value. A view without fields needs no allocation.
+/// Computes a reply from one value. An implementation without fields needs no allocation.
 pub(super) trait View: Send + Sync {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>);
 
@@ -20,7 +20,7 @@ pub(super) trait View: Send + Sync {
         0
     }
 
-    /// The view to use for a paged collection, if its head alone is not enough for the reply.
+    /// How to reply for a paged collection, if its head alone is not enough for the reply.
     fn as_paged(&self) -> Option<&dyn PagedView> {
         None
     }
@@ -39,8 +39,8 @@ pub(super) trait PagedView {
 }
 
 /// Whether the reply needs the collection's pages, and not only its head.
-pub(super) fn needs_pages(view: &dyn View, value: Option<&Value>) -> bool {
-    value.is_some_and(Value::is_paged) && view.as_paged().is_some()
+pub(super) fn needs_pages(read_command: &dyn View, value: Option<&Value>) -> bool {
+    value.is_some_and(Value::is_paged) && read_command.as_paged().is_some()
 }
 
 impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
@@ -49,7 +49,7 @@ impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
     }
 }
 
-/// The view of `GET`: the string, or nil.
+/// The reply of `GET`: the string, or nil.
 pub(super) struct WholeValue;
 
 impl View for WholeValue {

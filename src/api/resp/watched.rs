@@ -18,7 +18,7 @@ use crate::types::Key;
 
 /// The most keys that one `WATCH` looks up at once.
 const LOOKUPS_MAX: usize = 64;
-/// The CPU cost of looking up one key, in *steps* of about a nanosecond. `Slice::spend_and_yield` counts them, and yields after each time slice.
+/// The CPU cost of looking up one key, in *steps* of about a nanosecond. The task yields after each time slice of them.
 const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
@@ -34,11 +34,11 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    fn add(&mut self, at: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
-        let bytes = self.bytes + size_of::<(Address, RowVersion)>() + at.key.as_str().len();
+    fn add(&mut self, address: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
+        let bytes = self.bytes + size_of::<(Address, RowVersion)>() + address.key.as_str().len();
         self.reservation.get_or_insert_with(|| caller.input_reservation()).resize(bytes)?;
         self.bytes = bytes;
-        self.keys.insert(at, version);
+        self.keys.insert(address, version);
         Ok(())
     }
 }
@@ -77,9 +77,9 @@ impl Context {
         let (mut new_keys, mut slice) = (HashSet::new(), Slice::default());
         for key in keys {
             slice.spend_and_yield(ITEM_STEPS).await;
-            let (at, watched) = (self.keyspace.address(key)?, watched.lock());
-            if !watched.keys.contains_key(&at) {
-                new_keys.insert(at);
+            let (address, watched) = (self.keyspace.address(key)?, watched.lock());
+            if !watched.keys.contains_key(&address) {
+                new_keys.insert(address);
             }
             if watched.keys.len() + new_keys.len() > TRANSACTION_KEYS_MAX {
                 return Err(ApiError::TooLarge(format!(
@@ -92,15 +92,15 @@ impl Context {
 
     /// Reads the keys, and records their current versions in `watched`.
     async fn record_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
-        let look_up = |at: Address| async move {
-            let row = self.get(at.key.clone()).await?;
+        let look_up = |address: Address| async move {
+            let row = self.get(address.key.clone()).await?;
             let value_bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
-            Ok::<_, ApiError>((at, row.map(|row| row.upd), value_bytes))
+            Ok::<_, ApiError>((address, row.map(|row| row.upd), value_bytes))
         };
         let (mut lookups, mut slice) =
             (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
-        while let Some((at, version, value_bytes)) = lookups.try_next().await? {
-            watched.lock().add(at, version, &self.caller)?;
+        while let Some((address, version, value_bytes)) = lookups.try_next().await? {
+            watched.lock().add(address, version, &self.caller)?;
             slice.spend_and_yield(LOOKUP_STEPS + value_bytes).await;
         }
         Ok(())

@@ -2,8 +2,10 @@
 //!
 //! - The *transaction buffer* is a private copy of the rows, which records what is read and written.
 //! - The *budget* counts CPU work, in *steps* of about a nanosecond. Work is charged before it is done.
-//! - A large collection is *paged*: its key holds only a *head*, and its elements are in further rows, the *pages*.
-//! - A `Stop` ends the current attempt to run the command: it has failed, or it first needs pages, memory or time.
+//! - A large collection is *paged*: its key holds only a *head*, and its elements are in further rows, the *pages*. The head and its pages
+//!   carry the same *generation*, an id that ties them together.
+//! - A `Stop` interrupts a command, together with the script or `MULTI` that it is part of, and their changes are undone. Either they have
+//!   failed, or they are run again once they have the pages, memory or time that they lacked.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -22,8 +24,8 @@ use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::InvalidChange;
 use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value};
 
-/// The implementation of a command. It may run many times, and charges long work to its budget before doing it. A command's own error
-/// goes into the reply, whereas a [`Stop`] ends the whole transaction.
+/// The implementation of a command. It may run many times, and charges long work to its budget before doing it. An error of the command
+/// alone, such as `WRONGTYPE`, is written to the reply, and is no [`Stop`].
 pub(super) type Program<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
 
 /// Loads the row of an *undeclared* key into the transaction buffer. That is a key which is not among the command's key arguments, such as
@@ -38,7 +40,7 @@ pub(super) struct Workspace<'a> {
     pub(super) undeclared_keys: Option<(&'a ShardId, Fetch<'a>)>,
     /// Provides the pages of large collections, and accounts for the command's memory.
     pub(super) resources: &'a Arc<RequestResources>,
-    /// The key that a blocking pop is trying, outside a transaction.
+    /// The one of its keys from which a blocking pop is to take an element. `None` for other commands, and inside a transaction.
     pub(super) source: Option<&'a Key>,
     /// The page reader of the current command, created when the command first opens a paged collection.
     pages: OnceCell<Rc<PageReader>>,
@@ -49,15 +51,15 @@ impl<'a> Workspace<'a> {
         buffer: &'a mut TransactionBuffer,
         budget: &'a Budget,
         keyspace: &'a Keyspace,
-        supply: &'a Arc<RequestResources>,
-        unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+        resources: &'a Arc<RequestResources>,
+        undeclared_keys: Option<(&'a ShardId, Fetch<'a>)>,
     ) -> Self {
         Self {
             buffer,
             budget,
             keyspace,
-            resources: supply,
-            undeclared_keys: unnamed,
+            resources,
+            undeclared_keys,
             source: None,
             pages: OnceCell::new(),
         }
@@ -135,6 +137,7 @@ impl<'a> Workspace<'a> {
         Ok(())
     }
 
+    /// Fails if a value of this length is too large to be stored.
     pub(super) fn check_length(&self, length: usize) -> Result<(), ApiError> {
         let max = self.buffer.value_bytes_max();
         if length > max { Err(ApiError::TooLarge(InvalidChange::TooLarge { max }.to_string())) } else { Ok(()) }

@@ -66,7 +66,7 @@ impl Trackers {
             shard: shard.clone(),
             interests,
             followers,
-            share: caller.service().pools.tracking.reservation_for(&shard.org),
+            reservation: caller.service().pools.tracking.reservation_for(&shard.org),
         };
         let tracker = Arc::new(Tracker { watch, notifier: Arc::clone(&notifier), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
@@ -100,7 +100,7 @@ struct TrackerState {
     /// By client id.
     followers: BTreeMap<i64, Follower>,
     /// The memory that is reserved for `interests`.
-    share: Reservation,
+    reservation: Reservation,
 }
 
 impl TrackerState {
@@ -140,7 +140,7 @@ impl Tracker {
         if self.watch.check_open().is_err() {
             state.invalidate(id, key);
         }
-        while state.share.resize(state.interests.bytes()).is_err()
+        while state.reservation.resize(state.interests.bytes()).is_err()
             && let Some((key, id)) = state.interests.evict()
         {
             state.invalidate(id, &key);
@@ -168,8 +168,8 @@ impl Tracker {
         for event in &taken.events {
             state.interests.changed(&event.key).into_iter().for_each(|id| state.invalidate(id, &event.key));
         }
-        // The share only shrinks, so this cannot fail.
-        let _ = state.share.resize(state.interests.bytes());
+        // The reservation only shrinks, so this cannot fail.
+        let _ = state.reservation.resize(state.interests.bytes());
         taken.more
     }
 }
