@@ -53,17 +53,17 @@ impl Glob {
         // The positions in the pattern and in the text.
         let (mut p, mut t) = (0, 0);
         // Where to resume after a mismatch: after the last star, one byte further in the text.
-        let mut back = None;
+        let mut backtrack = None;
         loop {
-            match (self.elements.get(p), text.get(t), back) {
+            match (self.elements.get(p), text.get(t), backtrack) {
                 (None, None, _) => return Ok(true),
                 (Some(GlobElement::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
-                (Some(GlobElement::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
+                (Some(GlobElement::Star), ..) => (p, backtrack) = (p + 1, Some((p + 1, t + 1))),
                 (Some(element), Some(byte), _) if self.element_matches(*element, *byte) => (p, t) = (p + 1, t + 1),
                 // A mismatch after a star: let that star take one more byte, and pay for matching the rest again.
                 (_, Some(_), Some((star, from))) => {
                     budget.pay(2 * (p - star))?;
-                    (p, t, back) = (star, from, Some((star, from + 1)));
+                    (p, t, backtrack) = (star, from, Some((star, from + 1)));
                 }
                 _ => return Ok(false),
             }

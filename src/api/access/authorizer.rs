@@ -73,7 +73,7 @@ impl Authorizer {
         Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
     }
 
-    /// The consistency with which a key of the shard is read, given what the client `requested` for.
+    /// The consistency with which a key of the shard is read, given what the client has `requested`.
     pub(in crate::api) fn read_consistency(&self, shard: &ShardId, requested: Consistency) -> Consistency {
         if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { requested }
     }

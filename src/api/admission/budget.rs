@@ -51,6 +51,11 @@ impl Slice {
         self.0 >= 2 * SLICE_STEPS
     }
 
+    /// Yields if the steps so far complete the slice.
+    pub(in crate::api) async fn yield_if_due(&mut self) {
+        self.spend_and_yield(0).await;
+    }
+
     /// Counts `steps`, and yields if that completes the slice.
     pub(in crate::api) async fn spend_and_yield(&mut self, steps: usize) {
         self.spend(steps);

@@ -89,12 +89,12 @@ impl Occupancy {
         let ticket = self.ticks;
         let queue = self.queues.entry(org).or_insert_with(|| OrgWaiters { served: ticket, ..OrgWaiters::default() });
         queue.waiting.insert(ticket, (count, grant));
-        self.hand_out();
+        self.grant_waiting();
         ticket
     }
 
     /// Grants free permits to waiting jobs, by the rules at the top of this file.
-    fn hand_out(&mut self) {
+    fn grant_waiting(&mut self) {
         while let free @ 1.. = self.pool.max().saturating_sub(self.pool.taken()) {
             let eligible = self
                 .queues
@@ -130,7 +130,7 @@ impl Drop for FairPermit {
         if queue.held == 0 && queue.waiting.is_empty() {
             state.queues.remove(&self.org);
         }
-        state.hand_out();
+        state.grant_waiting();
     }
 }
 

@@ -7,8 +7,8 @@
 //! An org's limit shrinks while heavy commands are slow, and grows back while they are fast. On a slow link or disk, the full limit would
 //! make rounds resend their values, and so get slower still.
 //!
-//! A command must not wait here while it holds an earlier permit of this file. `execution/attempts.rs` has the order in which a batch
-//! acquires this permit and its other resources.
+//! A command must not wait here while it holds another `LoadPermit`. `execution/attempts/` has the order in which a batch acquires this
+//! permit and its other resources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,7 @@ use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX};
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
 
-/// No heavy command of an org starts while this many of its bytes are in flight. The limit for all orgs together is twice that. Both are
-/// lower under a small memory limit.
+/// The value of `Load::org_bytes_max` on a node without a memory limit. Other modules use it to bound a connection's pipeline.
 pub(in crate::api) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
 /// The minimum to which an org's limit shrinks.
 const ORG_BYTES_MIN: usize = 512 * 1024;
@@ -39,10 +38,17 @@ const SLOW_TIMEOUT_DIVISOR: u32 = 5;
 const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// The estimate for a row whose size is unknown.
 pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
-/// In a multi-key command, stored bytes count this many times: they are sent in the promises, in the bundle, and often in the new values.
+/// The most that the guesses for all rows of one command add up to.
+const GUESSED_TOTAL_BYTES_MAX: usize = ORG_BYTES_MIN;
+/// If a command has several keys and their rows are heavy, the rows' bytes count this many times. They are sent in the replicas' promises,
+/// in the bundle, and often in the new values.
 pub(in crate::api) const MULTI_KEY_ROW_FACTOR: usize = 3;
 /// How many threads look up row sizes in slow files. One org gets half of them, which leaves each shard a connection for the driver.
 const SIZE_LOOKUPS_MAX: usize = 6;
+/// The label of those threads' permits in the metrics.
+const SIZE_LOOKUPS_GAUGE_LABEL: &str = "weighers";
+/// The name of the wait for admission in traces.
+const ADMISSION_SPAN_NAME: &str = "wait for room";
 /// How long a heavy write waits while writes to the shard files fall behind, and how often it checks them.
 const THROTTLE_WAIT_MAX: Duration = Duration::from_secs(1);
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -137,7 +143,7 @@ impl Load {
         let bytes_max = 2 * store.memory().org_load;
         let quorum = pools.permits("quorum_load_bytes", bytes_max);
         let local = pools.permits("local_load_bytes", bytes_max);
-        let size_lookups = pools.permits("weighers", SIZE_LOOKUPS_MAX);
+        let size_lookups = pools.permits(SIZE_LOOKUPS_GAUGE_LABEL, SIZE_LOOKUPS_MAX);
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, size_lookups }
     }
 
@@ -146,7 +152,7 @@ impl Load {
         self.enter_with_known_size(demand, None).await
     }
 
-    /// [`Load::enter`] for a caller that may already know how many bytes the keys hold (`current_bytes`).
+    /// [`Load::admit`] for a caller that may already know how many bytes the keys hold (`current_bytes`).
     pub(in crate::api) async fn enter_with_known_size(
         &self,
         demand: Demand<'_>,
@@ -162,7 +168,7 @@ impl Load {
                 Ok(LoadPermit { permit: None, slow_after: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
             }
             // Boxed, so that the futures of light commands stay small.
-            _ => Box::pin(self.enter_slowly(demand, estimate, timeout)).await,
+            _ => Box::pin(self.admit_with_waiting(demand, estimate, timeout)).await,
         }
     }
 
@@ -181,6 +187,7 @@ impl Load {
         Ok(())
     }
 
+    /// No heavy command of an org starts while this many of its bytes are in flight. The limit for all orgs together is twice that.
     fn org_bytes_max(&self) -> usize {
         self.store.memory().org_load
     }
@@ -211,7 +218,7 @@ impl Load {
             local_bytes.saturating_mul(MULTI_KEY_ROW_FACTOR)
         } else if local_bytes == 0 && !self.replicator.has_copy(demand.shard) {
             // Without a copy of the shard, the size of the rows can only be guessed.
-            (GUESSED_BYTES * key_count).min(ORG_BYTES_MIN)
+            (GUESSED_BYTES * key_count).min(GUESSED_TOTAL_BYTES_MAX)
         } else {
             local_bytes
         };
@@ -228,10 +235,7 @@ impl Load {
         if let Some(bytes) = self.try_estimate_size(demand) {
             return Ok(bytes);
         }
-        // A transaction with very many keys, far more than `SMALL_KEYS_MAX`, gets a larger row cache for a while.
-        if demand.keys.len() > NARROW_KEYS_MAX {
-            self.store.expect_many_rows();
-        }
+        self.enlarge_row_cache_if_many_keys(demand);
         let permit = self.size_lookups.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
         let local_bytes = crate::blocking::spawn(move || {
@@ -243,30 +247,49 @@ impl Load {
         Ok(self.estimate_from(demand, local_bytes.await.unwrap_or(0)))
     }
 
+    /// A transaction with very many keys gets a larger row cache for a while.
+    fn enlarge_row_cache_if_many_keys(&self, demand: Demand<'_>) {
+        if demand.keys.len() > NARROW_KEYS_MAX {
+            self.store.expect_many_rows();
+        }
+    }
+
+    /// How long a command with this `timeout` may wait for admission.
+    fn admission_timeout(&self, demand: Demand<'_>, timeout: Duration) -> Duration {
+        // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
+        if demand.timeout.is_some() { timeout / 4 * 3 } else { self.timeout_max }
+    }
+
+    /// [`Load::estimate_from_file`] with a timeout. A few keys get no more than the command's `timeout`. Many keys may use all of the
+    /// `admission_timeout`.
+    async fn estimate_with_timeout(
+        &self,
+        demand: Demand<'_>,
+        timeout: Duration,
+        admission_timeout: Duration,
+    ) -> Result<usize, ApiError> {
+        let has_many_keys = demand.keys.len() > SMALL_KEYS_MAX;
+        let lookup_timeout = if has_many_keys { admission_timeout } else { timeout.min(admission_timeout) };
+        tokio::time::timeout(lookup_timeout, self.estimate_from_file(demand))
+            .await
+            .map_err(|_| size_lookup_timeout_error(demand.shard, lookup_timeout))?
+    }
+
     /// The slow path of admission: estimates the size if `estimate` is `None`, and waits for permits if the command is heavy.
-    async fn enter_slowly(
+    async fn admit_with_waiting(
         &self,
         demand: Demand<'_>,
         estimate: Option<usize>,
         timeout: Duration,
     ) -> Result<LoadPermit, ApiError> {
-        let _span = crate::traces::span("wait for room");
+        let _span = crate::traces::span(ADMISSION_SPAN_NAME);
         let client_deadline = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
-        // Keep a quarter of the client's timeout for the round: with less, even a healthy cluster would leave the outcome unknown.
-        let admission_timeout = if client_deadline.is_some() { timeout / 4 * 3 } else { self.timeout_max };
-        let admit_by = Deadline::after(&self.clock, admission_timeout);
+        let admission_deadline = Deadline::after(&self.clock, self.admission_timeout(demand, timeout));
         let bytes = match estimate {
             Some(bytes) => bytes,
-            None => {
-                // Looking up a few sizes gets no more than the command's timeout. Many keys may use all the time for admission.
-                let within =
-                    if demand.keys.len() > SMALL_KEYS_MAX { admission_timeout } else { timeout.min(admission_timeout) };
-                tokio::time::timeout(within, self.estimate_from_file(demand))
-                    .await
-                    .map_err(|_| size_lookup_timeout(demand.shard, within))??
-            }
+            None => self.estimate_with_timeout(demand, timeout, admission_deadline.timeout).await?,
         };
-        let permit = if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admit_by).await?) } else { None };
+        let permit = if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admission_deadline).await?) } else { None };
         Ok(LoadPermit {
             slow_after: permit.is_some().then(|| self.start_timing()),
             permit,
@@ -276,12 +299,12 @@ impl Load {
         })
     }
 
-    /// Waits for one permit per byte. Fails as busy at the deadline `admit_by`.
+    /// Waits for one permit per byte. Fails as busy at the deadline `admission_deadline`.
     async fn acquire_bytes(
         &self,
         demand: Demand<'_>,
         bytes: usize,
-        admit_by: &Deadline,
+        admission_deadline: &Deadline,
     ) -> Result<FairPermit, ApiError> {
         let permits = match demand.consistency {
             Consistency::Quorum => &self.quorum,
@@ -289,11 +312,11 @@ impl Load {
         };
         // Capped, so that even the largest command leaves capacity for another org.
         let acquired = permits.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
-        let permit = tokio::time::timeout(admit_by.left(), acquired)
+        let permit = tokio::time::timeout(admission_deadline.left(), acquired)
             .await
-            .map_err(|_| permit_timeout(admit_by.timeout, self.org_bytes_max()))?;
+            .map_err(|_| permit_timeout_error(admission_deadline.timeout, self.org_bytes_max()))?;
         // Slow down while the store falls behind: once it is overloaded, it refuses the writes of all orgs.
-        let throttle_deadline = Deadline::after(&self.clock, THROTTLE_WAIT_MAX.min(admit_by.left()));
+        let throttle_deadline = Deadline::after(&self.clock, THROTTLE_WAIT_MAX.min(admission_deadline.left()));
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !throttle_deadline.left().is_zero() {
             tokio::time::sleep(THROTTLE_POLL_INTERVAL).await;
         }
@@ -302,12 +325,12 @@ impl Load {
 }
 
 /// The error if the row sizes could not be looked up in time.
-fn size_lookup_timeout(shard: &ShardId, within: Duration) -> ApiError {
+fn size_lookup_timeout_error(shard: &ShardId, within: Duration) -> ApiError {
     ApiError::Busy(format!("the file of {shard} was not read within {within:?}; nothing was written, try again"))
 }
 
 /// The error if no permits became free in time.
-fn permit_timeout(waited: Duration, max: usize) -> ApiError {
+fn permit_timeout_error(waited: Duration, max: usize) -> ApiError {
     ApiError::Busy(format!(
         "waited {waited:?} behind other commands on large values, of which an org has up to {max} bytes under way; nothing was \
          written: send fewer at once, or try again"

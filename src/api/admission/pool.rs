@@ -35,7 +35,7 @@ pub(in crate::api) struct PoolSpec {
     pub(in crate::api) what: &'static str,
     pub(in crate::api) max: usize,
     pub(in crate::api) org_max: usize,
-    /// How much each share may hold without reserving from the pool.
+    /// How much each `Reservation` may cover without taking anything from the pool.
     pub(in crate::api) allowance: usize,
 }
 
@@ -56,12 +56,12 @@ pub(in crate::api) struct Pool {
     /// The org, if this is an org's child pool.
     org: Option<Org>,
     /// The child pools that are in use, by org.
-    parts: Mutex<HashMap<Org, Weak<Self>>>,
+    children: Mutex<HashMap<Org, Weak<Self>>>,
 }
 
 impl Pool {
     pub(in crate::api) fn new(spec: PoolSpec, parent: Option<Arc<Self>>) -> Arc<Self> {
-        Arc::new(Self { spec, taken: AtomicUsize::new(0), parent, org: None, parts: Mutex::default() })
+        Arc::new(Self { spec, taken: AtomicUsize::new(0), parent, org: None, children: Mutex::default() })
     }
 
     pub(in crate::api) fn max(&self) -> usize {
@@ -86,39 +86,42 @@ impl Pool {
         self.taken().saturating_sub(self.spec.max).max(self.parent.as_deref().map_or(0, Self::excess))
     }
 
-    /// An empty share, to be resized.
+    /// An empty reservation, to be resized.
     pub(in crate::api) fn reservation(self: &Arc<Self>) -> Reservation {
         Reservation { pool: Arc::clone(self), taken: 0, org: None }
     }
 
-    /// An empty share that counts against the child pool of `org`.
+    /// An empty reservation that counts against the child pool of `org`.
     pub(in crate::api) fn reservation_for(self: &Arc<Self>, org: &Org) -> Reservation {
         Reservation { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
 
     /// The child pool of `org`, which is created if none is in use.
     pub(in crate::api) fn child_for(self: &Arc<Self>, org: Org) -> Arc<Self> {
-        let mut parts = self.parts.lock();
-        parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let part = Arc::new(Self {
+        let mut children = self.children.lock();
+        children.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let child = Arc::new(Self {
                 spec: PoolSpec { max: self.spec.org_max, ..self.spec },
                 taken: AtomicUsize::new(0),
                 parent: Some(Arc::clone(self)),
                 org: Some(org.clone()),
-                parts: Mutex::default(),
+                children: Mutex::default(),
             });
-            parts.retain(|_, part| part.strong_count() > 0);
-            parts.insert(org, Arc::downgrade(&part));
-            part
+            children.retain(|_, child| child.strong_count() > 0);
+            children.insert(org, Arc::downgrade(&child));
+            child
         })
     }
 
     /// Reserves all of `amount`, or fails and reserves nothing.
     pub(in crate::api) fn take(&self, amount: usize) -> Result<(), ApiError> {
-        let take = |taken: usize| taken.checked_add(amount).filter(|taken| *taken <= self.spec.max);
-        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_err(|_| self.refusal())?;
-        let above = self.parent.as_ref().map_or(Ok(()), |parent| parent.take(amount));
-        above.inspect_err(|_| _ = self.taken.fetch_sub(amount, Ordering::Relaxed))
+        let add_if_it_fits = |taken: usize| taken.checked_add(amount).filter(|taken| *taken <= self.spec.max);
+        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_it_fits).map_err(|_| self.refusal())?;
+        let taken_in_parent = self.parent.as_ref().map_or(Ok(()), |parent| parent.take(amount));
+        if taken_in_parent.is_err() {
+            self.taken.fetch_sub(amount, Ordering::Relaxed);
+        }
+        taken_in_parent
     }
 
     /// Like `take`, but never fails: it counts `amount` even beyond the limit, as for memory that is already in use.
@@ -139,9 +142,9 @@ impl Pool {
     /// The error for a reservation that does not fit.
     pub(in crate::api) fn refusal(&self) -> ApiError {
         let PoolSpec { what, max, .. } = self.spec;
-        let whose = if self.org.is_some() { " for one org" } else { "" };
+        let scope = if self.org.is_some() { " for one org" } else { "" };
         ApiError::Busy(format!(
-            "{what} take up all of the {max} bytes that they may{whose} ([node] memory_max); try again"
+            "{what} take up all of the {max} bytes that they may{scope} ([node] memory_max); try again"
         ))
     }
 }
@@ -150,8 +153,9 @@ impl Pool {
 #[derive(Debug)]
 pub(in crate::api) struct Reservation {
     pool: Arc<Pool>,
+    /// How much it has taken from the pool. The allowance is not included.
     taken: usize,
-    /// The org that the share is for, until its first reservation. From then on `pool` is that org's child pool.
+    /// The org that the reservation is for, until it first grows. From then on `pool` is that org's child pool.
     org: Option<Org>,
 }
 
@@ -162,20 +166,20 @@ impl Reservation {
 
     /// Resizes the reservation to cover `bytes`. On error it is unchanged.
     pub(in crate::api) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let wanted = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
-        if wanted < self.taken {
-            self.pool.release(self.taken - wanted);
-        } else if wanted > self.taken {
+        let needed = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
+        if needed < self.taken {
+            self.pool.release(self.taken - needed);
+        } else if needed > self.taken {
             if let Some(org) = self.org.take() {
                 self.pool = self.pool.child_for(org);
             }
-            self.pool.take(wanted - self.taken)?;
+            self.pool.take(needed - self.taken)?;
         }
-        self.taken = wanted;
+        self.taken = needed;
         Ok(())
     }
 
-    /// Resizes the share, waiting until the deadline for capacity.
+    /// Resizes the reservation, waiting until the deadline for capacity.
     pub(in crate::api) async fn resize_before(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
@@ -185,7 +189,7 @@ impl Reservation {
         }
     }
 
-    /// Wraps `bytes` so that they keep this share until the last of them is sent.
+    /// Wraps `bytes` so that they keep this reservation until the last of them is sent.
     pub(in crate::api) fn attach_to(self, bytes: Bytes) -> Bytes {
         if self.taken == 0 { bytes } else { attach_reservation(bytes, self) }
     }
@@ -199,20 +203,20 @@ impl Drop for Reservation {
     }
 }
 
-/// Wraps `bytes` so that `share` lives until the last of them is sent.
+/// Wraps `bytes` so that `reservation` lives until the last of them is sent.
 pub(in crate::api) fn attach_reservation(
     bytes: impl AsRef<[u8]> + Send + 'static,
-    share: impl Send + 'static,
+    reservation: impl Send + 'static,
 ) -> Bytes {
-    struct Keeping<B, S>(B, S);
+    struct BytesWithReservation<B, S>(B, S);
 
-    impl<B: AsRef<[u8]>, S> AsRef<[u8]> for Keeping<B, S> {
+    impl<B: AsRef<[u8]>, S> AsRef<[u8]> for BytesWithReservation<B, S> {
         fn as_ref(&self) -> &[u8] {
             self.0.as_ref()
         }
     }
 
-    Bytes::from_owner(Keeping(bytes, share))
+    Bytes::from_owner(BytesWithReservation(bytes, reservation))
 }
 
 #[cfg(test)]
@@ -223,15 +227,15 @@ mod tests {
     fn a_reservation_counts_against_the_org_the_pool_and_its_parent() {
         // In steps: the parent `all` has 4, each of the pools `first` and `second` has 3, and an org may take 2 of either.
         let all = Pool::new(PoolSpec::new("all", 4 * STEP_BYTES), None);
-        let below = |what| {
+        let child_of_all = |what| {
             Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
         };
-        let (first, second, [a, b]) = (below("first"), below("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
+        let (first, second, [a, b]) = (child_of_all("first"), child_of_all("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
         let mut held = first.reservation_for(&a);
         held.resize(2 * STEP_BYTES).unwrap();
         // Org a holds 2 steps of `first`. The three requests below exceed, in turn, the limits of the org, the pool and the parent. Each
         // error names the pool that is full.
-        let refusal = |mut share: Reservation, steps| share.resize(steps * STEP_BYTES).unwrap_err().to_string();
+        let refusal = |mut reservation: Reservation, steps| reservation.resize(steps * STEP_BYTES).unwrap_err().to_string();
         assert!(
             refusal(first.reservation_for(&a), 1)
                 .contains("first take up all of the 32768 bytes that they may for one org")
@@ -247,17 +251,17 @@ mod tests {
     }
 
     #[test]
-    fn shares_never_exceed_the_pool_and_are_released_on_drop() {
-        let room = Pool::new(PoolSpec { allowance: ALLOWANCE_BYTES, ..PoolSpec::new("tests", 4 * STEP_BYTES) }, None);
-        let (mut a, mut b) = (room.reservation(), room.reservation());
+    fn reservations_never_exceed_the_pool_and_are_released_on_drop() {
+        let pool = Pool::new(PoolSpec { allowance: ALLOWANCE_BYTES, ..PoolSpec::new("tests", 4 * STEP_BYTES) }, None);
+        let (mut a, mut b) = (pool.reservation(), pool.reservation());
         assert!(a.resize(ALLOWANCE_BYTES).is_ok() && b.resize(1).is_ok());
-        assert_eq!(room.taken.load(Ordering::Relaxed), 0, "allowances are free");
+        assert_eq!(pool.taken.load(Ordering::Relaxed), 0, "bytes within the allowance must not count against the pool");
         assert!(a.resize(ALLOWANCE_BYTES + 3 * STEP_BYTES).is_ok());
         assert!(matches!(b.resize(ALLOWANCE_BYTES + STEP_BYTES + 1), Err(ApiError::Busy(_))));
         assert!(b.resize(ALLOWANCE_BYTES + 1).is_ok());
         assert!(a.resize(usize::MAX / 2).is_err() && a.resize(ALLOWANCE_BYTES + 3 * STEP_BYTES).is_ok());
         assert!(a.resize(0).is_ok() && b.resize(ALLOWANCE_BYTES + 4 * STEP_BYTES).is_ok());
         drop((a, b));
-        assert_eq!(room.taken.load(Ordering::Relaxed), 0);
+        assert_eq!(pool.taken.load(Ordering::Relaxed), 0);
     }
 }

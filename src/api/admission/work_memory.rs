@@ -3,6 +3,9 @@
 //! A command declares what it is about to hold. If the pool lacks that much, the command stops with [`Stop::NeedsMemory`], releases all its
 //! memory, waits for a larger reservation, and runs again. So commands cannot deadlock. Commands that need much memory wait in one queue,
 //! and no other large command overtakes them.
+//!
+//! The pool has a parent, which also counts the clients' input, replies and subscriptions (`pools.rs`). So a reservation can fail even
+//! while no command holds any work memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,7 +42,7 @@ pub(in crate::api) enum MemoryUse {
     Replication,
 }
 
-const USES: usize = MemoryUse::Replication as usize + 1;
+const USE_COUNT: usize = MemoryUse::Replication as usize + 1;
 
 /// The pool of work memory of one node.
 #[derive(Debug)]
@@ -60,17 +63,23 @@ impl WorkPool {
     /// An empty reservation for one request, or one batch of commands.
     pub(in crate::api) fn memory(self: &Arc<Self>) -> WorkMemory {
         WorkMemory(self.bounds.limit.map(|_| {
-            let held = HeldWork {
-                share: self.pool.reservation(),
-                uses: [0; USES],
-                reserved: 0,
+            let state = RequestState {
+                reservation: self.pool.reservation(),
+                peak_bytes: [0; USE_COUNT],
+                reserved_bytes: 0,
                 refused_bytes: None,
-                has_large_script: false,
+                needs_full_script_limit: false,
             };
-            Arc::new((Arc::clone(self), Mutex::new(held)))
+            Arc::new(RequestMemory { work_pool: Arc::clone(self), state: Mutex::new(state) })
         }))
     }
 
+    /// The most that one request may reserve.
+    fn request_bytes_max(&self) -> usize {
+        self.bounds.request_work
+    }
+
+    /// Whether a command that needs this much has to queue.
     fn is_large(&self, bytes: usize) -> bool {
         bytes > self.pool.max() / SMALL_DIVISOR
     }
@@ -78,105 +87,131 @@ impl WorkPool {
 
 /// One request's reservation in the pool, held until its last clone is dropped. Without a memory limit nothing is counted.
 #[derive(Debug, Clone)]
-pub(in crate::api) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)>>);
+pub(in crate::api) struct WorkMemory(Option<Arc<RequestMemory>>);
 
 #[derive(Debug)]
-struct HeldWork {
-    share: Reservation,
-    /// The peak bytes of each `MemoryUse`.
-    uses: [usize; USES],
-    reserved: usize,
+struct RequestMemory {
+    work_pool: Arc<WorkPool>,
+    state: Mutex<RequestState>,
+}
+
+#[derive(Debug)]
+struct RequestState {
+    reservation: Reservation,
+    /// The size that `reservation` was last resized to.
+    reserved_bytes: usize,
+    /// The peak of each `MemoryUse`.
+    peak_bytes: [usize; USE_COUNT],
     /// The size of the reservation that was refused. All further ones fail until the command has waited, so that it cannot ignore a
     /// refusal.
     refused_bytes: Option<usize>,
-    /// The script has run out of the small amount of memory that scripts get first.
-    has_large_script: bool,
+    /// The script has exceeded the initial, lower memory limit.
+    needs_full_script_limit: bool,
 }
 
-impl HeldWork {
-    fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
-        self.share.resize(bytes).map(|()| self.reserved = bytes)
+impl RequestState {
+    fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.reservation.resize(bytes)?;
+        self.reserved_bytes = bytes;
+        Ok(())
     }
+}
+
+/// The memory limit of one run of a script.
+pub(in crate::api) struct ScriptLimit {
+    /// The bytes by which the script's Lua state may grow.
+    pub(in crate::api) bytes_max: usize,
+    /// Whether that is the most that any script gets.
+    pub(in crate::api) is_full: bool,
 }
 
 impl WorkMemory {
     /// Raises the reservation to cover `bytes` for this use. Fails with `Stop::NeedsMemory` if the command has to wait for memory, and
     /// with an error if its rows, elements or pages exceed what any command may hold.
-    pub(in crate::api) fn reserve(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
-        let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
-        let max = work.bounds.held;
-        if bytes > max && matches!(what, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
+    pub(in crate::api) fn reserve(&self, memory_use: MemoryUse, bytes: usize) -> Result<(), Stop> {
+        let Some(RequestMemory { work_pool, state }) = self.0.as_deref() else { return Ok(()) };
+        let values_bytes_max = work_pool.bounds.held;
+        if bytes > values_bytes_max && matches!(memory_use, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
             return Err(Stop::Failed(ApiError::TooLarge(format!(
-                "a command holds at most {max} bytes of values or elements ([node] memory_max); nothing was written: take fewer at once"
+                "a command holds at most {values_bytes_max} bytes of values or elements ([node] memory_max); nothing was written: \
+                 take fewer at once"
             ))));
         }
-        let held = &mut *held.lock();
-        if let Some(most) = held.uses.get_mut(what as usize) {
-            *most = bytes.max(*most);
+        let state = &mut *state.lock();
+        if let Some(peak) = state.peak_bytes.get_mut(memory_use as usize) {
+            *peak = bytes.max(*peak);
         }
-        // Reserve the sum of the peaks of all uses, capped at the most that one request may reserve.
-        let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
-        if held.refused_bytes.is_none() && total > held.reserved {
+        let sum_of_peaks = state.peak_bytes.into_iter().fold(0, usize::saturating_add);
+        let needed_bytes = sum_of_peaks.min(work_pool.request_bytes_max());
+        if state.refused_bytes.is_none() && needed_bytes > state.reserved_bytes {
             // A command that is becoming large must not overtake those in the queue.
-            let would_overtake =
-                work.is_large(total) && !work.is_large(held.reserved) && work.queued.load(Ordering::Relaxed) > 0;
-            held.refused_bytes = (would_overtake || held.reserve(total).is_err()).then_some(total);
+            let becomes_large = work_pool.is_large(needed_bytes) && !work_pool.is_large(state.reserved_bytes);
+            let would_overtake = becomes_large && work_pool.queued.load(Ordering::Relaxed) > 0;
+            let is_granted = if would_overtake { false } else { state.resize(needed_bytes).is_ok() };
+            if !is_granted {
+                state.refused_bytes = Some(needed_bytes);
+            }
         }
-        held.refused_bytes.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
+        if state.refused_bytes.is_some() { Err(Stop::NeedsMemory) } else { Ok(()) }
     }
 
-    /// The bytes by which a script's Lua state may grow, and whether that is the maximum for any script.
-    pub(in crate::api) fn for_script(&self) -> (usize, bool) {
-        let Some((work, held)) = self.0.as_deref() else { return (MemoryBounds::UNLIMITED.script, true) };
-        let bytes = if held.lock().has_large_script { work.bounds.script } else { work.bounds.script_first };
-        (bytes, bytes == work.bounds.script)
+    /// The memory limit for the next run of a script. A script starts with a lower limit than the full one.
+    pub(in crate::api) fn script_limit(&self) -> ScriptLimit {
+        let Some(RequestMemory { work_pool, state }) = self.0.as_deref() else {
+            return ScriptLimit { bytes_max: MemoryBounds::UNLIMITED.script, is_full: true };
+        };
+        let (initial_limit, full_limit) = (work_pool.bounds.script_first, work_pool.bounds.script);
+        let bytes_max = if state.lock().needs_full_script_limit { full_limit } else { initial_limit };
+        ScriptLimit { bytes_max, is_full: bytes_max == full_limit }
     }
 
-    /// Records that the script needs more memory than it was given in this attempt.
-    pub(in crate::api) fn ask_for_large_script(&self) {
-        if let Some((work, held)) = self.0.as_deref() {
-            let held = &mut *held.lock();
-            (held.has_large_script, held.refused_bytes) = (true, held.refused_bytes.max(Some(work.bounds.script)));
+    /// Records that the script has exceeded the initial limit. The command has to `wait` for memory, and then gets the full limit.
+    pub(in crate::api) fn use_full_script_limit_on_retry(&self) {
+        if let Some(RequestMemory { work_pool, state }) = self.0.as_deref() {
+            let state = &mut *state.lock();
+            state.needs_full_script_limit = true;
+            state.refused_bytes = state.refused_bytes.max(Some(work_pool.bounds.script));
         }
     }
 
-    /// Shrinks the reservation to at most `bytes`, and resets the recorded uses.
+    /// Shrinks the reservation to at most `bytes`, and resets the recorded peaks.
     pub(in crate::api) fn shrink_to(&self, bytes: usize) {
-        if let Some((_, held)) = self.0.as_deref() {
-            let held = &mut *held.lock();
-            held.uses = [0; USES];
+        if let Some(RequestMemory { state, .. }) = self.0.as_deref() {
+            let state = &mut *state.lock();
+            state.peak_bytes = [0; USE_COUNT];
             // Shrinking cannot fail.
-            let _ = held.reserve(bytes.min(held.reserved));
+            let _ = state.resize(bytes.min(state.reserved_bytes));
         }
     }
 
-    /// After [`Stop::NeedsMemory`]: waits for twice what was lacking, so that a command runs again a few times at most.
+    /// After [`Stop::NeedsMemory`]: waits for twice the reservation that was refused, so that a command runs again a few times at most.
     pub(in crate::api) async fn wait(&self, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
-        let refused_bytes = self.0.as_deref().and_then(|(_, held)| held.lock().refused_bytes);
+        let refused_bytes = self.0.as_deref().and_then(|request| request.state.lock().refused_bytes);
         self.wait_for(refused_bytes.unwrap_or(0).saturating_mul(2), org, deadline).await
     }
 
     /// Releases the current reservation, and waits for one of `bytes`.
     pub(in crate::api) async fn wait_for(&self, bytes: usize, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
-        let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
+        let Some(RequestMemory { work_pool, state }) = self.0.as_deref() else { return Ok(()) };
         self.shrink_to(0);
-        let bytes = bytes.min(work.bounds.request_work);
-        let reserved = async {
+        let bytes = bytes.min(work_pool.request_bytes_max());
+        let reserving = async {
             // Large commands go one at a time, and only the first polls the pool. Small ones poll without queueing.
-            let _queued = work.is_large(bytes).then(|| QueuedWork::new(work));
-            let _permit = if work.is_large(bytes) { Some(work.queue.take(Some(org)).await) } else { None };
-            let mut idle = Duration::ZERO;
+            let _queued = work_pool.is_large(bytes).then(|| QueuedWork::new(work_pool));
+            let _permit = if work_pool.is_large(bytes) { Some(work_pool.queue.take(Some(org)).await) } else { None };
+            // For how long no command has held work memory. Meanwhile it is the parent pool that refuses the reservation.
+            let mut idle_time = Duration::ZERO;
             loop {
-                let reserved = held.lock().reserve(bytes);
-                idle = if work.pool.taken() == 0 { idle + CHECK_EVERY } else { Duration::ZERO };
-                if reserved.is_ok() || idle > IDLE_WAIT_MAX {
-                    return reserved;
+                let result = state.lock().resize(bytes);
+                idle_time = if work_pool.pool.taken() == 0 { idle_time + CHECK_EVERY } else { Duration::ZERO };
+                if result.is_ok() || idle_time > IDLE_WAIT_MAX {
+                    return result;
                 }
                 tokio::time::sleep(CHECK_EVERY).await;
             }
         };
-        tokio::time::timeout(deadline.left(), reserved).await.map_err(|_| work.pool.refusal())??;
-        held.lock().refused_bytes = None;
+        tokio::time::timeout(deadline.left(), reserving).await.map_err(|_| work_pool.pool.refusal())??;
+        state.lock().refused_bytes = None;
         Ok(())
     }
 }
@@ -222,7 +257,7 @@ mod tests {
         second.reserve(MemoryUse::Rows, 100 * MIB).unwrap();
         assert_eq!(second.reserve(MemoryUse::Replication, 400 * MIB), Err(Stop::NeedsMemory));
         // After one refusal, even a single byte is refused until the command has waited.
-        assert_eq!(second.reserve(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "until it has waited");
+        assert_eq!(second.reserve(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "a refusal must last until the wait");
         // While `second` waits, it holds nothing: only the memory of `first` is still taken.
         let mut waiting = second.wait(&org, &deadline).boxed();
         assert!((&mut waiting).now_or_never().is_none() && pools.work.pool.taken() <= 100 * MIB);
@@ -233,7 +268,7 @@ mod tests {
         waiting.await.unwrap();
         // A request of any size is capped at the most that one command may reserve, so it succeeds. It leaves too little for `later`, whose
         // wait fails.
-        assert_eq!(second.reserve(MemoryUse::Replication, usize::MAX), Ok(()), "the largest runs alone");
+        assert_eq!(second.reserve(MemoryUse::Replication, usize::MAX), Ok(()), "a capped request must fit");
         let refusal = later.wait(&org, &deadline).await.unwrap_err();
         assert!(matches!(refusal, ApiError::Busy(why) if why.contains("memory_max")));
     }

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_never_reads_is_given_up_and_a_slow_one_is_not() {
+    async fn a_client_that_reads_slowly_is_not_dropped() {
         let (ours, mut theirs) = tokio::io::duplex(1024);
         let (mut buffered, backlog) = buffered(ours, 1024);
         let mut first = [0; 5];

@@ -1,12 +1,18 @@
 //! Detects whether a connection's client is still there to read a reply.
 //!
-//! End of input does not show that, because a client may shut down its sending side and keep reading. A write of zero bytes does: it sends
-//! nothing, and fails with `EPIPE` once the client no longer receives, however much of its input is still unread.
+//! A client can end its connection in two ways:
 //!
-//! TCP cannot distinguish the two cases without sending data. So over TCP, end of input counts as disconnecting, as it does in Redis.
+//! - A *half-close* shuts down only its sending side. It may go on reading.
+//! - A *full close* also ends its reading.
 //!
-//! So there are two tests. A client has *left* once no reply can reach it. It has [hung up](Presence::has_ended_input) once it has left or
-//! ended its input, on any socket. The second is for a client in a blocking command, which ends its input to stop waiting.
+//! The server sees the end of the input in both cases. On a Unix socket, a write of zero bytes tells them apart: it sends nothing, and
+//! fails with `EPIPE` only after a full close, however much input is still unread. TCP cannot tell them apart without sending data. So
+//! over TCP a half-close counts as a full close, as it does in Redis.
+//!
+//! This file has two tests:
+//!
+//! - A client is *disconnected* after a full close, when no reply can reach it.
+//! - A client has *hung up* after either kind of close. That is how a client in a blocking command stops waiting.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -60,24 +66,24 @@ impl Presence {
         })
     }
 
-    /// True once the client has left, or sends no more.
+    /// True after a half-close or a full close.
     pub(in crate::api) fn has_ended_input(&self) -> bool {
         self.is_disconnected()
             || matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.has_client_ended_input()))
     }
 
-    /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
+    /// Waits until the client is disconnected. For the connection's own task: the socket stays open while this waits.
     pub(in crate::api) async fn left(&self) {
-        self.until(Self::is_disconnected, TCP_GRACE).await;
+        self.wait_until(Self::is_disconnected, TCP_GRACE).await;
     }
 
-    /// Waits until [`Presence::has_ended_input`] holds.
+    /// Waits until the client has hung up.
     pub(in crate::api) async fn hung_up(&self) {
-        self.until(Self::has_ended_input, Duration::ZERO).await;
+        self.wait_until(Self::has_ended_input, Duration::ZERO).await;
     }
 
     /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `condition` holds.
-    async fn until(&self, condition: fn(&Self) -> bool, tcp_grace: Duration) {
+    async fn wait_until(&self, condition: fn(&Self) -> bool, tcp_grace: Duration) {
         let Self::Socket(socket) = self else { return std::future::pending().await };
         if let Some(socket) = socket.upgrade() {
             let _ = socket.input_ended().await;
@@ -122,25 +128,25 @@ mod tests {
     use crate::api::listening::socket::SocketStream;
 
     #[tokio::test]
-    async fn a_client_has_left_when_it_closes_and_not_when_it_only_sends_no_more() {
+    async fn a_full_close_disconnects_and_a_half_close_does_not() {
         for is_half_closed_first in [false, true] {
-            let (ours, mut theirs) = UnixStream::pair().unwrap();
-            ours.writable().await.unwrap();
-            let writer = Arc::new(Socket::split(SocketStream::Unix(ours)).1);
-            let presence = Presence::of(&writer);
+            let (server, mut client) = UnixStream::pair().unwrap();
+            server.writable().await.unwrap();
+            let writer = Arc::new(Socket::split(SocketStream::Unix(server)).1);
+            let probe = Presence::of(&writer);
             // Neither unread input nor a full socket is mistaken for a disconnect, or hides one.
-            theirs.write_all(b"unread").await.unwrap();
+            client.write_all(b"unread").await.unwrap();
             while writer.try_write(&[0; 4096]).is_ok() {}
             if is_half_closed_first {
-                theirs.shutdown().await.unwrap();
+                client.shutdown().await.unwrap();
             }
             tokio::task::yield_now().await;
-            let mut waiting = Box::pin(presence.unless_disconnected(pending::<()>()));
-            assert!(!presence.is_disconnected() && waiting.as_mut().now_or_never().is_none());
-            drop(theirs);
+            let mut waiting = Box::pin(probe.unless_disconnected(pending::<()>()));
+            assert!(!probe.is_disconnected() && waiting.as_mut().now_or_never().is_none());
+            drop(client);
             assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(Err(client_disconnected())));
             drop(writer);
-            assert!(presence.is_disconnected());
+            assert!(probe.is_disconnected());
         }
     }
 }

@@ -109,7 +109,7 @@ impl CacheTask {
             let now = service.monotonic();
             let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
             let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
-            self.carry_out(&plan, &mut state, limit, now);
+            self.apply_plan(&plan, &mut state, limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
             if footprint != state.last_footprint || is_evicting_usefully {
                 state.last_active = now;
@@ -147,7 +147,7 @@ impl CacheTask {
     }
 
     /// Sets the writers' credit, and starts an eviction if the plan has one, none is running, and any back-off is over.
-    fn carry_out(&self, plan: &EvictionPlan, state: &mut CacheState, limit: u64, now: Duration) {
+    fn apply_plan(&self, plan: &EvictionPlan, state: &mut CacheState, limit: u64, now: Duration) {
         if plan.evict_to.is_none() {
             state.back_off_until = None;
         }

@@ -87,7 +87,7 @@ impl Caller {
         Ok(self.service.shard_if_open(shard).filter(|_| is_local))
     }
 
-    /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller without rights on the shard.
+    /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller that may not read the shard.
     pub(crate) fn value_bytes(&self, at: &Address) -> Option<usize> {
         if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
     }

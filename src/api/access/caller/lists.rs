@@ -1,7 +1,13 @@
 //! A caller's lists, scans and watches. Each is checked, and then passed on to the `Service`.
 //!
-//! `Want` is the permission that a request needs. A list of several shards needs only `Want::Anything`, which every caller has that some
-//! rule admits. Such a list leaves out the shards that the caller may not read.
+//! There are three levels of checks (`mod.rs`):
+//!
+//! - `check_permission` tests only the access rules.
+//! - `check` also refuses access to shards while the cluster restores itself from its backups.
+//! - `admit` is `check`, and also charges the request to the org's rate limit.
+//!
+//! A list of several shards needs only the permission `Anything`, which a caller has if any rule matches it. Such a list leaves out the
+//! shards that the caller may not read.
 
 use std::sync::Arc;
 
@@ -44,16 +50,16 @@ impl Caller {
         self.service.full_list(scope, query, rows_max, &|shard| self.can_read(shard)).await
     }
 
-    /// All keys with `prefix` that `is_wanted` accepts, for `KEYS`.
+    /// All keys with `prefix` that `is_match` accepts, for `KEYS`.
     pub(crate) async fn keys_where(
         &self,
         shard: &ShardId,
         prefix: String,
         bytes_max: usize,
-        is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
+        is_match: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
         self.admit(Want::Read(shard), &shard.org)?;
-        self.service.keys_where(shard, prefix, bytes_max, is_wanted).await
+        self.service.keys_where(shard, prefix, bytes_max, is_match).await
     }
 
     /// The next keys from `cursor` on, for `SCAN`.
@@ -78,7 +84,8 @@ impl Caller {
         self.service.count(shard).await
     }
 
-    /// Starts a watch. Rights must be [checked](Self::check) again before each delivery, as a token may be revoked meanwhile.
+    /// Starts a watch whose events the caller awaits. Rights must be [checked](Self::check) again before each delivery, as a token
+    /// may be revoked meanwhile.
     pub(crate) async fn watch(
         &self,
         shard: &ShardId,
@@ -89,7 +96,7 @@ impl Caller {
         self.service.watch(shard, prefix, since).await
     }
 
-    /// A watch that notifies `notifier` when it has changes. Its rights must also be checked again before each delivery.
+    /// Starts a watch that wakes `notifier` when it has changes. Here too, rights must be checked again before each delivery.
     pub(crate) fn subscribe(
         &self,
         shard: &ShardId,
@@ -100,11 +107,12 @@ impl Caller {
     }
 
     /// Notifies `notifier` whenever the key may have changed.
-    pub(crate) fn watch_key(&self, at: &Address, notifier: &Arc<Notify>) -> Result<KeyWatch, ApiError> {
-        self.start_feed_watch(&at.shard, |feed| feed.watch_key(&at.shard, &at.key, Arc::clone(notifier)))
+    pub(crate) fn watch_key(&self, address: &Address, notifier: &Arc<Notify>) -> Result<KeyWatch, ApiError> {
+        self.start_feed_watch(&address.shard, |feed| feed.watch_key(&address.shard, &address.key, Arc::clone(notifier)))
     }
 
     /// Checks rights and rate, calls `start` on the change feed, and has this node keep a copy of the shard.
+    /// This also works while the cluster restores itself.
     fn start_feed_watch<T>(
         &self,
         shard: &ShardId,

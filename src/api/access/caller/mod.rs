@@ -1,7 +1,7 @@
 //! The service as seen by one caller. This folder is the only place where commands are checked against access rules and limits.
 //!
 //! A dialect makes every request through a [`Caller`]. The [`Authorizer`] checks the caller's rights, the org's rate limit and its
-//! storage quota, and the request then goes to the [`Service`]. Methods named `check…` only test rights. Those named `admit…` also charge
+//! storage quota, and the request then goes to the [`Service`]. Methods named `check…` charge nothing. Those named `admit…` also charge
 //! the rate limit and, for a write, the quota.
 //!
 //! A [`Want`] is the permission that a request needs:
@@ -53,7 +53,8 @@ pub(crate) struct Caller {
     is_prepaid: bool,
 }
 
-/// Methods that reveal nothing about any tenant, and so check no rights. Most just call the `Service` method of the same name.
+/// Methods that any caller may use. They reveal nothing about any tenant, or leave out what the caller may not see. Most just call the
+/// `Service` method of the same name.
 impl Caller {
     pub(crate) fn new(
         service: Arc<Service>,
@@ -202,7 +203,9 @@ pub(crate) const RESTORING_MESSAGE: &str =
 
 /// Rights and rates.
 impl Caller {
-    /// Refuses what this caller may not do. Every command checks for itself; a dialect calls this to fail before it reads a large body.
+    /// Refuses what this caller may not do, and all access to shards while the cluster restores itself.
+    ///
+    /// Every command checks for itself; a dialect calls this to fail before it reads a large body.
     pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.check_permission(want)?;
         if self.service.is_restoring() && !matches!(want, Want::Anything | Want::Govern) {
