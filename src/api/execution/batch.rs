@@ -67,7 +67,7 @@ impl Service {
         // Each key has one operation running at a time. Its future returns the operation's position, its result, and the key's remaining
         // operations.
         let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
-            ops.next().map(|(index, op)| async move { (index, run.carry_out(op).await, ops) })
+            ops.next().map(|(index, op)| async move { (index, run.execute_op(op).await, ops) })
         };
         let mut waiting = by_key.into_values();
         let mut next_key = || next_of(waiting.next()?.into_iter());
@@ -98,7 +98,7 @@ struct BatchRun<'a> {
 
 impl BatchRun<'_> {
     /// Executes one operation of the batch.
-    async fn carry_out(&self, op: BatchOp) -> Result<Outcome, ApiError> {
+    async fn execute_op(&self, op: BatchOp) -> Result<Outcome, ApiError> {
         let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
         let at = |key| Address { shard: shard.clone(), key };
         match op {

@@ -15,18 +15,27 @@ use crate::store::update::Row;
 use crate::types::ShardId;
 
 /// The pause before a majority is asked again. A node that has just started reaches none for a moment.
-const BACK_OFF: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long the read that begins a first copy waits for it.
 const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 
+/// How to answer a local read on a node that is behind.
+pub(super) enum BehindRead {
+    /// With the row that a quorum has returned. `None` if the key has no value.
+    FromQuorum(Option<Row>),
+    UseLocalCopy,
+}
+
 impl Service {
-    /// Reads the key from a quorum. `Some(None)` means that it has no value, and `None` that this node's copy should answer instead.
-    pub(super) async fn read_while_behind(&self, get: &Get) -> Result<Option<Option<Row>>, ApiError> {
+    /// Reads the key from a quorum, unless this node catches up first or no majority answers.
+    pub(super) async fn read_while_behind(&self, get: &Get) -> Result<BehindRead, ApiError> {
         // A quorum knows nothing of a local write.
         if self.has_local_write(get) {
-            return Ok(None);
+            return Ok(BehindRead::UseLocalCopy);
         }
-        self.while_behind(self.timeout(get.timeout), |left| self.read_stored_row_by_quorum(&get.at, Some(left))).await
+        let read = |time_left| self.read_stored_row_by_quorum(&get.at, Some(time_left));
+        let answer = self.while_behind(self.timeout(get.timeout), read).await?;
+        Ok(answer.map_or(BehindRead::UseLocalCopy, BehindRead::FromQuorum))
     }
 
     /// Races the `local` read, which waits for the shard's first copy, against a quorum read.
@@ -59,23 +68,25 @@ impl Service {
     /// case the row is read from this node's store, which has the round's result by then.
     pub(super) async fn read_stored_row_by_quorum(
         &self,
-        at: &Address,
+        address: &Address,
         timeout: Option<Duration>,
     ) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(self.timeout(timeout));
         loop {
-            let row = self.read_quorum(at.clone(), Some(deadline.left())).await?;
-            if !row.as_ref().is_some_and(|row| row.upd.is_overwritten()) {
+            let row = self.read_quorum(address.clone(), Some(deadline.left())).await?;
+            // The version of an intermediate value is marked as overwritten.
+            let is_intermediate = row.as_ref().is_some_and(|row| row.upd.is_overwritten());
+            if !is_intermediate {
                 return Ok(row);
             }
             // This fails while the shard's file is lost. The loop then tries another quorum read.
-            if let Ok(Some(shard)) = self.store().find(&at.shard).await
-                && let Ok(stored) = shard.read_elsewhere(&at.key).await
+            if let Ok(Some(shard)) = self.store().find(&address.shard).await
+                && let Ok(stored) = shard.read_elsewhere(&address.key).await
             {
                 return Ok(stored);
             }
             if deadline.left().is_zero() {
-                return Err(ApiError::Busy(format!("this node's copy of {} cannot be read yet; try again", at.shard)));
+                return Err(ApiError::Busy(format!("this node's copy of {} cannot be read yet; try again", address.shard)));
             }
         }
     }
@@ -85,7 +96,7 @@ impl Service {
         self.store().loaded_shard(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
     }
 
-    /// [`Service::find`] for reading many keys. If the node is behind, it first tries to catch up on the shard.
+    /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.
     pub(in crate::api) async fn find_current(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         // A first copy is fetched from a majority anyway.
         if self.replicator.is_behind() && self.replicator.has_copy(shard) {
@@ -96,26 +107,25 @@ impl Service {
 
     /// Waits until this node's copy has every write that any node has acknowledged.
     pub(in crate::api) async fn catch_up_to_list(&self, shard: &ShardId) -> Result<(), ApiError> {
-        let within = self.config().timeout_max;
+        let timeout = self.config().timeout_max;
         let timed_out =
             |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
-        tokio::time::timeout(within, self.catch_up(shard, Consistency::Quorum)).await.map_err(timed_out)?
+        tokio::time::timeout(timeout, self.catch_up(shard, Consistency::Quorum)).await.map_err(timed_out)?
     }
 
-    /// Calls `ask`, a request to a majority, with the time left, and retries it until `within` has passed. Returns `None` once the node has
-    /// caught up, or if no majority answers.
-    /// If the last try fails as `Busy`, that error is returned instead.
+    /// Sends a `request` to a majority, and retries it until `timeout` has passed. `request` is given the time left. Returns `None` once
+    /// the node has caught up, or if no majority answers. If the last try fails as `Busy`, that error is returned instead.
     pub(super) async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
-        within: Duration,
-        ask: impl Fn(Duration) -> F,
+        timeout: Duration,
+        request: impl Fn(Duration) -> F,
     ) -> Result<Option<T>, ApiError> {
-        let deadline = self.deadline(within);
-        let asked = async {
+        let deadline = self.deadline(timeout);
+        let retrying = async {
             loop {
-                match ask(deadline.left()).await {
+                match request(deadline.left()).await {
                     Ok(answer) => return Ok(Some(answer)),
-                    Err(_) if deadline.left() > 2 * BACK_OFF => tokio::time::sleep(BACK_OFF).await,
+                    Err(_) if deadline.left() > 2 * RETRY_DELAY => tokio::time::sleep(RETRY_DELAY).await,
                     Err(why @ ApiError::Busy(_)) => return Err(why),
                     Err(_) => return Ok(None),
                 }
@@ -124,7 +134,7 @@ impl Service {
         tokio::select! {
             biased;
             () = self.replicator.caught_up() => Ok(None),
-            asked = asked => asked,
+            result = retrying => result,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! | for | files |
 //! | --- | --- |
 //! | one key | `reads.rs`, `writes.rs` |
-//! | transactions | `transact.rs` commits one. `attempts.rs` runs commands on a `transaction_buffer/`, again if their rows have changed |
+//! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/` |

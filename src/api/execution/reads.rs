@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::behind::BehindRead;
 use super::command::{Address, Consistency, Get};
 use super::service::Service;
 use super::writes::demand;
@@ -25,9 +26,9 @@ impl Service {
             // Not counted as in flight: quorum reads continue until the replicator stops, and would keep a drain from ever ending.
             return self.read_quorum(get.at, get.timeout).await;
         }
-        // A node that is behind asks a majority first. `None` means that its own copy should answer after all.
+        // A node that is behind asks a majority first.
         if self.replicator.is_behind()
-            && let Some(row) = Box::pin(self.read_while_behind(&get)).await?
+            && let BehindRead::FromQuorum(row) = Box::pin(self.read_while_behind(&get)).await?
         {
             return Ok(row);
         }

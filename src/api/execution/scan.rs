@@ -1,4 +1,7 @@
 //! The scans of one shard behind the Redis commands `KEYS`, `SCAN` and `RANDOMKEY`. Each reads this node's copy on a blocking thread.
+//!
+//! If this node is behind, each first tries to catch up on the shard. `KEYS` reads one snapshot, so it also waits while the copy holds only
+//! part of a transaction.
 
 use std::ops::ControlFlow;
 
@@ -10,40 +13,42 @@ use crate::store::{ListQuery, Walked};
 use crate::types::{Key, ShardId, ValueType};
 
 impl Service {
-    /// Every key with `prefix` that `is_wanted` accepts, from one snapshot. Fails if the keys have more than `bytes_max` bytes, or if the
+    /// Every key with `prefix` that `is_match` accepts, from one snapshot. Fails if the keys have more than `bytes_max` bytes, or if the
     /// search takes longer than the maximum request timeout.
     pub(in crate::api) async fn keys_where(
         &self,
         shard: &ShardId,
         prefix: String,
         bytes_max: usize,
-        is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
+        is_match: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
         let Some(open_shard) = self.find_consistent(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
         let timeout = self.config().timeout_max;
         let (deadline, memory) = (self.deadline(timeout), self.pools.work.memory());
-        let search = move |wanted: &Wanted| {
-            let budget = Budget::until(deadline, wanted);
+        let search = move |cancel_token: &Wanted| {
+            let budget = Budget::until(deadline, cancel_token);
             let mut matches = MatchingKeys::default();
             // Set if the search runs out of time or memory.
-            let mut stopped = None;
+            let mut stop_reason = None;
             open_shard.walk(&query, |item| {
-                stopped = match is_wanted(&item.key, &budget) {
+                stop_reason = match is_match(&item.key, &budget) {
                     Ok(true) => matches.push(item.key, &memory).err(),
                     Ok(false) => None,
                     Err(stop) => Some(stop),
                 };
-                if matches.bytes > bytes_max || stopped.is_some() {
+                if matches.bytes > bytes_max || stop_reason.is_some() {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
                 }
             })?;
-            Ok(stopped.map_or(Ok(matches), Err))
+            Ok((matches, stop_reason))
         };
-        let searched = self.blocking(Some(&shard.org), search).await?;
-        let matches = searched.map_err(|stop| stop.error("the search for keys", timeout))?;
+        let (matches, stop_reason) = self.blocking(Some(&shard.org), search).await?;
+        if let Some(stop) = stop_reason {
+            return Err(stop.error("the search for keys", timeout));
+        }
         if matches.bytes > bytes_max {
             return Err(ApiError::TooLarge(format!("the reply would exceed {bytes_max} bytes: ask for fewer keys")));
         }

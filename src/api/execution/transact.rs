@@ -1,8 +1,9 @@
 //! Transactions over keys of one shard, for both dialects.
 //!
-//! A transaction is validated, admitted by its size, given its memory, and then proposed. A large one gets a longer timeout.
+//! `Caller::authorize_transaction` checks the client's rights, rate limit and quota. `Service::transact` then validates the transaction,
+//! has it *admitted*, reserves its memory, and proposes it. A large one gets a longer timeout.
 //!
-//! `Caller::admit_transaction` checks the client's rights and limits beforehand. `Service::transact` then takes the steps above.
+//! To be admitted is to get a `LoadPermit`, which bounds the bytes that are being replicated at once (`admission/load.rs`).
 
 use std::time::Duration;
 
@@ -31,8 +32,9 @@ const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
 impl Service {
     /// The default timeout of a transaction of this size.
     pub(super) fn default_transaction_timeout(&self, keys: usize, bytes: usize) -> Duration {
-        let seconds = keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND;
-        self.timeout(Some(self.timeout(None) + Duration::from_secs(seconds as u64)))
+        let extra_time = Duration::from_secs((keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND) as u64);
+        let config = self.config();
+        config.timeout_default.saturating_add(extra_time).min(config.timeout_max)
     }
 
     /// The most keys and bytes of a transaction that does not raise the protocol level.
@@ -113,7 +115,8 @@ impl Service {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
                 .await?;
         }
-        // The real size is known now, and may be far larger than the permit was given for.
+        // The real size is known now, and may be far larger than the permit was given for. No keys are passed, so the stored rows are not
+        // looked up again, and only the transaction's own bytes count.
         self.load.readmit_if_larger(load_permit, demand(shard, &[], &transaction, None)).await?;
         // A collection may be written only if every member can read its type.
         for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
@@ -122,14 +125,14 @@ impl Service {
         // A node that is shutting down refuses new writes, and waits for those in flight. Reads go on, as those of one key do.
         let is_read = transaction.is_read();
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
-        let on_failure = if is_read { Written::No } else { Written::Unknown };
+        let written_on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
         let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
-                result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+                result.map_err(|error| ApiError::from_proposal(error, written_on_failure, self.replicator.is_durable()))
             }
-            Err(_) => Err(ApiError::Timeout(on_failure)),
+            Err(_) => Err(ApiError::Timeout(written_on_failure)),
         }
     }
 }
@@ -145,7 +148,7 @@ impl Caller {
         check(transaction)?;
         let permission = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
         let key_count = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
-        let added_bytes = growth_by(transaction);
+        let added_bytes = max_growth(transaction);
         // A transaction that adds bytes is delayed while the shard's writers are throttled.
         if added_bytes.is_some() && self.may(permission) {
             self.service().wait_for_credit(shard).await;
@@ -154,12 +157,13 @@ impl Caller {
     }
 }
 
-/// Reserves the memory for a transaction of `estimated_bytes`: for the copies that replication makes, and for the rows.
+/// Reserves the memory for a transaction: for the copies that replication makes, and for the rows. `estimated_bytes` is the size for which
+/// it was admitted.
 fn reserve_memory(reservation: &WorkMemory, estimated_bytes: usize) -> Result<(), Stop> {
     // Both are requested even if the first fails, so that one wait for memory covers both.
     let for_replication =
         reservation.reserve(MemoryUse::Replication, REPLICATION_COPIES.saturating_mul(estimated_bytes));
-    // The estimate counts stored rows several times. Dividing gives the size of the rows themselves.
+    // Admission multiplies the size of stored rows by this factor, because they are sent several times. Dividing undoes that.
     reservation.reserve(MemoryUse::Rows, estimated_bytes / MULTI_KEY_ROW_FACTOR)?;
     for_replication
 }
@@ -192,7 +196,7 @@ impl From<InvalidTransaction> for ApiError {
 }
 
 /// The bytes that the transaction may add to storage, whichever branch is taken. `None` if it adds nothing, so no quota refuses it.
-fn growth_by(transaction: &Transaction) -> Option<u64> {
+fn max_growth(transaction: &Transaction) -> Option<u64> {
     let branches = [&transaction.then, &transaction.otherwise];
     let by_branch = branches.map(|branch| {
         let growths = branch.iter().filter_map(|(key, change)| growth(key, change));
@@ -216,8 +220,8 @@ mod tests {
         let put = |name, bytes: usize| (key(name), Change::Put(Value::from(vec![0; bytes])));
         let transaction = |then, otherwise| Transaction { when: Vec::new(), then, otherwise };
         // Keys count as well as values: the first branch adds 11 + 7 bytes, and the second 18.
-        assert_eq!(growth_by(&transaction(vec![put("a", 10), put("bc", 5)], vec![put("a", 17)])), Some(18));
-        assert_eq!(growth_by(&transaction(vec![(key("a"), Change::Del)], vec![(key("a"), Change::Read)])), None);
+        assert_eq!(max_growth(&transaction(vec![put("a", 10), put("bc", 5)], vec![put("a", 17)])), Some(18));
+        assert_eq!(max_growth(&transaction(vec![(key("a"), Change::Del)], vec![(key("a"), Change::Read)])), None);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::blocking;
 use crate::types::Flaw;
 
 /// How much of a copy is read at once.
-const PIECE_BYTES: u64 = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -97,7 +97,7 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
 /// The chunk of a copy at offset `at`, and the next offset. `None` at the end.
 async fn read_chunk(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
     let read = blocking::spawn(move || {
-        let bytes = PIECE_BYTES.min(copied.copy.bytes().saturating_sub(at));
+        let bytes = CHUNK_BYTES.min(copied.copy.bytes().saturating_sub(at));
         let mut chunk = vec![0; usize::try_from(bytes).unwrap_or(0)];
         let read = copied.copy.read_at(&mut chunk, at);
         read.map(|()| (bytes > 0).then(|| (Bytes::from(chunk), (copied, at + bytes))))

@@ -58,7 +58,7 @@ struct BodyChunks<T> {
     entries: std::vec::IntoIter<T>,
     /// The encoded envelope after the entries.
     tail: Vec<u8>,
-    _share: Reservation,
+    _reservation: Reservation,
 }
 
 impl<T: ListEntry> BodyChunks<T> {
@@ -80,7 +80,7 @@ impl<T: ListEntry> BodyChunks<T> {
                 Vec::new()
             }
         };
-        Ok(Self { format, head, entries: entries.into_iter(), tail, _share: reservation })
+        Ok(Self { format, head, entries: entries.into_iter(), tail, _reservation: reservation })
     }
 
     fn is_done(&self) -> bool {

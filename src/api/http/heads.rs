@@ -89,28 +89,28 @@ pub(super) struct Tap<'a, S> {
     /// The error that replaces hyper's response. Once it is set, whatever hyper writes is discarded.
     refusal: Option<ApiError>,
     /// True once the request line of the current request has been read to its end.
-    has_line: bool,
+    has_request_line: bool,
     /// The part of the error response that is not written yet.
     unwritten: Bytes,
     /// The bytes read so far of the current request head.
     head_bytes: usize,
-    /// The longest head so far. hyper never shrinks its buffer, so `share` keeps this much memory reserved.
+    /// The longest head so far. hyper never shrinks its buffer, so `reservation` keeps this much memory reserved.
     longest_head_bytes: usize,
-    share: Reservation,
+    reservation: Reservation,
 }
 
 impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
-    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, share: Reservation) -> Self {
+    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, reservation: Reservation) -> Self {
         Self {
             inner,
             traffic,
             idle_at_request_count: Some(0),
             refusal: None,
-            has_line: false,
+            has_request_line: false,
             unwritten: Bytes::new(),
             head_bytes: 0,
             longest_head_bytes: 0,
-            share,
+            reservation,
         }
     }
 
@@ -133,7 +133,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         let refusal = match own.split(' ').nth(1) {
             Some("400") => ApiError::Invalid("the head of the request cannot be read as HTTP/1.1".to_owned()),
             // 431 means "head too large". If even the request line has not ended, it is the target that is too long.
-            Some("431") if self.has_line => {
+            Some("431") if self.has_request_line => {
                 let (max, headers) = (super::HEAD_BYTES_MAX, super::HEADERS_MAX);
                 ApiError::TooLarge(format!(
                     "the head of the request has more than {max} bytes, or more than {headers} headers"
@@ -150,12 +150,12 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
     }
 
     /// Reserves memory for the head read so far, before more is read. On error, the connection ends with an error response.
-    fn count_head(&mut self) -> io::Result<()> {
+    fn reserve_for_head(&mut self) -> io::Result<()> {
         if self.idle_at_request_count != Some(self.traffic.begun()) || self.head_bytes <= self.longest_head_bytes {
             return Ok(());
         }
         self.longest_head_bytes = self.head_bytes;
-        self.share.resize(self.head_bytes).map_err(|refusal| {
+        self.reservation.resize(self.head_bytes).map_err(|refusal| {
             self.unwritten = raw_answer(&refusal, None);
             self.refusal = Some(refusal);
             io::ErrorKind::OutOfMemory.into()
@@ -176,13 +176,13 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        self.count_head()?;
+        self.reserve_for_head()?;
         ready!(Pin::new(&mut (&mut *self.inner).take(READ_BYTES_MAX)).poll_read(context, buf))?;
         self.head_bytes = self.head_bytes.saturating_add(buf.filled().len() - before);
-        if !self.has_line {
+        if !self.has_request_line {
             // Empty lines before a request are not part of it.
             let read = buf.filled().get(before..).unwrap_or_default().trim_ascii_start();
-            self.has_line = read.contains(&b'\n');
+            self.has_request_line = read.contains(&b'\n');
         }
         Poll::Ready(Ok(()))
     }
@@ -217,7 +217,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
         // If all responses are now written, the next bytes read begin a new request head.
         let idle_at_request_count = self.traffic.all_ended();
         if idle_at_request_count != self.idle_at_request_count {
-            (self.idle_at_request_count, self.has_line, self.head_bytes) = (idle_at_request_count, false, 0);
+            (self.idle_at_request_count, self.has_request_line, self.head_bytes) = (idle_at_request_count, false, 0);
         }
         Pin::new(&mut *self.inner).poll_flush(context)
     }

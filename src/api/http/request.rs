@@ -23,7 +23,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may take for the whole body. Its memory is reserved from the start, and is unavailable to others meanwhile.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
 /// A larger body is parsed off the async worker threads. Up to this size, parsing takes less than a millisecond.
-const PARSE_HERE_BYTES_MAX: usize = 256 * 1024;
+const PARSE_INLINE_BYTES_MAX: usize = 256 * 1024;
 /// The most bytes of a client's text that an error message quotes.
 pub(super) const ECHO_BYTES_MAX: usize = 256;
 
@@ -155,7 +155,7 @@ pub(super) fn timeout(text: Option<&str>, caller: &Caller) -> Result<Option<Dura
 /// A complete body, and its memory reservation, which is held until the request ends.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
-    share: Reservation,
+    reservation: Reservation,
 }
 
 impl Received {
@@ -166,14 +166,14 @@ impl Received {
         org: &Org,
         parse: impl FnOnce(&[u8], &Caller) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<(T, Reservation), ApiError> {
-        let Self { bytes, share } = self;
-        if bytes.len() <= PARSE_HERE_BYTES_MAX {
-            return Ok((parse(&bytes, caller)?, share));
+        let Self { bytes, reservation } = self;
+        if bytes.len() <= PARSE_INLINE_BYTES_MAX {
+            return Ok((parse(&bytes, caller)?, reservation));
         }
         let (permit, caller) = (caller.parser_permit(org).await, caller.clone());
         let parsed = crate::blocking::spawn(move || {
             let _permit = permit;
-            Ok((parse(&bytes, &caller)?, share))
+            Ok((parse(&bytes, &caller)?, reservation))
         });
         let failed = |why| ApiError::Internal { detail: format!("parsing ended early: {why}"), written: Written::No };
         parsed.await.map_err(failed)?
@@ -182,21 +182,21 @@ impl Received {
 
 /// Reads a whole body of at most `max` bytes; `what` names it in errors.
 pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str) -> Result<Received, ApiError> {
-    let mut share = caller.input_reservation();
+    let mut reservation = caller.input_reservation();
     let late = || ApiError::SlowClient(format!("{what} did not arrive within {BODY_WITHIN:?}"));
-    let received = tokio::time::timeout(BODY_WITHIN, read_chunks(&mut share, &mut body, max, what)).await;
+    let received = tokio::time::timeout(BODY_WITHIN, read_chunks(&mut reservation, &mut body, max, what)).await;
     let bytes = received.unwrap_or_else(|_| Err(late()))?;
-    Ok(Received { bytes, share })
+    Ok(Received { bytes, reservation })
 }
 
-/// Reads the body chunk by chunk, reserving its memory in `share`.
-async fn read_chunks(share: &mut Reservation, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
+/// Reads the body chunk by chunk, reserving its memory in `reservation`.
+async fn read_chunks(reservation: &mut Reservation, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
     let too_large = || ApiError::TooLarge(format!("{what} has more than the {max} bytes allowed"));
     let announced = usize::try_from(HttpBody::size_hint(body).lower()).unwrap_or(usize::MAX);
     if announced > max {
         return Err(too_large());
     }
-    share.resize(announced)?;
+    reservation.resize(announced)?;
     // A body of one chunk stays in `first`. From the second chunk on, all are collected in `all`.
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
     let stalled = |_| ApiError::SlowClient(format!("{what} did not arrive in time: nothing came for {BODY_TIMEOUT:?}"));
@@ -207,7 +207,7 @@ async fn read_chunks(share: &mut Reservation, body: &mut Body, max: usize, what:
         if bytes > max {
             return Err(too_large());
         }
-        share.resize(bytes.max(announced))?;
+        reservation.resize(bytes.max(announced))?;
         if first.is_empty() && all.is_empty() {
             first = data;
             continue;

@@ -47,7 +47,7 @@ use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
 };
 use crate::store::update::{Change, Condition, Outcome, Verdict};
-use crate::types::{Ballot, Key, Value, ValueType};
+use crate::types::{Ballot, Key, Org, Value, ValueType};
 
 /// The largest body, in bytes. It allows for base64, which adds a third to the values, and for the structure around them.
 const BODY_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2 * 3;
@@ -83,9 +83,9 @@ enum UpdIs {
 
 impl<'de> Deserialize<'de> for UpdIs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Read;
+        struct UpdIsVisitor;
 
-        impl de::Visitor<'_> for Read {
+        impl de::Visitor<'_> for UpdIsVisitor {
             type Value = UpdIs;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,8 +97,8 @@ impl<'de> Deserialize<'de> for UpdIs {
             }
 
             fn visit_u64<E: de::Error>(self, number: u64) -> Result<UpdIs, E> {
-                let wrong = |_| E::invalid_value(de::Unexpected::Unsigned(number), &self);
-                i64::try_from(number).map_err(wrong).and_then(|number| self.visit_i64(number))
+                let invalid = |_| E::invalid_value(de::Unexpected::Unsigned(number), &self);
+                i64::try_from(number).map_err(invalid).and_then(|number| self.visit_i64(number))
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<UpdIs, E> {
@@ -106,14 +106,14 @@ impl<'de> Deserialize<'de> for UpdIs {
                     "absent" => Ok(UpdIs::Absent),
                     "present" => Ok(UpdIs::Present),
                     _ => {
-                        let wrong = |_| E::invalid_value(de::Unexpected::Str(text), &self);
-                        text.parse().map_err(wrong).and_then(|number| self.visit_i64(number))
+                        let invalid = |_| E::invalid_value(de::Unexpected::Str(text), &self);
+                        text.parse().map_err(invalid).and_then(|number| self.visit_i64(number))
                     }
                 }
             }
         }
 
-        deserializer.deserialize_any(Read)
+        deserializer.deserialize_any(UpdIsVisitor)
     }
 }
 
@@ -157,7 +157,7 @@ struct TransactedBody {
 
 pub(super) async fn handle(
     caller: Caller,
-    Extension(shared): Extension<Arc<Shared>>,
+    Extension(executor): Extension<Arc<Shared>>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
@@ -168,68 +168,93 @@ pub(super) async fn handle(
     let timeout = options.timeout(&caller)?;
     let shard = request::shard(request.uri(), "/v1/txn/")?;
     let format = Format::of_body(request.headers())?;
-    let answer_format = format.for_response(request.headers());
+    let response_format = format.for_response(request.headers());
     // Whether the transaction writes is known only after its body is parsed.
     caller.check(Want::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
     let parse =
         move |body: &[u8], caller: &Caller| TxnParser { caller, keys: BTreeSet::new() }.transaction(format, body);
-    let (transaction, _input) = body.parse(&caller, &shard.org, parse).await?;
-    // For each operation of each branch: its key if it is a get, and `None` if it writes.
-    let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
-        branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
-    });
+    let (transaction, _input_reservation) = body.parse(&caller, &shard.org, parse).await?;
+    let (then_get_keys, else_get_keys) = (get_keys(&transaction.then), get_keys(&transaction.otherwise));
     // A large collection is a tree of rows (pages) that later writes replace. The assembler retains those that the gets will need.
     let assembler = Box::pin(caller.assembler(&shard, &transaction)).await?;
-    let transacted = Box::pin(shared.transact(&caller, &shard, transaction, timeout)).await?;
-    let gets = if transacted.succeeded { then } else { otherwise };
-    let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
-    // Build the response: complete the large collections, convert collections to JSON, and reserve memory for the values.
-    let (envelope, mut results) = split_results(transacted, &is_get);
-    let mut reservation = caller.reply_reservation(&shard.org);
-    Box::pin(assemble(&caller, assembler, &gets, &mut results, &mut reservation)).await;
-    JsonConverter::new(&caller, &shard.org).convert_reads(&mut results, &is_get).await;
-    let mut results = result_bodies(results, &is_get, caller.clock_offset());
-    let counted =
-        reservation.resize(results.iter_mut().filter_map(ResultBody::value_mut).map(|value| value.0.len()).sum());
-    // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
-    if !is_get.contains(&false) {
-        counted?;
-    }
-    Ok(entries::list_response(answer_format, &envelope, results, reservation))
+    // The transaction goes through the Redis dialect's executor, so that it queues with any Redis commands that are using its keys.
+    let transacted = Box::pin(executor.transact(&caller, &shard, transaction, timeout)).await?;
+    let get_keys = if transacted.succeeded { then_get_keys } else { else_get_keys };
+    build_response(&caller, &shard.org, transacted, &get_keys, assembler, response_format).await
 }
 
-/// Replaces each large collection that a get has found, so far only its head row, by the full value. `gets` has the key of each operation
-/// that is a get. Each get fails separately, as the transaction has committed.
-async fn assemble(
+/// For each operation of a branch: its key if it is a get, and `None` if it writes.
+fn get_keys(branch: &[(Key, Change)]) -> Vec<Option<Key>> {
+    branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect()
+}
+
+/// Completes the large collections that the gets have found, converts collections to JSON, and reserves memory for the values. `get_keys`
+/// belongs to the branch that ran.
+async fn build_response(
+    caller: &Caller,
+    org: &Org,
+    transacted: Transacted,
+    get_keys: &[Option<Key>],
+    assembler: VersionAssembler<'_>,
+    format: Format,
+) -> Result<Response, ApiError> {
+    let is_get: Vec<_> = get_keys.iter().map(Option::is_some).collect();
+    let (envelope, mut results) = split_results(transacted, &is_get);
+    let mut reservation = caller.reply_reservation(org);
+    Box::pin(assemble_collections(caller, assembler, get_keys, &mut results, &mut reservation)).await;
+    JsonConverter::new(caller, org).convert_reads(&mut results, &is_get).await;
+    let mut bodies = result_bodies(results, &is_get, caller.clock_offset());
+    let value_bytes = bodies.iter_mut().filter_map(ResultBody::value_mut).map(|value| value.0.len()).sum();
+    let reserved = reservation.resize(value_bytes);
+    // A transaction that wrote is answered even if the memory pool is full, because the values that it read may be gone by now.
+    let is_read_only = get_keys.iter().all(Option::is_some);
+    if is_read_only {
+        reserved?;
+    }
+    Ok(entries::list_response(format, &envelope, bodies, reservation))
+}
+
+/// Replaces each large collection that a get has found, so far only its head row, by the full value. Each get fails separately, as the
+/// transaction has committed.
+async fn assemble_collections(
     caller: &Caller,
     mut assembler: VersionAssembler<'_>,
-    gets: &[Option<Key>],
+    get_keys: &[Option<Key>],
     results: &mut [Result<Outcome, ApiError>],
     reservation: &mut Reservation,
 ) {
     // Retain the pages of all collections first, because assembling one takes time in which the others may change.
-    let found =
-        results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
-    found.for_each(|row| assembler.retain(&row.value));
-    // `capacity` becomes an error once the response is too large, and all later collections fail with it.
-    let (deadline, mut bytes, mut capacity) = (caller.deadline(caller.config().timeout_max), 0, Ok(()));
-    for (result, key) in results.iter_mut().zip(gets) {
-        let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, key) else { continue };
+    for (result, get_key) in results.iter().zip(get_keys) {
+        if let (Ok(Outcome { after: Some(row), .. }), Some(_)) = (result, get_key) {
+            assembler.retain(&row.value);
+        }
+    }
+    let deadline = caller.deadline(caller.config().timeout_max);
+    let mut assembled_bytes = 0;
+    // Set once the response is too large. All later collections fail with it.
+    let mut size_error: Option<ApiError> = None;
+    for (result, get_key) in results.iter_mut().zip(get_keys) {
+        let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, get_key) else { continue };
         if !row.value.is_paged() {
             continue;
         }
-        let whole = match capacity.clone() {
-            Ok(()) => assembler.assemble(key, row, &deadline).await,
-            Err(why) => Err(why),
-        };
-        if let Ok(value) = &whole {
-            bytes += value.as_bytes().len();
-            capacity = check_read(bytes).and_then(|()| reservation.resize(bytes));
+        if let Some(why) = &size_error {
+            *result = Err(why.clone());
+            continue;
         }
-        match capacity.clone().and(whole) {
-            Ok(value) => row.value = value,
-            Err(why) => *result = Err(why),
+        let value = match assembler.assemble(key, row, &deadline).await {
+            Ok(value) => value,
+            Err(why) => {
+                *result = Err(why);
+                continue;
+            }
+        };
+        assembled_bytes += value.as_bytes().len();
+        size_error = check_read(assembled_bytes).and_then(|()| reservation.resize(assembled_bytes)).err();
+        match &size_error {
+            None => row.value = value,
+            Some(why) => *result = Err(why.clone()),
         }
     }
 }
@@ -242,16 +267,18 @@ fn split_results(
     let written = outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Written);
     let upd = written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next();
     let mut reply_bytes = 0;
-    let result = |(outcome, is_get): (Outcome, &bool)| {
-        let row = outcome.after.as_ref().filter(|_| *is_get);
-        reply_bytes += row.map_or(0, |row| row.value.as_bytes().len());
-        let fits = if row.is_some() { check_read(reply_bytes) } else { Ok(()) };
-        fits.map(|()| outcome)
-    };
-    (
-        TransactedBody { succeeded, upd, results: Placeholder::default() },
-        outcomes.into_iter().zip(is_get).map(result).collect(),
-    )
+    let mut results = Vec::with_capacity(outcomes.len());
+    for (outcome, &is_get) in outcomes.into_iter().zip(is_get) {
+        let size_check = match &outcome.after {
+            Some(row) if is_get => {
+                reply_bytes += row.value.as_bytes().len();
+                check_read(reply_bytes)
+            }
+            _ => Ok(()),
+        };
+        results.push(size_check.map(|()| outcome));
+    }
+    (TransactedBody { succeeded, upd, results: Placeholder::default() }, results)
 }
 
 /// Converts a parsed request body into a transaction.
@@ -293,11 +320,11 @@ impl TxnParser<'_> {
                     let (field, bytes) = content(put.text, put.value).map_err(|why| with_field_path(&location, why))?;
                     let value = typed::parse(put.kind, bytes, self.caller.config().value_bytes_max);
                     let value = value.map_err(|why| with_field_path(&format!("{location}.{field}"), why))?;
-                    let lifetime = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
-                    let expires = lifetime
+                    let ttl_options = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
+                    let expires = ttl_options
                         .expires(self.caller)
                         .map_err(|why| with_field_path(&format!("{location}.ttl"), why))?;
-                    (location, put.key, lifetime.to_change(value, expires))
+                    (location, put.key, ttl_options.to_change(value, expires))
                 }
             };
             let key = self.key(&location, &key)?;
@@ -343,9 +370,9 @@ mod tests {
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
         let is_get = [true, false, true, true, true];
-        let (split_results, results) = split_results(Transacted { succeeded: true, outcomes }, &is_get);
+        let (envelope, results) = split_results(Transacted { succeeded: true, outcomes }, &is_get);
         let results = result_bodies(results, &is_get, ClockOffset::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
-        assert_eq!((split_results.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
+        assert_eq!((envelope.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }
 }

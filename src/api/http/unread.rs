@@ -22,9 +22,9 @@ use tokio::sync::oneshot;
 /// How much is read and thrown away.
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long the client may take to send each chunk.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
+const DISCARD_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the client may take for the whole rest of the body.
-const DISCARD_WITHIN: Duration = Duration::from_secs(60);
+const DISCARD_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads what the handler left of a request's body.
 pub(super) async fn discard(request: Request, next: Next) -> Response {
@@ -37,7 +37,7 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
     let mut response = next.run(request.map(lend)).await;
     // The channel closes without a message if the handler has read the whole body.
     let has_ended = match returned.await {
-        Ok(Some(body)) => tokio::time::timeout(DISCARD_WITHIN, drain(body)).await.unwrap_or(false),
+        Ok(Some(body)) => tokio::time::timeout(DISCARD_TOTAL_TIMEOUT, drain(body)).await.unwrap_or(false),
         Ok(None) => false,
         Err(_) => true,
     };
@@ -51,7 +51,7 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
 async fn drain(mut body: Body) -> bool {
     let mut discarded = 0;
     while discarded <= DISCARD_BYTES_MAX {
-        match tokio::time::timeout(DISCARD_TIMEOUT, body.frame()).await {
+        match tokio::time::timeout(DISCARD_CHUNK_TIMEOUT, body.frame()).await {
             Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
             ended => return matches!(ended, Ok(None)),
         }

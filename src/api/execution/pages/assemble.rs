@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::reader::PageReader;
-use super::supply::{COPY_WAIT_MAX, RequestResources};
+use super::request_resources::{COPY_WAIT_MAX, RequestResources};
 use super::written::WrittenPages;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
@@ -49,37 +49,38 @@ impl Service {
     /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
     pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
-        let (mut pages, mut latest_row) = (self.unlimited_resources(&get.at.shard), Some(row));
+        let (mut resources, mut latest_row) = (self.unlimited_resources(&get.at.shard), Some(row));
         while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
-            match self.flatten(&get.at, &value, &mut pages, &deadline).await {
+            match self.flatten(&get.at, &value, &mut resources, &deadline).await {
                 Ok(value) => return Ok(Some(Row { value, upd })),
                 // Obtain what was missing. That may also raise the consistency of the next read of the head.
-                Err(stop) => pages.provide_for_retry(stop, "the read", &deadline, &mut get.consistency).await?,
+                Err(stop) => resources.provide_for_retry(stop, "the read", &deadline, &mut get.consistency).await?,
             }
             latest_row = self.get(get.clone()).await?;
         }
         Ok(latest_row)
     }
 
-    /// The resources of a request that may read any number of pages.
+    /// The resources of a request that may read any number of pages, which only one with the long timeout may. Its memory is limited as
+    /// usual.
     pub(in crate::api) fn unlimited_resources(self: &Arc<Self>, shard: &ShardId) -> Arc<RequestResources> {
-        let mut pages = RequestResources::new(Arc::clone(self), shard.clone());
-        pages.has_long_timeout = true;
-        Arc::new(pages)
+        let mut resources = RequestResources::new(Arc::clone(self), shard.clone());
+        resources.has_long_timeout = true;
+        Arc::new(resources)
     }
 
     /// One attempt to read all pages under `head` into a flat value. Stops if a page or memory is missing.
     async fn flatten(
         &self,
-        at: &Address,
+        address: &Address,
         head: &Value,
-        pages: &mut Arc<RequestResources>,
+        resources: &mut Arc<RequestResources>,
         deadline: &Deadline,
     ) -> Result<Value, Stop> {
-        retain_pages_of(head, pages);
-        let (head, pages) = (head.clone(), Arc::clone(pages));
+        retain_pages_of(head, resources);
+        let (head, resources) = (head.clone(), Arc::clone(resources));
         let work = move |budget: &Budget| {
-            let (kind, reader) = (head.value_type(), PageReader::new(&pages, WrittenPages::default(), budget));
+            let (kind, reader) = (head.value_type(), PageReader::new(&resources, WrittenPages::default(), budget));
             let collection = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
             let collection = collection.map_err(|why| ApiError::Invalid(why.to_string()))?;
             let flat = collection.flattened(kind, ASSEMBLED_BYTES_MAX);
@@ -88,15 +89,15 @@ impl Service {
             let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
             Ok(Value::from(flat.bytes().clone()).of_kind(kind).expiring(head.expires()))
         };
-        self.compute(&at.shard.org, deadline, work).await
+        self.compute(&address.shard.org, deadline, work).await
     }
 }
 
 /// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
-fn retain_pages_of(head: &Value, pages: &mut Arc<RequestResources>) {
+fn retain_pages_of(head: &Value, resources: &mut Arc<RequestResources>) {
     // The generation is the id that all pages of one collection share.
     if let Some(generation) = life_of(head) {
-        Arc::make_mut(pages).retain_replaced(generation);
+        Arc::make_mut(resources).retain_replaced(generation);
     }
 }
 
@@ -104,7 +105,7 @@ fn retain_pages_of(head: &Value, pages: &mut Arc<RequestResources>) {
 pub(in crate::api) struct VersionAssembler<'a> {
     service: &'a Arc<Service>,
     shard: &'a ShardId,
-    pages: Arc<RequestResources>,
+    resources: Arc<RequestResources>,
 }
 
 impl Caller {
@@ -122,7 +123,7 @@ impl Caller {
         transaction: &Transaction,
     ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
-        let mut assembler = VersionAssembler { service, shard, pages: service.unlimited_resources(shard) };
+        let mut assembler = VersionAssembler { service, shard, resources: service.unlimited_resources(shard) };
         // Below this protocol level, no collection has pages.
         if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(assembler);
@@ -137,8 +138,8 @@ impl Caller {
         let overwrites_any = overwritten_by_branch.iter().any(|keys| !keys.is_empty());
         let Some(copy) = assembler.open_copy(overwrites_any).await else { return Ok(assembler) };
 
-        // A key that is only read can lose its pages only to another writer. So this is a precaution, taken for as many operations as a
-        // small transaction has. For the other reads, retaining starts after the transaction.
+        // Retain the pages of the keys that the first few operations read, in case another writer replaces them. For the other reads,
+        // retaining starts after the transaction.
         let first_operations = branches.into_iter().flatten().take(SMALL_KEYS_MAX);
         let read_keys = first_operations.filter(|(_, change)| *change == Change::Read).map(|(key, _)| key).collect();
         assembler.retain_all(&copy, read_keys).await;
@@ -186,7 +187,7 @@ impl VersionAssembler<'_> {
                  them first, and write them on the condition of their versions"
             )));
         }
-        if bytes > 0 && !self.pages.is_retaining() {
+        if bytes > 0 && !self.resources.is_retaining() {
             let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
             return Err(ApiError::Busy(why.to_owned()));
         }
@@ -195,41 +196,41 @@ impl VersionAssembler<'_> {
 
     /// Retains the pages that these keys have in `copy`. Returns the approximate size of those pages.
     async fn retain_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
-        let (mut bytes, mut slice) = (0, Slice::default());
+        let (mut bytes, mut time_slice) = (0, Slice::default());
         for key in keys {
-            slice.spend_and_yield(READ_STEPS).await;
+            time_slice.spend_and_yield(READ_STEPS).await;
             let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
             self.retain(&value);
             bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
-            slice.spend_and_yield(value.as_bytes().len()).await;
+            time_slice.spend_and_yield(value.as_bytes().len()).await;
         }
         bytes
     }
 
     /// Retains the pages of this value that are replaced from now on.
     pub(in crate::api) fn retain(&mut self, value: &Value) {
-        retain_pages_of(value, &mut self.pages);
+        retain_pages_of(value, &mut self.resources);
     }
 
     /// The flat value of this version of a paged collection.
     pub(in crate::api) async fn assemble(&self, key: &Key, row: &Row, deadline: &Deadline) -> Result<Value, ApiError> {
-        let (at, mut pages) = (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.pages));
+        let (address, mut resources) = (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.resources));
         let failure = loop {
-            match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
+            match self.service.flatten(&address, &row.value, &mut resources, deadline).await {
                 Ok(value) => return Ok(value),
                 Err(Stop::NeedsPages(missing)) => {
-                    if let Err(why) = Arc::make_mut(&mut pages).prepare_retry_with_same_heads(*missing, deadline).await
+                    if let Err(why) = Arc::make_mut(&mut resources).prepare_retry_with_same_heads(*missing, deadline).await
                     {
                         break why;
                     }
                 }
-                Err(Stop::NeedsMemory) => pages.memory.wait(&self.shard.org, deadline).await?,
+                Err(Stop::NeedsMemory) => resources.memory.wait(&self.shard.org, deadline).await?,
                 Err(stop) => return Err(stop.error("the read", deadline.timeout)),
             }
         };
         // The pages of this version could not be read. That is a real failure if the key still has this version. Otherwise a later write
         // has replaced them.
-        let current = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
+        let current = self.service.get(Get { at: address, consistency: Consistency::Quorum, timeout: None }).await?;
         if current.is_some_and(|current| current.upd == row.upd) {
             return Err(failure);
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::supply::{MISSING_MAX, RequestResources};
+use super::request_resources::{MISSING_MAX, RequestResources};
 use super::written::WrittenPages;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
 use crate::api::admission::work_memory::MemoryUse;

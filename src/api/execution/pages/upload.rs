@@ -5,10 +5,15 @@
 //! ```
 //!
 //! No client sees any of the collection before the last step, which moves only the head. An abandoned upload expires, and its pages are
-//! swept like those of any deleted collection. Each step names the length that it expects, so no chunk is lost or applied twice.
+//! garbage-collected like those of any deleted collection. Each step names the length that it expects, so no chunk is lost or applied
+//! twice.
 //!
-//! A *flat* collection is a single value, without pages, and a `Form` is a decoded collection, flat or paged. Error messages call a chunk
-//! a portion. The methods of `Service` do the work. Those of `Caller`, at the end, check rights and limits first.
+//! - A *flat* collection is a single value. A *paged* one is a tree of *pages* under a *head*, its key's row.
+//! - An *anchor* is a row that names the key to which those pages belong.
+//! - A `Stop` says why a computation ended without a result, for example because pages or memory were missing.
+//! - *Portion* is the word for a chunk in the messages that clients see.
+//!
+//! The methods of `Service` do the work. Those of `Caller`, at the end, check rights and limits first.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::reader::PageReader;
-use super::supply::RequestResources;
+use super::request_resources::RequestResources;
 use super::written::WrittenPages;
 use crate::api::access::Want;
 use crate::api::access::caller::Caller;
@@ -61,7 +66,8 @@ pub(crate) struct Destination {
 }
 
 impl Upload {
-    fn at(&self) -> Address {
+    /// The internal key that holds the upload.
+    fn address(&self) -> Address {
         Address { shard: self.shard.clone(), key: upload_key(self.id) }
     }
 }
@@ -85,26 +91,28 @@ impl Service {
         offset: usize,
         chunk: &Value,
     ) -> Result<usize, ApiError> {
-        let (mut pages, deadline) = (self.unlimited_resources(&upload.shard), self.deadline(self.config().timeout_max));
+        let (mut resources, deadline) = (self.unlimited_resources(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
             // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
             // again.
-            let (key, upload_row) = (upload.at().key, self.read_upload(upload).await?);
-            let buffer = self.buffer_of(upload_row.map(|row| (key.clone(), row)));
-            let (resources, chunk) = (Arc::clone(&pages), chunk.clone());
-            let work = move |budget: &Budget| prepare_append(buffer, &key, offset, &chunk, &resources, budget);
+            let (key, upload_row) = (upload.address().key, self.read_upload(upload).await?);
+            let buffer = self.buffer_with_row(upload_row.map(|row| (key.clone(), row)));
+            let work = {
+                let (resources, chunk) = (Arc::clone(&resources), chunk.clone());
+                move |budget: &Budget| prepare_append(buffer, &key, offset, &chunk, &resources, budget)
+            };
             match self.compute(&upload.shard.org, &deadline, work).await {
                 Ok(ChunkAppend::AlreadyStored { length }) => return Ok(length),
                 Ok(ChunkAppend::ToCommit { transaction, length }) => {
                     // The transaction reserves its own memory, and would wait for this reservation.
-                    pages.memory.shrink_to(0);
+                    resources.memory.shrink_to(0);
                     if Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?.succeeded {
                         return Ok(length);
                     }
                 }
                 // The computation stopped for lack of pages or memory. Get them, and start again.
-                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).prepare_retry(*missing, &deadline).await?,
-                Err(Stop::NeedsMemory) => pages.memory.wait(&upload.shard.org, &deadline).await?,
+                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut resources).prepare_retry(*missing, &deadline).await?,
+                Err(Stop::NeedsMemory) => resources.memory.wait(&upload.shard.org, &deadline).await?,
                 Err(stop) => return Err(stop.error("the portion", deadline.timeout)),
             }
         }
@@ -116,7 +124,7 @@ impl Service {
         &self,
         upload: &Upload,
         length: usize,
-        to: &Destination,
+        destination: &Destination,
     ) -> Result<Outcome, ApiError> {
         let Row { value, upd } = self.read_upload(upload).await?.ok_or_else(no_upload)?;
         let uploaded_length = Form::without_pages(&value).map_err(malformed)?.len(value.value_type());
@@ -125,14 +133,14 @@ impl Service {
                 "length={length}, and the upload has {uploaded_length} elements: send the portions from offset {uploaded_length} on first"
             )));
         }
-        let (source_key, value) = (upload.at().key, value.expiring(None));
-        let anchor = self.anchor_changes(&to.key, value.clone());
+        let (source_key, value) = (upload.address().key, value.expiring(None));
+        let anchor = self.anchor_changes(&destination.key, value.clone());
         let put =
-            if to.keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(to.expires)) };
+            if destination.keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(destination.expires)) };
         let transaction = Transaction {
-            when: vec![(source_key.clone(), Condition::UpdIs(upd)), (to.key.clone(), to.condition.clone())],
-            then: [vec![(to.key.clone(), put), (source_key.clone(), Change::Del)], anchor].concat(),
-            otherwise: vec![(to.key.clone(), Change::Read), (source_key, Change::Read)],
+            when: vec![(source_key.clone(), Condition::UpdIs(upd)), (destination.key.clone(), destination.condition.clone())],
+            then: [vec![(destination.key.clone(), put), (source_key.clone(), Change::Del)], anchor].concat(),
+            otherwise: vec![(destination.key.clone(), Change::Read), (source_key, Change::Read)],
         };
         let transacted = Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?;
         // Both branches have the destination's operation first, and the upload's second.
@@ -156,25 +164,26 @@ impl Service {
         if self.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(());
         }
-        let (at, update, timeout) = (upload.at(), Update::del(), upload.timeout);
+        let (at, update, timeout) = (upload.address(), Update::del(), upload.timeout);
         Box::pin(self.write(Write { at, update, consistency: Consistency::Quorum, timeout })).await.map(drop)
     }
 
     /// The upload's row so far, by a quorum read. `None` if there is no such upload.
     async fn read_upload(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
         self.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await?;
-        Box::pin(self.get(Get { at: upload.at(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
+        Box::pin(self.get(Get { at: upload.address(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
     }
 
-    /// The write of the *anchor*, the row that ties the pages under `head` to their new `key`. Empty if the collection has no pages.
+    /// The write of the anchor that ties the pages under `head` to their new `key`. Empty if the collection has no pages.
     fn anchor_changes(&self, key: &Key, head: Value) -> Vec<(Key, Change)> {
-        let mut buffer = self.buffer_of(None);
+        // A buffer derives an anchor for each head that is put into it. This one has no written pages, so the anchor is all it returns.
+        let mut buffer = self.buffer_with_row(None);
         buffer.put(key, Some(head));
-        buffer.page_changes()
+        buffer.page_and_anchor_changes()
     }
 
     /// A transaction buffer that holds only this row.
-    fn buffer_of(&self, row: Option<(Key, Row)>) -> TransactionBuffer {
+    fn buffer_with_row(&self, row: Option<(Key, Row)>) -> TransactionBuffer {
         let rows: BTreeMap<_, _> = row.into_iter().collect();
         TransactionBuffer::new(&rows, self.store().time(), self.store().clock_offset(), self.config().value_bytes_max)
     }
@@ -183,12 +192,12 @@ impl Service {
     async fn upload_whole(
         self: &Arc<Self>,
         upload: &Upload,
-        whole: Value,
-        to: &Destination,
+        collection: Value,
+        destination: &Destination,
     ) -> Result<Outcome, ApiError> {
-        let (kind, deadline) = (whole.value_type(), self.deadline(self.config().timeout_max));
+        let (kind, deadline) = (collection.value_type(), self.deadline(self.config().timeout_max));
         let split = move |_: &Budget| -> Result<Vec<Bytes>, Stop> {
-            let chunks = Form::flat(&whole).map_err(malformed)?.portions(kind);
+            let chunks = Form::flat(&collection).map_err(malformed)?.portions(kind);
             Ok(chunks.iter().map(|chunk| chunk.bytes().clone()).collect())
         };
         let chunks = self.compute(&upload.shard.org, &deadline, split).await;
@@ -197,7 +206,7 @@ impl Service {
             length =
                 self.add_chunk(upload, length, &Value::from(chunk).of_kind(kind)).await.map_err(as_nothing_written)?;
         }
-        self.finish_upload(upload, length, to).await
+        self.finish_upload(upload, length, destination).await
     }
 }
 
@@ -211,7 +220,7 @@ fn as_nothing_written(error: ApiError) -> ApiError {
 }
 
 /// Whether `chunk` repeats the upload's last chunk. Fails if it is neither the last chunk nor the next one.
-fn is_repeated(uploaded: Form, offset: usize, kind: ValueType, chunk: &Form) -> Result<bool, ApiError> {
+fn is_repeated_chunk(uploaded: Form, offset: usize, kind: ValueType, chunk: &Form) -> Result<bool, ApiError> {
     let (length, chunk_length) = (uploaded.len(kind), chunk.len(kind));
     // Except in a list, some of the chunk's elements may have existed already.
     let could_be_chunk = |added| if kind == ValueType::List { added == chunk_length } else { added <= chunk_length };
@@ -258,9 +267,9 @@ fn prepare_append(
         Some(uploaded) => {
             let before = Form::open(&uploaded, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
             // A missing page makes any result meaningless, so `reader.check` comes before each result is used.
-            let is_repeated = is_repeated(before.clone(), offset, kind, &collection);
+            let is_repeated_chunk = is_repeated_chunk(before.clone(), offset, kind, &collection);
             reader.check()?;
-            if is_repeated? {
+            if is_repeated_chunk? {
                 return Ok(ChunkAppend::AlreadyStored { length: before.len(kind) });
             }
             collection = before.extended(kind, &collection);
@@ -273,9 +282,10 @@ fn prepare_append(
     reader.check()?;
     let expires = Expiry(buffer.time().saturating_add(nanos(UPLOAD_IDLE_MAX)));
     buffer.put(key, Some(value.expiring(Some(expires))));
+    // Add the pages to the buffer. Its transaction covers only the head, so the rows of the pages and the anchor are appended.
     buffer.write_pages(page_writes.into_iter().collect())?;
     let mut transaction = buffer.transaction();
-    transaction.then.extend(buffer.page_changes());
+    transaction.then.extend(buffer.page_and_anchor_changes());
     Ok(ChunkAppend::ToCommit { transaction, length: collection.len(kind) })
 }
 
@@ -300,9 +310,9 @@ impl Caller {
         &self,
         upload: &Upload,
         length: usize,
-        to: &Destination,
+        destination: &Destination,
     ) -> Result<Outcome, ApiError> {
-        self.admit_upload(&upload.shard, None).await?.finish_upload(upload, length, to).await
+        self.admit_upload(&upload.shard, None).await?.finish_upload(upload, length, destination).await
     }
 
     pub(in crate::api) async fn discard_upload(&self, upload: &Upload) -> Result<(), ApiError> {
@@ -313,16 +323,16 @@ impl Caller {
     pub(in crate::api) async fn upload_whole(
         &self,
         upload: &Upload,
-        whole: Value,
-        to: &Destination,
+        collection: Value,
+        destination: &Destination,
     ) -> Result<Outcome, ApiError> {
-        let service = self.admit_upload(&upload.shard, Some(&whole)).await?;
+        let service = self.admit_upload(&upload.shard, Some(&collection)).await?;
         // If the cluster allows no pages, the client learns that its value is too large.
         service.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await.map_err(|why| match why {
             ApiError::Rejected(why) => ApiError::TooLarge(why),
             why => why,
         })?;
-        let result = service.upload_whole(upload, whole, to).await;
+        let result = service.upload_whole(upload, collection, destination).await;
         // Without a quorum, discarding would only time out again. A leftover upload expires.
         let is_leftover = match &result {
             Ok(outcome) => outcome.verdict != Verdict::Written,

@@ -51,6 +51,7 @@ impl WrittenPages {
                 None => self.rows += 1,
             }
         }
+        // The limits are those of a whole transaction, which also has to hold the collection's head. So reaching one is too much.
         if self.rows >= TRANSACTION_KEYS_MAX || self.bytes >= TRANSACTION_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
                 "a command or transaction rewrites at most {TRANSACTION_KEYS_MAX} pages and {TRANSACTION_BYTES_MAX} bytes of \

@@ -1,6 +1,11 @@
 //! Tracks the last command that ran on a transaction buffer: to undo it if it fails, and to charge it to its org's limits. Pure.
+//!
+//! An *entry* is the state of one key in the buffer.
+//!
+//! A quota treats two kinds of commands differently. One that *adds data*, such as `SET`, is charged for every row that it stores. One that
+//! only removes or moves data, such as `LPOP` or `RENAME`, is charged only for new keys, and may exceed the quota by a margin.
 
-use super::{Cell, TransactionBuffer, bytes_of};
+use super::{BufferedKey, TransactionBuffer, bytes_of};
 use crate::api::execution::pages::WrittenPages;
 use crate::types::Key;
 
@@ -12,7 +17,8 @@ pub(in crate::api) struct CommandEffect {
     pub(in crate::api) writes: bool,
     /// The bytes of the rows that it stores. `None` if it only removes data, or moves data to existing keys.
     pub(in crate::api) growth: Option<u64>,
-    /// The only growth is a new key to which it moved data, or [overhead](TransactionBuffer::add_overhead).
+    /// The command has added no data. If it has any `growth`, that is a new key to which it moved data, or
+    /// [overhead](TransactionBuffer::add_overhead).
     pub(in crate::api) only_moves: bool,
 }
 
@@ -21,8 +27,8 @@ pub(in crate::api) struct CommandEffect {
 pub(super) struct UndoLog {
     /// The number of the current command. Commands count from 1, and nothing is logged before the first.
     pub(super) command: u32,
-    /// The cells that the command has used, as they were before it.
-    pub(super) cells: Vec<(Key, Cell)>,
+    /// The entries that the command has used, as they were before it.
+    pub(super) entries: Vec<(Key, BufferedKey)>,
     /// The buffer's written pages as they were before the command.
     pages: WrittenPages,
     pub(super) wrote_frozen_key: bool,
@@ -32,17 +38,25 @@ pub(super) struct UndoLog {
 #[derive(Debug, Clone, Default)]
 pub(super) struct CommandUsage {
     /// The command's current writes only remove or move data, as those of `LPOP` or `RENAME` do.
-    pub(super) is_freeing: bool,
-    /// The command has stored a value while `is_freeing` was false.
-    pub(super) has_added: bool,
+    is_removing_or_moving: bool,
+    /// The command has stored a value while `is_removing_or_moving` was false.
+    has_added_data: bool,
     /// See `add_overhead`.
     overhead_bytes: usize,
 }
 
+impl CommandUsage {
+    /// Records that the command stores a value. That adds data, unless the command is only removing or moving some.
+    pub(super) fn record_stored_value(&mut self) {
+        self.has_added_data |= !self.is_removing_or_moving;
+    }
+}
+
 impl TransactionBuffer {
+    /// Resets everything that is tracked for each command.
     pub(in crate::api) fn begin_command(&mut self) {
         self.undo.command += 1;
-        self.undo.cells.clear();
+        self.undo.entries.clear();
         self.undo.wrote_frozen_key = false;
         self.undo.pages = self.pages.clone();
         self.usage = CommandUsage::default();
@@ -53,9 +67,9 @@ impl TransactionBuffer {
 
     /// Undoes everything since [`TransactionBuffer::begin_command`], and begins a new command. Rows that were loaded stay in the buffer.
     pub(in crate::api) fn undo_command(&mut self) {
-        for (key, before) in self.undo.cells.drain(..) {
+        for (key, before) in self.undo.entries.drain(..) {
             self.held_bytes += bytes_of(before.current.as_ref());
-            let undone_row = self.cells.insert(key, before).and_then(|cell| cell.current);
+            let undone_row = self.entries.insert(key, before).and_then(|entry| entry.current);
             self.held_bytes -= bytes_of(undone_row.as_ref());
         }
         self.pages = std::mem::take(&mut self.undo.pages);
@@ -63,8 +77,8 @@ impl TransactionBuffer {
     }
 
     /// Sets whether the following writes only remove or move existing data.
-    pub(in crate::api) fn set_only_removes_or_moves(&mut self, is_freeing: bool) {
-        self.usage.is_freeing = is_freeing;
+    pub(in crate::api) fn set_only_removes_or_moves(&mut self, is_removing_or_moving: bool) {
+        self.usage.is_removing_or_moving = is_removing_or_moving;
     }
 
     /// Records bytes of bookkeeping that a consuming command adds, such as the pending entries of `XREADGROUP`. They count like a move to a
@@ -76,7 +90,7 @@ impl TransactionBuffer {
     /// Forbids later commands of the batch to write the key. An HTTP transaction needs this: its response has the version of each row that
     /// it wrote, so exactly that row must be stored.
     pub(in crate::api) fn freeze(&mut self, key: &Key) {
-        self.cell_to_change(key).is_frozen = true;
+        self.entry_to_use(key).is_frozen = true;
     }
 
     /// Whether the last command has written a key after it was frozen. If so, the command has to be undone.
@@ -86,24 +100,30 @@ impl TransactionBuffer {
 
     /// The keys that the last command has read or written.
     pub(in crate::api) fn used_keys(&self) -> impl ExactSizeIterator<Item = &Key> {
-        self.undo.cells.iter().map(|(key, _)| key)
+        self.undo.entries.iter().map(|(key, _)| key)
     }
 
     /// What the last command has done, for charging it to its org.
     pub(in crate::api) fn effect(&self) -> CommandEffect {
-        let only_moves = !self.usage.has_added;
-        let growth = (self.usage.overhead_bytes > 0).then_some(self.usage.overhead_bytes as u64);
-        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth, only_moves };
-        for (key, before) in &self.undo.cells {
-            let Some(cell) = self.cells.get(key).filter(|cell| cell.written_by == self.undo.command) else { continue };
-            effect.writes = true;
+        let adds_no_data = !self.usage.has_added_data;
+        let (mut writes, mut row_bytes, mut stores_charged_row) = (false, 0, false);
+        for (key, before) in &self.undo.entries {
+            let Some(entry) = self.entries.get(key) else { continue };
+            if entry.written_by != self.undo.command {
+                continue;
+            }
+            writes = true;
             // A stored row counts in full, unless the command only moved data into a key that existed already.
-            let is_move_to_existing_key = only_moves && before.current.is_some();
-            if cell.current.is_some() && !is_move_to_existing_key {
-                *effect.growth.get_or_insert(0) += (key.as_str().len() + bytes_of(cell.current.as_ref())) as u64;
+            let is_move_to_existing_key = adds_no_data && before.current.is_some();
+            if entry.current.is_some() && !is_move_to_existing_key {
+                stores_charged_row = true;
+                row_bytes += key.as_str().len() + bytes_of(entry.current.as_ref());
             }
         }
-        let added_page_bytes = self.pages.bytes().saturating_sub(self.undo.pages.bytes()) as u64;
-        CommandEffect { growth: effect.growth.map(|growth| growth + added_page_bytes), ..effect }
+        // Pages alone are no growth: removing elements from a large collection rewrites pages too.
+        let grows = stores_charged_row || self.usage.overhead_bytes > 0;
+        let page_bytes = self.pages.bytes().saturating_sub(self.undo.pages.bytes());
+        let growth = grows.then_some((self.usage.overhead_bytes + row_bytes + page_bytes) as u64);
+        CommandEffect { keys: self.undo.entries.len(), writes, growth, only_moves: adds_no_data }
     }
 }

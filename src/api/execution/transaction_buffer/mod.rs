@@ -31,6 +31,9 @@ use crate::types::{Ballot, Causes, Key, Value, ValueType};
 /// The most bytes of pub/sub messages that one command may publish.
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// Stands in for the version at which a key was deleted. Any value will do, because only pending local writes depend on it.
+const NO_TOMBSTONE_VERSION: Ballot = Ballot::ZERO;
+
 /// Which version a key had, if it had a value.
 pub(in crate::api) type RowVersion = Option<Ballot>;
 
@@ -55,7 +58,7 @@ fn bytes_of(row: Option<&Row>) -> usize {
 
 /// The state of one key in the buffer.
 #[derive(Debug, Clone, Default)]
-struct Cell {
+struct BufferedKey {
     loaded_version: RowVersion,
     /// `None` unless the loaded value is a paged collection.
     loaded_generation: Option<Generation>,
@@ -66,19 +69,18 @@ struct Cell {
     is_written: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
-    /// No later command of the batch may write the key: see `freeze`.
+    /// No later command may write the key, because an HTTP transaction has written it, and its response names that row's version.
     is_frozen: bool,
     /// The keyspace events to report for this write, such as `expire`.
-    causes: Causes,
+    keyspace_events: Causes,
     /// The number of the last command that used the key. Commands are numbered from 1.
     used_by: u32,
     /// The number of the last command that wrote it.
     written_by: u32,
 }
 
-impl Cell {
-    fn of(row: Option<Row>) -> Self {
-        // `life_of` returns the generation of a paged collection.
+impl BufferedKey {
+    fn loaded(row: Option<Row>) -> Self {
         let loaded_generation = row.as_ref().and_then(|row| life_of(&row.value));
         Self { loaded_version: row.as_ref().map(|row| row.upd), loaded_generation, current: row, ..Self::default() }
     }
@@ -96,7 +98,7 @@ impl Cell {
             return None;
         }
         let Some(row) = &self.current else { return Some(Change::Del) };
-        let value = row.value.clone().caused_by(self.causes);
+        let value = row.value.clone().caused_by(self.keyspace_events);
         Some(if self.keeps_expiry { Change::PutKeepingExpiry(value.expiring(None)) } else { Change::Put(value) })
     }
 }
@@ -108,18 +110,19 @@ pub(in crate::api) struct TransactionBuffer {
     time: i64,
     clock_offset: ClockOffset,
     value_bytes_max: usize,
-    cells: BTreeMap<Key, Cell>,
-    /// The total size of the cells' current values.
+    entries: BTreeMap<Key, BufferedKey>,
+    /// The total size of the entries' current values.
     held_bytes: usize,
     /// The last command's pub/sub messages, to be published once the transaction has taken effect.
     messages: Vec<Publication>,
     message_bytes: usize,
-    /// How many undeclared rows the last command has loaded.
+    /// How many rows the last command has loaded without naming their keys beforehand, as a script may.
     undeclared_count: usize,
     /// How many random numbers were drawn.
     random_draws: u64,
     pages: WrittenPages,
     undo: UndoLog,
+    /// How the last command counts against a quota.
     usage: CommandUsage,
 }
 
@@ -131,20 +134,20 @@ impl TransactionBuffer {
         clock_offset: ClockOffset,
         value_bytes_max: usize,
     ) -> Self {
-        let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
+        let (mut entries, mut held_bytes) = (BTreeMap::new(), 0);
         for (key, row) in rows {
             let row = row.into();
             // The replicas found these rows live, perhaps by another clock. So move the time back to just before the earliest expiry.
             time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
             held_bytes += bytes_of(row);
-            cells.insert(key.clone(), Cell::of(row.cloned()));
+            entries.insert(key.clone(), BufferedKey::loaded(row.cloned()));
         }
         Self {
             held_bytes,
             time,
             clock_offset,
             value_bytes_max,
-            cells,
+            entries,
             undeclared_count: 0,
             random_draws: 0,
             pages: WrittenPages::default(),
@@ -169,7 +172,7 @@ impl TransactionBuffer {
 
     /// Whether the key is loaded, with or without a value.
     pub(in crate::api) fn is_loaded(&self, key: &Key) -> bool {
-        self.cells.contains_key(key)
+        self.entries.contains_key(key)
     }
 
     /// Like `load`, and counts the key as one that the command uses without having declared it.
@@ -181,7 +184,7 @@ impl TransactionBuffer {
     /// Adds a key that is not in the buffer yet.
     pub(super) fn load(&mut self, key: &Key, row: Option<Row>) {
         self.held_bytes += bytes_of(row.as_ref());
-        self.cells.insert(key.clone(), Cell::of(row));
+        self.entries.insert(key.clone(), BufferedKey::loaded(row));
     }
 
     pub(in crate::api) fn check_size(&self) -> Result<(), ApiError> {
@@ -193,18 +196,18 @@ impl TransactionBuffer {
     }
 
     pub(in crate::api) fn is_written(&self, key: &Key) -> bool {
-        self.cells.get(key).is_some_and(|cell| cell.is_written)
+        self.entries.get(key).is_some_and(|entry| entry.is_written)
     }
 
     /// The keys that the transaction depends on or writes, sorted. Pages are not included.
     pub(in crate::api) fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.cells.iter().filter(|(_, cell)| cell.is_used()).map(|(key, _)| key)
+        self.entries.iter().filter(|(_, entry)| entry.is_used()).map(|(key, _)| key)
     }
 
     /// How many rows its transaction has at most: keys, pages, and an anchor row for each paged collection.
     pub(in crate::api) fn rows(&self) -> usize {
-        let is_head = |cell: &Cell| cell.is_written && cell.current.as_ref().is_some_and(|row| row.value.is_paged());
-        let keys = self.cells.values().map(|cell| usize::from(cell.is_used()) + usize::from(is_head(cell)));
+        let is_head = |entry: &BufferedKey| entry.is_written && entry.current.as_ref().is_some_and(|row| row.value.is_paged());
+        let keys = self.entries.values().map(|entry| usize::from(entry.is_used()) + usize::from(is_head(entry)));
         keys.sum::<usize>() + self.pages.rows()
     }
 
@@ -215,68 +218,70 @@ impl TransactionBuffer {
 
     /// The version that the key had when it was loaded into the buffer.
     pub(super) fn loaded_version(&self, key: &Key) -> RowVersion {
-        self.cells.get(key)?.loaded_version
+        self.entries.get(key)?.loaded_version
     }
 
     /// Whether the key still has this version, which also means that no command in this buffer has written it.
     pub(in crate::api) fn has_version(&mut self, key: &Key, version: RowVersion) -> bool {
-        let cell = self.cell_to_read(key);
-        !cell.is_written && cell.loaded_version == version
+        let entry = self.entry_to_read(key);
+        !entry.is_written && entry.loaded_version == version
     }
 
     /// The type of the key's current value, without making the transaction depend on it.
     pub(in crate::api) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
-        self.cells.get(key)?.current.as_ref().map(|row| row.value.value_type())
+        self.entries.get(key)?.current.as_ref().map(|row| row.value.value_type())
     }
 
     /// The clients' keys that were written, and have a value now.
     pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
-        self.cells
+        self.entries
             .iter()
-            .filter(|(key, cell)| cell.is_written && cell.current.is_some() && !key.is_internal())
+            .filter(|(key, entry)| entry.is_written && entry.current.is_some() && !key.is_internal())
             .map(|(key, _)| key)
     }
 
-    /// The cell of a key that the command reads. The transaction depends on the key's loaded row from now on.
-    fn cell_to_read(&mut self, key: &Key) -> &mut Cell {
-        let cell = self.cell_to_change(key);
+    /// The entry of a key that the command reads. The transaction depends on the key's loaded row from now on.
+    fn entry_to_read(&mut self, key: &Key) -> &mut BufferedKey {
+        let entry = self.entry_to_use(key);
         // Reading the buffer's own write does not depend on the loaded row.
-        cell.is_read |= !cell.is_written;
-        cell
+        entry.is_read |= !entry.is_written;
+        entry
     }
 
-    /// The cell of a key that the command uses. On the command's first use of it, the cell is saved for undoing.
-    fn cell_to_change(&mut self, key: &Key) -> &mut Cell {
-        let cell = self.cells.entry(key.clone()).or_default();
-        if cell.used_by != self.undo.command {
-            self.undo.cells.push((key.clone(), cell.clone()));
-            cell.used_by = self.undo.command;
+    /// The entry of a key that the command uses. On the command's first use of it, the entry is saved for undoing.
+    fn entry_to_use(&mut self, key: &Key) -> &mut BufferedKey {
+        let entry = self.entries.entry(key.clone()).or_default();
+        if entry.used_by != self.undo.command {
+            self.undo.entries.push((key.clone(), entry.clone()));
+            entry.used_by = self.undo.command;
         }
-        cell
+        entry
     }
 
     /// The key's current value.
     pub(in crate::api) fn get(&mut self, key: &Key) -> Option<Value> {
-        self.cell_to_read(key).current.as_ref().map(|row| row.value.clone())
+        self.entry_to_read(key).current.as_ref().map(|row| row.value.clone())
     }
 
     /// The bytes of a value, only for estimating a command's cost. The transaction does not come to depend on them.
     pub(in crate::api) fn peek(&self, key: &Key) -> &[u8] {
-        self.cells.get(key).and_then(|cell| cell.current.as_ref()).map_or(&[], |row| row.value.as_bytes())
+        self.entries.get(key).and_then(|entry| entry.current.as_ref()).map_or(&[], |row| row.value.as_bytes())
     }
 
     /// Puts a value, or deletes the key, regardless of its current value.
     pub(in crate::api) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
-        self.usage.has_added |= value.is_some() && !self.usage.is_freeing;
-        let cell = self.cell_to_change(key);
-        cell.is_written = true;
-        cell.keeps_expiry = false;
-        cell.written_by = cell.used_by;
-        let is_frozen = cell.is_frozen;
-        let replaced_bytes = bytes_of(cell.current.as_ref());
-        cell.current = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
-        self.held_bytes = bytes_of(cell.current.as_ref()) + self.held_bytes - replaced_bytes;
+        if value.is_some() {
+            self.usage.record_stored_value();
+        }
+        let entry = self.entry_to_use(key);
+        entry.is_written = true;
+        entry.keeps_expiry = false;
+        entry.written_by = entry.used_by;
+        let is_frozen = entry.is_frozen;
+        let replaced_bytes = bytes_of(entry.current.as_ref());
+        entry.current = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
+        self.held_bytes = bytes_of(entry.current.as_ref()) + self.held_bytes - replaced_bytes;
         self.undo.wrote_frozen_key |= is_frozen;
     }
 
@@ -285,10 +290,9 @@ impl TransactionBuffer {
     pub(in crate::api) fn update(&mut self, key: &Key, update: &Update, needs_outcome: bool) -> Outcome {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !needs_outcome && update.blind().is_some();
-        let cell = if is_blind { self.cell_to_change(key) } else { self.cell_to_read(key) };
-        let before = cell.current.clone();
-        // The version of the key's deletion is given as zero, because only pending local writes depend on it.
-        let outcome = update.evaluate(before, Ballot::ZERO, Ballot(time), max);
+        let entry = if is_blind { self.entry_to_use(key) } else { self.entry_to_read(key) };
+        let before = entry.current.clone();
+        let outcome = update.evaluate(before, NO_TOMBSTONE_VERSION, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
             match update.change {
@@ -300,27 +304,27 @@ impl TransactionBuffer {
         outcome
     }
 
-    /// Puts a value, keeping the expiry of the previous one.
+    /// Puts a value, and keeps the expiry of the previous one.
     pub(in crate::api) fn replace(&mut self, key: &Key, value: Value) {
         let upd = Ballot(self.time);
-        self.usage.has_added |= !self.usage.is_freeing;
-        let cell = self.cell_to_read(key);
+        self.usage.record_stored_value();
+        let entry = self.entry_to_read(key);
         // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
-        cell.keeps_expiry |= !cell.is_written;
-        cell.is_written = true;
-        cell.written_by = cell.used_by;
-        let is_frozen = cell.is_frozen;
-        let replaced_bytes = bytes_of(cell.current.as_ref());
-        cell.current =
-            Some(Row { value: value.expiring(cell.current.as_ref().and_then(|row| row.value.expires())), upd });
-        self.held_bytes = bytes_of(cell.current.as_ref()) + self.held_bytes - replaced_bytes;
+        entry.keeps_expiry |= !entry.is_written;
+        entry.is_written = true;
+        entry.written_by = entry.used_by;
+        let is_frozen = entry.is_frozen;
+        let replaced_bytes = bytes_of(entry.current.as_ref());
+        entry.current =
+            Some(Row { value: value.expiring(entry.current.as_ref().and_then(|row| row.value.expires())), upd });
+        self.held_bytes = bytes_of(entry.current.as_ref()) + self.held_bytes - replaced_bytes;
         self.undo.wrote_frozen_key |= is_frozen;
     }
 
     /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
     pub(in crate::api) fn add_keyspace_event(&mut self, key: &Key, event: &str) {
-        let cell = self.cell_to_change(key);
-        cell.causes = cell.causes.and(event);
+        let entry = self.entry_to_use(key);
+        entry.keyspace_events = entry.keyspace_events.and(event);
     }
 
     /// A pseudo-random number. It is derived from the time, so it is fine for picking members but not for secrets.
@@ -351,9 +355,9 @@ impl TransactionBuffer {
     /// The transaction that applies all buffered writes if the rows that were read are unchanged.
     pub(in crate::api) fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::default();
-        for (key, cell) in &self.cells {
-            transaction.when.extend(cell.condition().map(|condition| (key.clone(), condition)));
-            transaction.then.extend(cell.change().map(|change| (key.clone(), change)));
+        for (key, entry) in &self.entries {
+            transaction.when.extend(entry.condition().map(|condition| (key.clone(), condition)));
+            transaction.then.extend(entry.change().map(|change| (key.clone(), change)));
         }
         transaction
     }
@@ -366,26 +370,31 @@ impl TransactionBuffer {
     }
 
     /// Adds the pages that a command has written.
-    pub(in crate::api) fn write_pages(&mut self, all: Vec<PageWrites>) -> Result<(), ApiError> {
-        all.into_iter().try_for_each(|writes| self.pages.add(writes))
+    pub(in crate::api) fn write_pages(&mut self, page_writes: Vec<PageWrites>) -> Result<(), ApiError> {
+        page_writes.into_iter().try_for_each(|writes| self.pages.add(writes))
     }
 
     /// The keys whose original collection has one of the wanted generations.
     pub(in crate::api) fn heads(&self, is_wanted: impl Fn(Generation) -> bool) -> Vec<Key> {
-        let heads = self.cells.iter().filter(|(_, cell)| cell.loaded_generation.is_some_and(&is_wanted));
+        let heads = self.entries.iter().filter(|(_, entry)| entry.loaded_generation.is_some_and(&is_wanted));
         heads.map(|(key, _)| key.clone()).collect()
     }
 
-    /// The changes that belong in the [transaction](Self::transaction) besides those of the keys: the written pages of the remaining
-    /// collections, and an anchor for each collection that is new at its key.
-    pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
+    /// The changes that belong in the [transaction](Self::transaction) besides those of the keys: the written pages of each
+    /// collection that still has a key, and an anchor for each collection that is new at its key.
+    pub(super) fn page_and_anchor_changes(&self) -> Vec<(Key, Change)> {
         let (mut changes, mut generations) = (Vec::new(), BTreeSet::new());
-        for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
-            // A mix of rows from before and after a `RENAME` can show one generation twice. The conditions refuse such a transaction.
-            let generation = cell.current.as_ref().and_then(|row| life_of(&row.value));
-            let Some(generation) = generation.filter(|generation| generations.insert(*generation)) else { continue };
-            // If the key was not read, its original row is only a guess.
-            if !cell.is_read || cell.loaded_generation != Some(generation) {
+        for (key, entry) in self.entries.iter().filter(|(_, entry)| entry.is_written) {
+            let Some(generation) = entry.current.as_ref().and_then(|row| life_of(&row.value)) else { continue };
+            // Stale rows, from before and after a `RENAME`, can show one generation under two keys. Skip the second. The transaction's
+            // conditions will refuse it anyway.
+            if !generations.insert(generation) {
+                continue;
+            }
+            // The anchor is right already if the key had this generation before. That is certain only if the key was read, because only
+            // then does the transaction check that the loaded row is current.
+            let has_anchor = entry.is_read && entry.loaded_generation == Some(generation);
+            if !has_anchor {
                 changes.push((generation.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));
             }
             changes.extend(self.pages.changes_of(generation));

@@ -104,7 +104,8 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
     let get = Get { at, consistency, timeout };
-    // The reservation counts the value's bytes in the memory pool for replies, until they are sent.
+    // The reservation counts the value's bytes in the memory pool for replies. A string keeps it until it is sent. The JSON of a
+    // collection gets a reservation of its own from the `JsonConverter`.
     let (mut row, mut reservation) = shared.get_to_send(caller, get.clone()).await?;
     // Read a paged collection's pages only if its value will be sent. Reserve the memory for it first.
     let needs_pages = |row: &mut Row| {
@@ -153,11 +154,11 @@ async fn put(
 ) -> Result<Response, ApiError> {
     let options: PutOptions = request::query(&parts.uri)?;
     let kind = typed::kind_of_put(options.kind, &parts.headers)?;
-    let (options, lifetime) = options.split();
+    let (options, ttl_options) = options.split();
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
     let condition = Conditions::of(&parts.headers)?.write_condition();
     check_local_write(consistency, &condition)?;
-    let expires = lifetime.expires(caller)?;
+    let expires = ttl_options.expires(caller)?;
     // Check the permission before the body takes up memory.
     caller.check(Want::Write(&at.shard))?;
     let value_bytes_max = caller.config().value_bytes_max;
@@ -174,10 +175,10 @@ async fn put(
     if value.as_bytes().len() > value_bytes_max && consistency == Consistency::Quorum {
         // Too large for one write: upload it in chunks under an internal key, and then move it to its key.
         let upload = Upload { shard: at.shard, id: rand::random(), timeout };
-        let destination = Destination { key: at.key, condition, expires, keeps_expiry: lifetime.keep_ttl };
+        let destination = Destination { key: at.key, condition, expires, keeps_expiry: ttl_options.keep_ttl };
         return write_response(&Box::pin(caller.upload_whole(&upload, value, &destination)).await?);
     }
-    let update = Update { condition, change: lifetime.to_change(value, expires) };
+    let update = Update { condition, change: ttl_options.to_change(value, expires) };
     let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
     write_response(&outcome)
 }

@@ -1,10 +1,16 @@
 //! What one request keeps across its attempts: its memory reservation, and the pages that it has retained or fetched. It also fetches
-//! missing pages between attempts, and decides whether a changed collection is stored in pages.
+//! missing pages between attempts.
 //!
 //! A large collection is a tree of *pages* under a *head*, its key's row. All its pages share an id, its *generation*.
 //!
 //! A head names exact versions of its pages. So a page is missing if a writer has replaced it since the head was read, or if this node's
 //! copy is stale. The first retry only reads the head again. Later ones fetch the missing pages from a quorum.
+//!
+//! An attempt that lacks something ends with a `Stop`. Three methods prepare the next attempt, each built on the one after it:
+//!
+//! - `retry_after_stop` takes any stop. It waits for memory, or calls `prepare_retry`.
+//! - `prepare_retry` is for missing pages, if the caller reads the heads again. It also drops the pages retained for the old heads.
+//! - `prepare_retry_with_same_heads` does the work: it begins to retain pages, opens the shard's file, and fetches pages.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -14,36 +20,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use crate::api::admission::budget::{Budget, Deadline, MissingPages, Stop};
+use crate::api::admission::budget::{Deadline, MissingPages, Stop};
 use crate::api::admission::work_memory::WorkMemory;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::service::Service;
-use crate::cluster::protocol::ProtocolLevel;
-use crate::collections::paged::{Generation, PageWrites, WantedPage};
-use crate::collections::{ELEMENTS_MAX, Form, Storing};
+use crate::collections::paged::{Generation, WantedPage};
 use crate::memory::MemoryBounds;
 use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
-use crate::types::{Key, ShardId, Value, ValueType};
+use crate::types::{Key, ShardId};
 
 /// With this many missing pages, the whole copy is considered stale, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
-/// The cost of splitting a collection into pages, in steps of a `Budget` for each of its bytes.
-const PAGING_STEPS_PER_BYTE: usize = 8;
 /// How long a request waits for a first copy of the shard, before it asks for single pages.
 pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// See the [module](self).
 #[derive(Clone)]
 pub(in crate::api) struct RequestResources {
-    service: Arc<Service>,
+    pub(super) service: Arc<Service>,
     shard: ShardId,
     /// The reservation for all memory that the request holds, not only pages.
     pub(in crate::api) memory: WorkMemory,
     /// Keeps the shard's file open.
     open_file: Option<Arc<Shard>>,
-    /// The pages that writers have replaced since the last miss, so that a long read can continue on the collection as it was.
+    /// The pages that writers have replaced since pages were last missing, so that a long read can continue on the collection as it was.
     replaced: Option<Arc<ReplacedRows>>,
     /// The pages that were read from a quorum.
     fetched: BTreeMap<Key, Bytes>,
@@ -51,7 +53,7 @@ pub(in crate::api) struct RequestResources {
     missing_at_quorum: HashSet<WantedPage>,
     /// How many attempts have lacked pages.
     retries: usize,
-    /// The request has the longer timeout of a large transaction.
+    /// The request has the longer timeout of a large transaction. Only such a request may read any number of pages (`reader.rs`).
     pub(in crate::api) has_long_timeout: bool,
     /// An attempt has lost to a write of another node.
     pub(in crate::api) is_contended: bool,
@@ -84,45 +86,6 @@ impl RequestResources {
 
     pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {
         self.service.memory()
-    }
-
-    /// Whether collections may be paged, which needs the protocol level `PAGED_VALUES`. An error repeats the cluster's recent refusal of
-    /// that level. `None` if the cluster has to be asked.
-    fn paging_allowed(&self) -> Option<Result<(), ApiError>> {
-        let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
-        if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
-    }
-
-    /// Encodes a changed collection: the value for its key, and the pages to write with it, if any.
-    ///
-    /// Several commands of one write may change the same collection. `is_first_change` is true for the first, because a head sums up the
-    /// size of its buffered changes over all its writes, and one write must add to that sum only once.
-    pub(in crate::api) fn encode_for_write(
-        &self,
-        collection: &Form,
-        kind: ValueType,
-        is_first_change: bool,
-        budget: &Budget,
-    ) -> Result<(Value, Option<PageWrites>), Stop> {
-        let value_bytes_max = self.service.config().value_bytes_max;
-        if collection.len(kind) > ELEMENTS_MAX {
-            let why = format!("a {kind} has at most {ELEMENTS_MAX} elements; nothing was written");
-            return Err(ApiError::TooLarge(why).into());
-        }
-        let value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
-        if collection.wants_pages(kind, value_bytes_max) {
-            // If the cluster refuses pages, the collection stays a single value for as long as it fits.
-            match self.paging_allowed().ok_or(Stop::NeedsProtocolLevel)? {
-                Ok(()) => budget.pay(PAGING_STEPS_PER_BYTE * collection.weight())?,
-                Err(_) if collection.weight() <= value_bytes_max => {
-                    return Ok((value(collection.bytes().clone()), None));
-                }
-                Err(why) => return Err(why.into()),
-            }
-        }
-        let options = Storing { value_bytes_max, is_first_change, is_contended: self.is_contended };
-        let (bytes, writes) = collection.stored(kind, options, rand::random);
-        Ok((value(bytes), writes))
     }
 
     pub(super) fn local_copy(&self) -> Option<Arc<Shard>> {
@@ -239,6 +202,7 @@ impl RequestResources {
         }
         let rows = try_join_all(pages.iter().map(|page| self.read_quorum(page.key(), deadline))).await?;
         for (page, row) in pages.into_iter().zip(rows) {
+            // A page can be decoded only if it has the version that the head names.
             let is_wanted_version = |bytes: &Bytes| page.open(bytes).is_some();
             if let Some(bytes) = row.map(|row| row.value.into_bytes()).filter(is_wanted_version) {
                 self.fetched.insert(page.key(), bytes);

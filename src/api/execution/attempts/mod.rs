@@ -7,30 +7,42 @@
 //! ```
 //!
 //! The first attempt uses this node's copy of the rows. If that copy is stale, the transaction is refused and returns a consistent snapshot
-//! of the current rows, and the commands run again on those. So a new command needs no [`Change`] of its own, which every node would have
+//! of the current rows, and the commands run again on those. So a new command needs no `Change` of its own, which every node would have
 //! to know.
 //!
 //! A write that times out is not retried, because it may have been applied. The caller must check rights and limits.
 //!
 //! The caller's loop is: take a `buffer`, `load` the keys, run the commands, and `try_commit`. A running command cannot wait. So if it
-//! lacks time, memory, a current list of keys, or pages, it returns a `Stop`. `provide` obtains what was lacking, and the loop starts
-//! again. *Pages* are the rows that hold the parts of a large collection, and its key's own row is the *head*.
+//! lacks something, it returns a `Stop`. `resolve_stop` obtains what was lacking, and the loop starts again. A command may lack:
+//!
+//! - Time or memory.
+//! - *Pages*, the rows that hold the parts of a large collection. Its key's own row is the *head*.
+//! - A *listable* copy of the shard. A list of keys (`KEYS`, `SCAN`) cannot be checked by a transaction. So it is read from this node's
+//!   copy, which must first catch up with a majority.
+//!
+//! The commands form a *batch*. Only its first command is sure to be in every attempt: a later one that lacks something is left for a later
+//! batch. So the work is admitted for the first command, and only that command's stops are resolved.
+//!
+//! The `deadline` begins as the usual timeout of a request. It is raised for a large transaction, and for a command that asks for the long
+//! timeout. Apart from that, a write that is already proposed may get an `OutageGrace` (`propose.rs`).
 //!
 //! Resources are acquired in a fixed order, so that batches cannot deadlock: the latches of the keys (by the caller), the `wide_permit`,
 //! and then the `load_permit` and memory. A batch releases the `load_permit` before it waits for memory.
 
+mod propose;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::command::{Address, Consistency};
+use self::propose::ProposalResult;
+pub(in crate::api) use self::propose::is_refused;
+use super::command::Consistency;
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
 use super::service::Service;
-use super::transact;
-use super::transaction_buffer::{RowVersion, TransactionBuffer, unchanged_since};
+use super::transaction_buffer::{RowVersion, TransactionBuffer};
 use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Slice, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
@@ -38,7 +50,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::replication::register::{OnLoss, contention_error};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
+use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The most attempts of one change while concurrent writes conflict with it.
@@ -53,7 +65,7 @@ type ChangedKeys = Vec<(Key, RowVersion)>;
 /// The result of an attempt to commit.
 #[derive(Debug)]
 pub(in crate::api) enum CommitResult {
-    /// The transaction took effect. The values that it wrote have this `version`. `overtaken` has the keys that others had changed.
+    /// The transaction took effect. The values that it wrote have this `version`. It also has the keys that others had changed.
     Done { version: Ballot, overtaken: ChangedKeys },
     /// Nothing took effect, because a row that the commands depend on has changed. The caller should run them again.
     Refused { overtaken: ChangedKeys },
@@ -63,21 +75,14 @@ pub(in crate::api) enum CommitResult {
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
 
-/// What the replicas made of a proposed transaction.
-enum ProposalResult {
-    /// It took effect with this `version`. `overwritten` has the previous rows of the keys that it wrote without reading them.
-    Applied { version: Ballot, overwritten: RowsByKey },
-    /// It was refused, or only read. `snapshot` has the current rows of all its keys.
-    NotApplied { snapshot: RowsByKey },
-}
-
 /// The state that is kept between the attempts of one batch of commands. See the [module](self).
 pub(in crate::api) struct Attempts<'a> {
     service: &'a Arc<Service>,
     /// The keys of the first command, from which the size of the work is estimated.
-    keys: &'a [Key],
+    first_keys: &'a [Key],
     copy: LocalCopy,
-    pages: Arc<RequestResources>,
+    /// The memory reservation, and the pages that were fetched or retained.
+    resources: Arc<RequestResources>,
     /// The rows that a quorum has returned. All other rows come from this node's copy.
     rows: RowsByKey,
     /// The keys whose `rows` a quorum returned as one consistent snapshot, sorted. Reading only these needs no further round.
@@ -122,9 +127,9 @@ impl Service {
             self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), current_bytes).await?;
         Ok(Attempts {
             service: self,
-            keys,
+            first_keys: keys,
             copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_long_timeout: false },
-            pages: Arc::new(RequestResources::new(Arc::clone(self), shard.clone())),
+            resources: Arc::new(RequestResources::new(Arc::clone(self), shard.clone())),
             rows: RowsByKey::new(),
             snapshot_keys: Vec::new(),
             proposals: 0,
@@ -164,14 +169,14 @@ impl Attempts<'_> {
     /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the
     /// transaction is refused and returns the row, which takes no longer than a read.
     pub(in crate::api) async fn load(&self, keys: &[Key], buffer: &mut TransactionBuffer) -> Result<(), Stop> {
-        let mut slice = Slice::default();
+        let mut time_slice = Slice::default();
         for key in keys {
             if !buffer.is_loaded(key) {
                 let row = self.service.peek_row_async(&self.copy.shard, key).await;
-                slice.spend_and_yield(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
+                time_slice.spend_and_yield(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
                 buffer.load(key, row);
                 buffer.check_size()?;
-                self.pages.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
+                self.resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
             }
         }
         Ok(())
@@ -188,7 +193,7 @@ impl Attempts<'_> {
     }
 
     pub(in crate::api) fn pages(&self) -> &Arc<RequestResources> {
-        &self.pages
+        &self.resources
     }
 
     pub(in crate::api) fn local_copy(&self) -> &LocalCopy {
@@ -201,12 +206,12 @@ impl Attempts<'_> {
         match stop {
             Stop::NeedsLongTimeout => {
                 self.take_wide_permit().await?;
-                Arc::make_mut(&mut self.pages).has_long_timeout = true;
+                Arc::make_mut(&mut self.resources).has_long_timeout = true;
                 self.copy.has_long_timeout = true;
-                self.extend_timeout_for(TRANSACTION_KEYS_MAX, 0);
+                self.raise_timeout_for(TRANSACTION_KEYS_MAX, 0);
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
-            Stop::NeedsCatchUp => self.catch_up().await?,
+            Stop::NeedsCatchUp => self.make_copy_listable().await?,
             // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
             Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
@@ -218,10 +223,10 @@ impl Attempts<'_> {
 
     /// Prepares for another attempt after pages were missing. Then reads the keys and heads from a quorum, so that they match the pages.
     async fn fetch_pages(&mut self, missing: MissingPages) -> Result<(), ApiError> {
-        let mut keys: Vec<_> = self.keys.iter().chain(&missing.heads).cloned().collect();
+        let mut keys: Vec<_> = self.first_keys.iter().chain(&missing.heads).cloned().collect();
         keys.sort_unstable();
         keys.dedup();
-        Arc::make_mut(&mut self.pages).prepare_retry(missing, &self.deadline).await?;
+        Arc::make_mut(&mut self.resources).prepare_retry(missing, &self.deadline).await?;
         if keys.is_empty() {
             return Ok(());
         }
@@ -248,12 +253,12 @@ impl Attempts<'_> {
         }
         // Release these first: a command that holds the permit may be waiting for admission or for memory.
         self.load_permit.release();
-        self.pages.memory.shrink_to(0);
+        self.resources.memory.shrink_to(0);
         let wait_max = service.config().timeout_max;
         let permit = tokio::time::timeout(wait_max, permit).await;
         self.wide_permit = Some(permit.map_err(|_| Stop::WaitTimedOut.error("the command", wait_max))?);
-        (self.load_permit, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
-        self.forget_rows();
+        (self.load_permit, self.deadline) = service.begin_work(&self.copy.shard, self.first_keys, 0, None).await?;
+        self.discard_rows();
         Ok(())
     }
 
@@ -261,21 +266,21 @@ impl Attempts<'_> {
     async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
         // Release this first: a command that holds memory may be waiting for admission.
         self.load_permit.release();
-        self.forget_rows();
+        self.discard_rows();
         let (service, shard) = (self.service, &self.copy.shard);
-        self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
-        (self.load_permit, _) = service.begin_work(shard, self.keys, 0, None).await?;
+        self.resources.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
+        (self.load_permit, _) = service.begin_work(shard, self.first_keys, 0, None).await?;
         (self.deadline, self.has_waited) = (service.deadline(self.deadline.timeout), true);
         Ok(())
     }
 
     /// Discards the rows that a quorum has returned, so that the next attempt uses this node's copy again.
-    fn forget_rows(&mut self) {
+    fn discard_rows(&mut self) {
         self.rows = RowsByKey::new();
         self.snapshot_keys = Vec::new();
         self.copy.listable = Listable::NotYet;
         // This node's copy may be stale, so its heads may name pages that a quorum no longer has.
-        Arc::make_mut(&mut self.pages).allow_stale_heads();
+        Arc::make_mut(&mut self.resources).allow_stale_heads();
     }
 
     /// The next attempt asks the replicas, even if it writes nothing.
@@ -283,20 +288,22 @@ impl Attempts<'_> {
         self.snapshot_keys.clear();
     }
 
-    /// Extends the timeout, if necessary, to that of a transaction of this size.
-    fn extend_timeout_for(&mut self, keys: usize, bytes: usize) {
+    /// Raises the timeout, if necessary, to that of a transaction of this size.
+    fn raise_timeout_for(&mut self, keys: usize, bytes: usize) {
         self.deadline.timeout = self.deadline.timeout.max(self.service.default_transaction_timeout(keys, bytes));
     }
 
     /// Catches up with a majority on the shard, so that the next attempt can list its keys.
-    async fn catch_up(&mut self) -> Result<(), ApiError> {
-        // Catching up on all that a node has missed can take far longer than a command's timeout. It gets as long as a lone `KEYS` would.
+    async fn make_copy_listable(&mut self) -> Result<(), ApiError> {
+        // Catching up on all that a node has missed can take far longer than a command's timeout. So that comes first, with a timeout of
+        // its own, and the deadline is postponed by as long as it took.
         if self.service.replicator.is_behind() {
             let began = self.service.monotonic();
             self.service.find_current(&self.copy.shard).await?;
             self.deadline.postpone(self.service.monotonic().saturating_sub(began));
             self.has_waited = true;
         }
+        // Fetch all writes that were acknowledged so far. Then wait until the copy holds no partial transaction.
         let caught_up = async {
             self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
             self.service.find_consistent(&self.copy.shard).await
@@ -304,7 +311,7 @@ impl Attempts<'_> {
         let in_time = tokio::time::timeout(self.deadline.left(), caught_up).await;
         let shard = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
         self.copy.listable = Listable::CaughtUp(shard);
-        // The list may be newer than the rows.
+        // The copy may now be newer than the snapshot. So the next attempt must have the replicas check its rows, even if it only reads.
         self.snapshot_keys.clear();
         Ok(())
     }
@@ -312,7 +319,7 @@ impl Attempts<'_> {
     /// Adopts a consistent snapshot of rows. Earlier rows of the first command's keys are kept, as this node's copy may be older still.
     fn adopt_snapshot(&mut self, mut rows: RowsByKey) {
         self.snapshot_keys = rows.keys().cloned().collect();
-        for (key, row) in self.keys.iter().filter_map(|key| self.rows.remove_entry(key)) {
+        for (key, row) in self.first_keys.iter().filter_map(|key| self.rows.remove_entry(key)) {
             rows.entry(key).or_insert(row);
         }
         (self.rows, self.copy.listable) = (rows, Listable::NotYet);
@@ -331,20 +338,20 @@ impl Attempts<'_> {
             return Err(too_many_keys());
         }
         // Pages need no conditions: any other transaction that writes a page also writes its head.
-        let pages = buffer.page_changes();
-        let rows = keys.len() + pages.len();
-        transaction.then.extend(pages);
-        self.extend_timeout_for(rows, self.load_permit.bytes().max(transaction.weight()));
+        let page_changes = buffer.page_and_anchor_changes();
+        let row_count = keys.len() + page_changes.len();
+        transaction.then.extend(page_changes);
+        self.raise_timeout_for(row_count, self.load_permit.bytes().max(transaction.weight()));
         if self.proposals >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
             return Err(give_up_error(self.proposals, &self.deadline));
         }
         self.proposals += 1;
         // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
         let on_loss = if self.lost_rounds < LOST_ROUNDS_MAX { OnLoss::Return } else { OnLoss::Retry };
-        let result = match self.propose_in_time(transaction, &keys, on_loss).await {
+        let result = match self.propose_with_grace(transaction, &keys, on_loss).await {
             Err(why) if on_loss == OnLoss::Return && why == contention_error().into() => {
                 self.lost_rounds += 1;
-                self.forget_rows();
+                self.discard_rows();
                 return Ok(CommitResult::LostRound);
             }
             result => result?,
@@ -356,119 +363,9 @@ impl Attempts<'_> {
             ProposalResult::NotApplied { snapshot } => {
                 let changed_keys = keys_changed_by_others(buffer, &snapshot);
                 self.adopt_snapshot(snapshot);
-                Arc::make_mut(&mut self.pages).is_contended = true;
+                Arc::make_mut(&mut self.resources).is_contended = true;
                 Ok(CommitResult::Refused { overtaken: changed_keys })
             }
-        }
-    }
-
-    /// [`Self::propose`] within the usual timeout, or within its extension if there is one. If the extension is used, the usual timeout
-    /// starts again afterwards.
-    async fn propose_in_time(
-        &mut self,
-        transaction: Transaction,
-        keys: &[Key],
-        on_loss: OnLoss,
-    ) -> Result<ProposalResult, ApiError> {
-        let usual_timeout = self.deadline.replication_timeout();
-        let Some(extension) = &self.timeout_extension else {
-            return self.propose(transaction, keys, usual_timeout, on_loss).await;
-        };
-        let (extended_timeout, overdue_writes) = (extension.deadline.left(), Weak::clone(&extension.overdue_writes));
-        if extended_timeout <= usual_timeout {
-            return self.propose(transaction, keys, usual_timeout, on_loss).await;
-        }
-        let mut proposing = Box::pin(self.propose(transaction, keys, extended_timeout, on_loss));
-        if let Ok(result) = tokio::time::timeout(usual_timeout, &mut proposing).await {
-            return result;
-        }
-        // The usual timeout has passed. This write counts as overdue for the rest of the wait.
-        let _overdue = overdue_writes.upgrade();
-        let result = proposing.await;
-        if let Some(extension) = &mut self.timeout_extension {
-            extension.is_used = true;
-        }
-        self.deadline = self.service.deadline(self.deadline.timeout);
-        result
-    }
-
-    /// Proposes a transaction on `keys`.
-    async fn propose(
-        &mut self,
-        mut transaction: Transaction,
-        keys: &[Key],
-        timeout: Duration,
-        on_loss: OnLoss,
-    ) -> Result<ProposalResult, ApiError> {
-        match take_single_update(&mut transaction, keys) {
-            Some((key, update)) => self.propose_single(key, update, timeout, on_loss).await,
-            None => self.propose_multi(transaction, keys, timeout, on_loss).await,
-        }
-    }
-
-    /// Proposes an update of one key, which needs no transaction.
-    async fn propose_single(
-        &mut self,
-        key: Key,
-        update: Update,
-        timeout: Duration,
-        on_loss: OnLoss,
-    ) -> Result<ProposalResult, ApiError> {
-        let at = Address { shard: self.copy.shard.clone(), key: key.clone() };
-        let condition = update.condition.clone();
-        // `version` is `None` if the condition has failed. `row` is the key's row before the update.
-        let (version, row) = if update.is_read() {
-            // The condition of a read is checked here, against the row that the quorum returned.
-            let row = Box::pin(self.service.read_quorum_admitted(&self.load_permit, at, timeout)).await?;
-            let is_unchanged = condition == unchanged_since(row.as_ref().map(|row| row.upd));
-            (is_unchanged.then_some(Ballot::ZERO), row)
-        } else {
-            let outcome = self.service.write_admitted(&mut self.load_permit, at, update, timeout, on_loss).await?;
-            let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
-            (version, outcome.before)
-        };
-        Ok(match version {
-            None => ProposalResult::NotApplied { snapshot: RowsByKey::from([(key, row)]) },
-            Some(version) if condition == Condition::Always => {
-                ProposalResult::Applied { version, overwritten: RowsByKey::from([(key, row)]) }
-            }
-            Some(version) => ProposalResult::Applied { version, overwritten: RowsByKey::new() },
-        })
-    }
-
-    /// Proposes a transaction on several keys.
-    async fn propose_multi(
-        &mut self,
-        mut transaction: Transaction,
-        keys: &[Key],
-        timeout: Duration,
-        on_loss: OnLoss,
-    ) -> Result<ProposalResult, ApiError> {
-        let read_all_keys = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
-        // A write is *blind* if the transaction has no condition on its key. `blind_keys` has one entry for each write.
-        let is_blind =
-            |key: &Key| !key.is_internal() && transaction.when.binary_search_by_key(&key, |(read, _)| read).is_err();
-        let blind_keys: Vec<_> = transaction.then.iter().map(|(key, _)| is_blind(key).then(|| key.clone())).collect();
-        let is_empty = transaction.when.is_empty() && transaction.then.is_empty();
-        if is_empty {
-            transaction.then = read_all_keys;
-        } else {
-            // A refusal then returns the current rows.
-            transaction.otherwise = read_all_keys;
-        }
-        transact::check(&transaction)?;
-        let proposing =
-            self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_loss);
-        let transacted = Box::pin(proposing).await?;
-        let version = version_of(&transacted.outcomes);
-        // There is one outcome for each operation of the branch that ran, in order.
-        let rows_before = transacted.outcomes.into_iter().map(|outcome| outcome.before);
-        if transacted.succeeded && !is_empty {
-            let overwritten =
-                blind_keys.into_iter().zip(rows_before).filter_map(|(key, row)| Some((key?, row))).collect();
-            Ok(ProposalResult::Applied { version, overwritten })
-        } else {
-            Ok(ProposalResult::NotApplied { snapshot: keys.iter().cloned().zip(rows_before).collect() })
         }
     }
 }
@@ -478,33 +375,6 @@ fn keys_changed_by_others(buffer: &TransactionBuffer, rows: &RowsByKey) -> Chang
     let versions = rows.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
     let changed = versions.filter(|(key, version)| buffer.loaded_version(key) != *version);
     changed.map(|(key, version)| (key.clone(), version)).collect()
-}
-
-/// Whether a single-key write found another row than it expected.
-pub(in crate::api) fn is_refused(outcome: &Outcome) -> bool {
-    match outcome.verdict {
-        Verdict::Written => false,
-        // Deleting an absent key writes nothing, but still succeeds.
-        Verdict::Unchanged => outcome.before.is_some(),
-        Verdict::ConditionFailed | Verdict::Invalid(_) => true,
-    }
-}
-
-/// The version of the values that were written, or zero if there are none.
-fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
-    let written = outcomes.into_iter().filter(|outcome| outcome.verdict == Verdict::Written);
-    written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
-}
-
-/// If the transaction is on a single key, moves its condition and its change into an update. That costs no more than any other write.
-fn take_single_update(transaction: &mut Transaction, keys: &[Key]) -> Option<(Key, Update)> {
-    let [key] = keys else { return None };
-    if transaction.when.len() > 1 || transaction.then.len() > 1 {
-        return None;
-    }
-    let condition = transaction.when.pop().map_or(Condition::Always, |(_, condition)| condition);
-    let change = transaction.then.pop().map_or(Change::Read, |(_, change)| change);
-    Some((key.clone(), Update { condition, change }))
 }
 
 /// The error for a change that is given up after `attempts`. One refusal does not imply contention: this node may just have lacked the row.

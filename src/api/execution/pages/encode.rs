@@ -1,0 +1,58 @@
+//! Encodes a collection that a command has changed, and decides whether it is stored as a single value or in pages.
+//!
+//! A large collection is a tree of *pages* under a *head*, its key's row. Pages need a protocol level, to which the cluster must agree
+//! first.
+
+use bytes::Bytes;
+
+use super::RequestResources;
+use crate::api::admission::budget::{Budget, Stop};
+use crate::api::error::ApiError;
+use crate::cluster::protocol::ProtocolLevel;
+use crate::collections::paged::PageWrites;
+use crate::collections::{ELEMENTS_MAX, Form, Storing};
+use crate::types::{Value, ValueType};
+
+/// The cost of splitting a collection into pages, in steps of a `Budget` for each of its bytes.
+const PAGING_STEPS_PER_BYTE: usize = 8;
+
+impl RequestResources {
+    /// Whether collections may be paged, which needs the protocol level `PAGED_VALUES`. An error repeats the cluster's recent refusal of
+    /// that level. `None` if the cluster has to be asked.
+    fn paging_allowed(&self) -> Option<Result<(), ApiError>> {
+        let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
+        if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
+    }
+
+    /// Encodes a changed collection: the value for its key, and the pages to write with it, if any.
+    ///
+    /// A head buffers recent changes, and moves them into pages after enough writes. Several commands may change the collection in one
+    /// write, which must count only once. So `is_first_change` is true only for the first of them.
+    pub(in crate::api) fn encode_for_write(
+        &self,
+        collection: &Form,
+        kind: ValueType,
+        is_first_change: bool,
+        budget: &Budget,
+    ) -> Result<(Value, Option<PageWrites>), Stop> {
+        let value_bytes_max = self.service.config().value_bytes_max;
+        if collection.len(kind) > ELEMENTS_MAX {
+            let why = format!("a {kind} has at most {ELEMENTS_MAX} elements; nothing was written");
+            return Err(ApiError::TooLarge(why).into());
+        }
+        let to_value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
+        if collection.wants_pages(kind, value_bytes_max) {
+            // If the cluster refuses pages, the collection stays a single value for as long as it fits.
+            match self.paging_allowed().ok_or(Stop::NeedsProtocolLevel)? {
+                Ok(()) => budget.pay(PAGING_STEPS_PER_BYTE * collection.weight())?,
+                Err(_) if collection.weight() <= value_bytes_max => {
+                    return Ok((to_value(collection.bytes().clone()), None));
+                }
+                Err(why) => return Err(why.into()),
+            }
+        }
+        let options = Storing { value_bytes_max, is_first_change, is_contended: self.is_contended };
+        let (bytes, writes) = collection.stored(kind, options, rand::random);
+        Ok((to_value(bytes), writes))
+    }
+}
