@@ -40,6 +40,11 @@ impl MessageId {
     pub(super) fn is_direct(self) -> bool {
         self.stream_id == 0
     }
+
+    /// The id of the copy that a voter forwards, after it has received the message on this stream.
+    pub(super) fn forwarded_via(self, stream_id: u32) -> Self {
+        Self { stream_id, ..self }
+    }
 }
 
 #[derive(Debug)]

@@ -1,12 +1,13 @@
 //! The pub/sub hub of one node. It routes messages between local publishers, local subscribers and peers.
 //!
-//! - A *topic* is a channel or a pattern. Its *audience* is its subscribers, here and on other nodes.
+//! - A *topic* is a channel or a pattern. Its *audience* is its subscribers: `local` ones on this node, `remote` ones on each peer, and
+//!   `forwarded` ones on other observers, which a voter reaches for this node.
 //! - Each local subscriber has a *mailbox*. Each peer has a *send queue*, which the relay (`relay.rs`) streams to it.
-//! - A *mark* is a numbered item in that queue. The peer confirms it once it has processed everything before it.
-//! - A `Slice` counts the CPU work of the calling task, in *steps*, so that the task knows when to yield.
+//! - A *mark* is a numbered barrier in that queue. The peer confirms it once it has processed everything before it.
+//! - A `TimeSlice` counts the CPU work of the calling task, in *steps*, so that the task knows when to yield.
 //!
-//! In a large cluster, observers are not connected to each other. So every voter forwards messages between them, and the receiver drops
-//! the duplicates.
+//! In a large cluster, observers are not connected to each other. So every voter forwards messages between them. A message then arrives on
+//! several *paths*, one for each peer that sends a copy, and the receiver drops the duplicates.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use crate::types::{NodeId, ShardId};
 const PATTERNS_ALIKE_MAX: usize = 4096;
 /// How many topics are scanned each time the lock is taken.
 const TOPICS_PER_PAGE: usize = 512;
-/// The cost of one change to the subscription table, in *steps*, the unit of work that a `Slice` counts.
+/// The cost of one change to the subscription table, in steps.
 const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
 /// The cost of counting one pattern that has the same prefix.
 const PATTERN_STEPS: usize = 32;
@@ -82,7 +83,7 @@ impl Hub {
         id.number += 1;
         // Queue the message for each peer that has subscribers, or forwards to some. `id` stays locked to keep one order in all queues.
         for (peer, send_queue) in &routes.send_queues {
-            if let Some(deliveries) = routes.deliveries_via(peer, &matches) {
+            if let Some(deliveries) = routes.deliveries_including_forwarded(peer, &matches) {
                 is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
                 slice.spend(deliveries * ITEM_STEPS);
             }
@@ -93,14 +94,15 @@ impl Hub {
         Ok(Published { subscribers, is_congested })
     }
 
-    /// Publishes messages whose subscriber count was determined earlier.
+    /// Publishes the messages of a transaction or script that has committed. It returns no counts, because the replies were built when the
+    /// commands ran.
     pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
         let mut slice = Slice::default();
         for message in messages {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
                 self.flush().await;
             }
-            slice.spend_and_yield(0).await;
+            slice.yield_if_due().await;
         }
     }
 
@@ -114,11 +116,11 @@ impl Hub {
     fn deliver_locally(&self, message: Publication, matches: &MatchingTopics<'_>, slice: &mut Slice) {
         let deliveries: usize = matches.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
-        let posted = Posted::new(message, deliveries, &self.mailbox_memory);
+        let shared = Posted::new(message, deliveries, &self.mailbox_memory);
         for (topic, audience) in matches {
             for mailbox in &audience.local {
                 let pattern = (topic.kind == TopicKind::Pattern).then(|| topic.name.clone());
-                mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
+                mailbox.put(Delivery { posted: Arc::clone(&shared), pattern });
             }
         }
     }
@@ -162,8 +164,8 @@ impl Hub {
     }
 
     /// The topics that have subscribers on any node. The lock is taken for one page of topics at a time.
-    pub(in crate::api) fn topics(&self, scope: &ShardId, by: TopicKind) -> impl Iterator<Item = Topic> {
-        let first = Topic::new(scope.clone(), by, Bytes::new());
+    pub(in crate::api) fn topics(&self, shard: &ShardId, kind: TopicKind) -> impl Iterator<Item = Topic> {
+        let first = Topic::new(shard.clone(), kind, Bytes::new());
         let mut next = Some(Bound::Included(first.clone()));
         let pages = std::iter::from_fn(move || {
             let mut page = Vec::new();
@@ -275,8 +277,8 @@ impl Hub {
         // Only a direct copy is forwarded. Otherwise two nodes that each consider the other an observer could forward it in a loop.
         if id.is_direct() && routes.forwards_for(peer) {
             for (other, send_queue) in routes.observers().filter(|(other, _)| *other != peer) {
-                if let Some(deliveries) = routes.deliveries_at(other, &matches) {
-                    send_queue.put_message(message.clone(), MessageId { stream_id, ..id }, deliveries);
+                if let Some(deliveries) = routes.deliveries_to_own_subscribers(other, &matches) {
+                    send_queue.put_message(message.clone(), id.forwarded_via(stream_id), deliveries);
                     slice.spend(ITEM_STEPS);
                 }
             }
@@ -313,23 +315,23 @@ impl Hub {
 
     /// Removes the subscribers of a peer whose stream has ended.
     pub(super) async fn remove_subscribers_of(&self, peer: &NodeId) {
-        self.routes.write().clear_overflow_of(peer);
+        self.routes.write().stop_sending_every_message_to(peer);
         self.duplicates.lock().end_paths(peer);
         let (mut next, mut slice) = (Some(Bound::Unbounded), Slice::default());
         while let Some(from) = next {
             // Collect one page of the peer's topics under the read lock, then set their counts to zero.
-            let mut counted = Vec::new();
+            let mut topics_of_peer = Vec::new();
             next = self.visit_page(from.as_ref(), |_, (topic, audience)| {
                 if audience.remote.contains_key(peer) {
-                    counted.push((SubscriberSource::Peer, topic.clone()));
+                    topics_of_peer.push((SubscriberSource::Peer, topic.clone()));
                 }
                 if audience.forwarded.contains_key(peer) {
-                    counted.push((SubscriberSource::OtherObservers, topic.clone()));
+                    topics_of_peer.push((SubscriberSource::OtherObservers, topic.clone()));
                 }
             });
-            for (source, topic) in counted {
+            for (source, topic) in topics_of_peer {
                 self.set_remote(peer, source, &topic, 0, &mut slice);
-                slice.spend_and_yield(0).await;
+                slice.yield_if_due().await;
             }
             tokio::task::yield_now().await;
         }

@@ -19,7 +19,7 @@ const SUBSCRIBER_SHARE_DIVISOR: usize = 8;
 /// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
 /// A subscriber waits briefly to batch its messages, but only until this many bytes are queued.
-const GATHERED_BYTES_MAX: usize = ALLOWANCE_BYTES / 2;
+const BATCH_BYTES_MAX: usize = ALLOWANCE_BYTES / 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::api) struct Publication {
@@ -91,23 +91,23 @@ pub(in crate::api) struct Mailbox {
 struct Deliveries {
     queue: ByteCountedQueue<Delivery>,
     /// The limit that the subscriber exceeded, if it was cut off.
-    cut_at: Option<usize>,
+    exceeded_limit: Option<usize>,
 }
 
 impl Mailbox {
     /// Queues a message. If too much is waiting already, cuts the subscriber off instead, and drops its queue.
     pub(super) fn put(&self, delivery: Delivery) {
         let mut waiting = self.waiting.lock();
-        if waiting.cut_at.is_some() {
+        if waiting.exceeded_limit.is_some() {
             return;
         }
         if waiting.queue.bytes() > delivery.posted.ahead_bytes_max {
             metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
-            *waiting = Deliveries { cut_at: Some(delivery.posted.ahead_bytes_max), ..Deliveries::default() };
+            *waiting = Deliveries { exceeded_limit: Some(delivery.posted.ahead_bytes_max), ..Deliveries::default() };
         } else {
             waiting.queue.push(delivery.message().weight(), delivery);
         }
-        if waiting.queue.len() <= 1 || waiting.queue.bytes() > GATHERED_BYTES_MAX {
+        if waiting.queue.len() <= 1 || waiting.queue.bytes() > BATCH_BYTES_MAX {
             self.notifier.notify_one();
         }
     }
@@ -119,7 +119,7 @@ impl Mailbox {
     /// The next messages, up to about `bytes_soft_max`, and whether more are queued.
     pub(in crate::api) fn take(&self, bytes_soft_max: usize) -> Result<(Vec<Delivery>, bool), ApiError> {
         let mut waiting = self.waiting.lock();
-        if let Some(max) = waiting.cut_at {
+        if let Some(max) = waiting.exceeded_limit {
             return Err(ApiError::SlowClient(format!(
                 "messages came faster than they were read, and some are lost: {max} bytes could wait for one subscriber, \
                  the fewer the more wait for all ([node] memory_max); connect and subscribe again"
@@ -143,12 +143,12 @@ mod tests {
     fn the_subscriber_is_notified_of_the_first_message_and_once_many_bytes_wait() {
         let (mailbox, total) = (Mailbox::default(), Pool::new(PoolSpec::new("messages", 256 << 20), None));
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
-        let rings = [1, 1, GATHERED_BYTES_MAX, 1].map(|bytes| {
+        let notified = [1, 1, BATCH_BYTES_MAX, 1].map(|bytes| {
             let message = Publication { channel: channel.clone(), payload: vec![0; bytes].into() };
             mailbox.put(Delivery { posted: Posted::new(message, 1, &total), pattern: None });
             mailbox.notifier.notified().now_or_never().is_some()
         });
-        assert_eq!(rings, [true, false, true, true]);
+        assert_eq!(notified, [true, false, true, true]);
     }
 
     /// One org's subscribers that read nothing must not get another org's subscribers cut off for a burst of 160 KB.

@@ -1,13 +1,17 @@
 //! Pub/sub routing: which peers get a message, and to which peers a subscription is announced.
 //!
-//! In a large cluster, observers (members without a vote) are not connected to each other. So voters *forward* messages between them. A
-//! voter *overflows* if it lacks the memory to track all topics of its observers. The observers then send it every message.
+//! In a large cluster, observers (members without a vote) are not connected to each other. So voters *forward* messages between them.
 //!
 //! A *topic* is a channel or a pattern. Its `Audience` has three kinds of subscribers:
 //!
 //! - `local`: those on this node.
 //! - `remote`: for each peer, the number on that peer.
 //! - `forwarded`: for each voter, the number on the other observers, to which it forwards this node's messages.
+//!
+//! The memory for the peers' topics is limited. So a peer is sent every message, subscribed or not, in two cases:
+//!
+//! - Some of its topics are *unlisted*: they did not fit into this node's table.
+//! - It is a voter that *overflows*: some topics of its observers did not fit into its own table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,9 +69,11 @@ impl Routes {
 
     /// The send queues of all observers together get the limit of one queue.
     fn divide_queue_limit(&self) {
-        let others = self.observers().count().saturating_sub(1);
+        let other_observers = self.observers().count().saturating_sub(1);
         for (peer, send_queue) in &self.send_queues {
-            send_queue.set_sibling_count(if self.voters.contains(peer) { 0 } else { others });
+            // A voter's queue has the limit to itself.
+            let other_queues = if self.voters.contains(peer) { 0 } else { other_observers };
+            send_queue.set_sibling_count(other_queues);
         }
     }
 
@@ -129,20 +135,24 @@ impl Routes {
         on_all_peers - on_voters
     }
 
-    /// How many subscribers of a message the peer has, or `None` if the peer is not to get the message.
-    pub(super) fn deliveries_at(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
+    /// How many subscribers of a message the peer has. `None` means not to send the message. `Some(0)` means to send it although no
+    /// subscriber is known, because the peer has unlisted topics.
+    pub(super) fn deliveries_to_own_subscribers(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
         let on_peer = matches.iter().map(|(_, audience)| audience.count_on(peer)).sum();
         (on_peer > 0 || self.remote.needs_every_message(peer)).then_some(on_peer)
     }
 
-    /// Like `deliveries_at`, for a message published on this node. It also counts the subscribers on other observers, to which the peer may
-    /// have to forward the message.
-    pub(super) fn deliveries_via(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
+    /// Like `deliveries_to_own_subscribers`, for a message published on this node. It also counts the subscribers on other observers, to
+    /// which the peer may have to forward the message.
+    ///
+    /// The result is the work that the message causes for this one peer. It is not the count for the publisher: see `subscriber_count`.
+    pub(super) fn deliveries_including_forwarded(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
         let forwarded: usize = matches.iter().map(|(_, audience)| forwarded_count(audience)).sum();
-        // An observer sends to every peer if other observers subscribe, or if an overflowing voter cannot tell whether they do.
-        let is_forwarded = (forwarded > 0 || !self.overflowing_voters.is_empty()) && !self.is_voter;
-        let on_peer = self.deliveries_at(peer, matches);
-        if is_forwarded { Some(on_peer.unwrap_or(0) + forwarded) } else { on_peer }
+        // An observer sends to every peer if other observers subscribe, or if an overflowing voter cannot tell whether they do. Every
+        // voter then forwards a copy, so the message arrives even if one voter fails.
+        let needs_forwarding = (forwarded > 0 || !self.overflowing_voters.is_empty()) && !self.is_voter;
+        let on_peer = self.deliveries_to_own_subscribers(peer, matches);
+        if needs_forwarding { Some(on_peer.unwrap_or(0) + forwarded) } else { on_peer }
     }
 
     /// Records a subscriber count that a peer has announced: its own (`SubscriberSource::Peer`), or that of the other observers. A voter
@@ -217,8 +227,8 @@ impl Routes {
         }
     }
 
-    /// Ends both reasons for sending every message to a peer: that its topics did not fit here, and that it overflows itself.
-    pub(super) fn clear_overflow_of(&mut self, peer: &NodeId) {
+    /// Ends both reasons for sending every message to a peer: its unlisted topics, and its overflow.
+    pub(super) fn stop_sending_every_message_to(&mut self, peer: &NodeId) {
         self.remote.clear_unfitted_topics(peer);
         self.overflowing_voters.remove(peer);
         self.announce_overflow();

@@ -12,30 +12,33 @@ const CHUNK_BYTES: usize = 2 * 1024;
 /// Lua treats input that begins with this byte as compiled code.
 const BYTECODE_MARKER: u8 = 0x1b;
 /// How many instructions are charged for compiling one byte of a short text.
-const BYTE_INSTRUCTIONS: usize = 16;
+const INSTRUCTIONS_PER_BYTE: usize = 16;
 
-/// Like `compile_source`, for source that a running script compiles: the work is charged to its `meter`. A run on an async task has a
-/// budget of steps and none of time, so it is stopped if the text is longer than a chunk. It is then run again with a budget of time
-/// (`mod.rs`).
-pub(super) fn metered(
+/// Like `compile_source`, during a run of a script. The `meter` limits that run, by a budget of either steps or time (`meter.rs`).
+///
+/// A text of up to one chunk is only charged as instructions. A longer one needs a budget of time. So a run on a budget of steps is
+/// stopped, and the script then runs again with a budget of time.
+pub(super) fn compile_metered(
     lua: &Lua,
     source: &[u8],
     name: &str,
     globals: Table,
     meter: &Meter,
 ) -> mlua::Result<Result<Function, String>> {
-    meter.charge(source.len().min(CHUNK_BYTES) * BYTE_INSTRUCTIONS)?;
-    compile_source(lua, source, name, globals, &|| meter.enforce_deadline())
+    meter.charge(source.len().min(CHUNK_BYTES) * INSTRUCTIONS_PER_BYTE)?;
+    // On a budget of steps, this stops the run and returns false.
+    let may_continue = || meter.stop_unless_time_is_left();
+    compile_source(lua, source, name, globals, &may_continue)
 }
 
 /// Compiles what a client sent. Only source text is accepted, because forged bytecode can do anything. The inner error is a syntax
-/// error.
+/// error. If the text is longer than one chunk, `may_continue` is asked before each.
 pub(super) fn compile_source(
     lua: &Lua,
     text: &[u8],
     name: &str,
     globals: Table,
-    has_time: &dyn Fn() -> bool,
+    may_continue: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
     // A short text is compiled in one go. Bytecode goes this way too, because `ChunkMode::Text` refuses it and Lua's `load` would not.
     if text.len() <= CHUNK_BYTES || text.first() == Some(&BYTECODE_MARKER) {
@@ -44,31 +47,32 @@ pub(super) fn compile_source(
             compiled => compiled.map(Ok),
         };
     }
-    // Lua's `load` calls `read` for each chunk. Once time is up, `read` reports the end of the text, and the result is discarded below.
+    // Lua's `load` calls `read` for each chunk. Once `may_continue` is false, `read` reports the end of the text, and the result is
+    // discarded below.
     let load: Function = lua.globals().raw_get("load")?;
-    let mut pieces = text.chunks(CHUNK_BYTES).take_while(|_| has_time());
-    let (function, why): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {
+    let mut chunks = text.chunks(CHUNK_BYTES).take_while(|_| may_continue());
+    let (function, message): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {
         let read =
-            scope.create_function_mut(|lua, ()| pieces.next().map(|piece| lua.create_string(piece)).transpose())?;
+            scope.create_function_mut(|lua, ()| chunks.next().map(|chunk| lua.create_string(chunk)).transpose())?;
         load.call((read, name))
     })?;
-    if !has_time() {
+    if !may_continue() {
         return Err(mlua::Error::runtime("the script was stopped"));
     }
-    match (function, why.map(|why| why.to_string_lossy()).unwrap_or_default()) {
+    match (function, message.map(|message| message.to_string_lossy()).unwrap_or_default()) {
         (Some(function), _) => function.set_environment(globals).map(|_| Ok(function)),
-        (None, why) if why == "not enough memory" => Err(mlua::Error::MemoryError(why)),
-        (None, why) => Ok(Err(why)),
+        (None, message) if message == "not enough memory" => Err(mlua::Error::MemoryError(message)),
+        (None, message) => Ok(Err(message)),
     }
 }
 
 /// `prelude.lua`, which is compiled once for all states.
 pub(super) fn prelude(lua: &Lua) -> mlua::Result<Function> {
-    static CODE: OnceLock<Vec<u8>> = OnceLock::new();
-    if let Some(code) = CODE.get() {
+    static BYTECODE: OnceLock<Vec<u8>> = OnceLock::new();
+    if let Some(code) = BYTECODE.get() {
         return lua.load(&**code).set_mode(ChunkMode::Binary).into_function();
     }
     let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude").into_function()?;
-    CODE.get_or_init(|| prelude.dump(false));
+    BYTECODE.get_or_init(|| prelude.dump(false));
     Ok(prelude)
 }

@@ -1,9 +1,12 @@
-//! Runs a script in a Lua state, within its limits on instructions, time and memory.
+//! Runs a script in a Lua state, within its limits on instructions, time and memory. The state's *meter* counts the script's instructions
+//! and time, and stops the script at a limit.
 //!
-//! A script starts with small limits, and is run again with larger ones if it exceeds them:
+//! A script starts with small limits, and is run again with larger ones if it exceeds them. Each call of `run` is one of these stages:
 //!
-//! 1. It runs on its async task, on a budget of *steps*, the unit in which work is counted, and with very little memory.
-//! 2. It runs on another thread, on a budget of time, and with an initial memory limit.
+//! 1. It runs on its async task, on a budget of *steps*, the unit in which work is counted, and with very little memory. If that is too
+//!    little, `run` returns `Stop::BudgetExhausted`.
+//! 2. It runs on another thread, on a budget of time, and with an initial memory limit. If it exceeds that, `run` returns
+//!    `Stop::NeedsMemory`.
 //! 3. It runs like that again, with the full memory limit.
 
 use std::borrow::Cow;
@@ -16,13 +19,13 @@ use super::super::reply::Reply;
 use super::super::workspace::Workspace;
 use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
-use super::meter::NAME;
-use super::source::{Script, failed, not_compiled, out_of_memory};
+use super::meter::SCRIPT_NAME;
+use super::source::{Script, runtime_error, compile_error, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS, RunMode};
-use super::{tools, values};
+use super::{host_functions, values};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
-use crate::api::admission::work_memory::MemoryUse;
+use crate::api::admission::work_memory::{MemoryUse, ScriptLimit};
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::resp::key_encoding::bytes_of;
 use crate::types::Org;
@@ -52,31 +55,32 @@ pub(in super::super) fn run(
         }
     };
     budget.pay(RUN_STEPS)?;
-    let (bytes_max, has_full_memory_limit) = resources.memory.for_script();
-    // A run on a budget of steps reserves no memory: it is small, and each async worker thread runs only one at a time.
-    if budget.allows_long_work() {
+    let ScriptLimit { bytes_max, is_full: has_full_memory_limit } = resources.memory.script_limit();
+    // Stage 1 reserves no memory: it is small, and each async worker thread runs only one script at a time.
+    let has_time_budget = budget.allows_long_work();
+    if has_time_budget {
         resources.memory.reserve(MemoryUse::Script, bytes_max)?;
     }
     let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
     let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, resources };
     let has_panicked = Cell::new(false);
     state.meter.has_full_memory_limit.set(has_full_memory_limit);
-    let lua_result =
-        state.meter.begin(&state.lua, caller, budget).and_then(|()| match state.load_and_limit(script, bytes_max)? {
-            Ok(()) => call_script(&state, (call, script), host, budget, &has_panicked, reply),
-            Err(syntax_error) => {
-                reply.error(&not_compiled(&syntax_error).line);
-                Ok(())
-            }
-        });
+    let lua_result = state.meter.begin(&state.lua, caller, budget).and_then(|()| {
+        if let Err(syntax_error) = state.load_and_limit(script, bytes_max)? {
+            reply.error(&compile_error(&syntax_error).line);
+            return Ok(());
+        }
+        call_script(&state, (call, script), host, budget, &has_panicked, reply)
+    });
 
+    // Stage 1 is `OnAsyncTask`. Stages 2 and 3 are `OnOwnThread`.
     let mode = if state.meter.has_step_budget() { RunMode::OnAsyncTask } else { RunMode::OnOwnThread };
     if mode == RunMode::OnOwnThread && matches!(lua_result, Err(mlua::Error::MemoryError(_))) {
         state.meter.on_memory_error();
     }
-    // The meter sets this if the script has exceeded the initial memory limit, whether or not the script has caught that error.
+    // From stage 2 to 3: the script has exceeded the initial memory limit, whether or not it has caught that error.
     if state.meter.needs_full_memory_limit.take() {
-        resources.memory.ask_for_large_script();
+        resources.memory.use_full_script_limit_on_retry();
     }
     let RunEnd { result, is_state_reusable } = classify_end(state.meter.end(budget), lua_result, mode, bytes_max);
 
@@ -96,7 +100,7 @@ fn take_or_create_state(org: &Org, budget: &Budget) -> Result<Box<LuaState>, Sto
         return Ok(state);
     }
     budget.pay(NEW_STATE_STEPS)?;
-    LuaState::new(org).map_err(|why| failed(&why))
+    LuaState::new(org).map_err(|why| runtime_error(&why))
 }
 
 /// How a run has ended.
@@ -107,8 +111,8 @@ struct RunEnd {
 }
 
 /// Combines the meter's reason for stopping the run, if it has one, with Lua's own result.
-fn classify_end(stopped: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMode, bytes_max: usize) -> RunEnd {
-    let error = match (stopped, lua_result) {
+fn classify_end(stop_reason: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMode, bytes_max: usize) -> RunEnd {
+    let error = match (stop_reason, lua_result) {
         (Some(stop), _) => return RunEnd { result: Err(stop), is_state_reusable: true },
         (None, Ok(())) => return RunEnd { result: Ok(()), is_state_reusable: true },
         (None, Err(error)) => error,
@@ -118,7 +122,7 @@ fn classify_end(stopped: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMo
         // The small limits may have caused the error, so the script runs again on another thread.
         RunMode::OnAsyncTask => Stop::BudgetExhausted,
         RunMode::OnOwnThread if is_out_of_memory => out_of_memory(bytes_max),
-        RunMode::OnOwnThread => failed(&error),
+        RunMode::OnOwnThread => runtime_error(&error),
     };
     RunEnd { result: Err(stop), is_state_reusable: is_out_of_memory }
 }
@@ -138,7 +142,7 @@ fn call_script(
     // The implementation of `redis.call` and `redis.pcall`.
     let redis_call = |lua: &Lua, mut arguments: MultiValue| {
         // `redis.pcall` returns an error as a value, whereas `redis.call` raises it. It passes a marker as its first argument.
-        let is_pcall = arguments.pop_front_if(|first| *first == tools::PCALL_MARKER).is_some();
+        let is_pcall = arguments.pop_front_if(|first| *first == host_functions::PCALL_MARKER).is_some();
         let buffers = &mut *state.buffers.borrow_mut();
         // The command charges the budget directly, not through the meter.
         meter.run_command(budget, || {
@@ -147,13 +151,13 @@ fn call_script(
                 catch_unwind(AssertUnwindSafe(|| host.run_command(&arguments, version.get(), buffers, budget)));
             result.unwrap_or_else(|_| {
                 has_panicked.set(true);
-                Err(failed(&mlua::Error::runtime("a command panicked")))
+                Err(runtime_error(&mlua::Error::runtime("a command panicked")))
             })
         })?;
         // The command's reply is encoded in RESP, where `-` begins an error.
         match &*buffers.reply {
-            [b'-', line @ .., b'\r', b'\n'] if !is_pcall => Err(tools::error_reply(String::from_utf8_lossy(line))),
-            reply => values::of_reply(lua, meter, reply),
+            [b'-', line @ .., b'\r', b'\n'] if !is_pcall => Err(host_functions::error_reply(String::from_utf8_lossy(line))),
+            reply => values::from_reply(lua, meter, reply),
         }
     };
     // `redis.call` is the only function that is created anew for each run, because it borrows the transaction buffer.
@@ -177,7 +181,7 @@ fn error_line(why: &Table, script: &str) -> mlua::Result<String> {
     let text = values::string_field(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
     let line = why.raw_get::<Value>("line")?.as_integer();
     Ok(match line {
-        Some(line) => format!("{text} script: {script}, on {NAME}:{line}."),
+        Some(line) => format!("{text} script: {script}, on {SCRIPT_NAME}:{line}."),
         None => format!("{text} script: {script}."),
     })
 }

@@ -9,7 +9,8 @@
 //! exceeds that, it is started once more with the full limit.
 //!
 //! Lua calls a *hook* at intervals of some instructions. The hook counts them, and checks the limits. Functions that are written in Rust
-//! count their own work as instructions, with `charge`.
+//! count their own work as instructions, with `charge`. So the meter counts everything in instructions, and converts them to steps only
+//! to compare them with the budget.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -34,7 +35,7 @@ const HOOK_INTERVAL_MAX: u32 = 512;
 /// The hook's interval on a budget of steps. Such a run has too little memory for long strings.
 const HOOK_INTERVAL_ON_STEPS: u32 = 64;
 /// The cost of one instruction in steps.
-const INSTRUCTION_STEPS: usize = 4;
+const STEPS_PER_INSTRUCTION: usize = 4;
 /// A run on a budget of steps is also charged for its time, at least one step for this many nanoseconds. A step really takes about one
 /// nanosecond. The rest is a margin, in case the thread was descheduled.
 const STEP_NANOSECONDS_MAX: u128 = 4;
@@ -44,7 +45,7 @@ const SLOW_AFTER: Duration = Duration::from_millis(1);
 const STACK_LEVELS_MAX: usize = 256;
 
 /// The script's name in Lua's messages.
-pub(super) const NAME: &str = "@user_script";
+pub(super) const SCRIPT_NAME: &str = "@user_script";
 
 /// Meters the successive runs of one Lua state, and stops them.
 ///
@@ -61,19 +62,27 @@ pub(super) struct Meter {
     instruction_count: Cell<usize>,
     /// The instruction count at which the limits are checked next.
     next_check_at: Cell<usize>,
-    /// The steps for this run's instructions that were deducted from the budget so far.
-    flushed_steps: Cell<usize>,
-    /// The most steps that this run's instructions may take in all. It falls as commands use the budget too.
-    steps_max: Cell<usize>,
+    /// Used only on a budget of steps.
+    step_account: StepAccount,
     /// After how many instructions Lua calls the hook.
     hook_interval: Cell<u32>,
     /// The run's elapsed time at the last call of the hook.
     last_hook_at: Cell<Duration>,
+    /// Whether the run has the most memory that any script gets. `lua::run` sets this before each run.
     pub(super) has_full_memory_limit: Cell<bool>,
-    /// The run has exceeded a reduced memory limit.
+    /// The run has exceeded a reduced memory limit. `lua::run` reads and clears this after each run.
     pub(super) needs_full_memory_limit: Cell<bool>,
     /// Why the run has to stop.
     stop_reason: RefCell<Option<Stop>>,
+}
+
+/// The steps of one run's instructions. The commands that the script calls are not included: they charge the budget directly.
+#[derive(Default)]
+struct StepAccount {
+    /// The steps that were deducted from the budget so far.
+    deducted: Cell<usize>,
+    /// The most steps in all: `deducted`, plus what the budget had left when it was last seen.
+    limit: Cell<usize>,
 }
 
 impl Meter {
@@ -82,19 +91,21 @@ impl Meter {
         self.run_number.set(self.run_number.get() + 1);
         // A deadline that never passes serves as a stopwatch.
         self.stopwatch.replace(Some(caller.deadline(Duration::MAX)));
-        self.time_budget.replace(budget.allows_long_work().then(|| budget.clone()));
+        let has_time_left = budget.allows_long_work();
+        // A budget of steps never has time left.
+        self.time_budget.replace(has_time_left.then(|| budget.clone()));
         self.instruction_count.set(0);
         self.next_check_at.set(CHECK_INTERVAL);
-        self.flushed_steps.set(0);
-        self.steps_max.set(budget.steps_left());
+        self.step_account.deducted.set(0);
+        self.step_account.limit.set(budget.steps_left());
         self.last_hook_at.take();
         self.set_hook_interval(lua, if self.has_step_budget() { HOOK_INTERVAL_ON_STEPS } else { HOOK_INTERVAL_MIN })
     }
 
-    /// Deducts the remaining steps, and returns why the run was stopped, if it was.
+    /// Deducts the steps that are not deducted yet, and returns why the run was stopped, if it was.
     pub(super) fn end(&self, budget: &Budget) -> Option<Stop> {
         self.check_limits();
-        self.flush_steps(budget);
+        self.deduct_steps(budget);
         self.stopwatch.take();
         self.time_budget.take();
         self.stop_reason.take()
@@ -132,24 +143,25 @@ impl Meter {
 
     /// Like `try_charge`, but returns a Lua error if the script has to stop.
     pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
-        if self.try_charge(instructions) { Ok(()) } else { Err(stopped()) }
+        if self.try_charge(instructions) { Ok(()) } else { Err(stopped_error()) }
     }
 
     /// Runs a command, which deducts its steps from the budget directly. Fails if the script has to stop.
     pub(super) fn run_command(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
-        self.flush_steps(budget);
+        self.deduct_steps(budget);
         if self.is_stopped() {
-            return Err(stopped());
+            return Err(stopped_error());
         }
         let result = work();
         // The work has used part of the budget, which leaves less for the script's own instructions.
-        self.steps_max.set(self.flushed_steps.get().saturating_add(budget.steps_left()));
+        self.step_account.limit.set(self.step_account.deducted.get().saturating_add(budget.steps_left()));
         result.map_err(|why| self.stop(why))
     }
 
     /// Stops the run unless it has a budget of time with time left. Returns false if the run is stopped.
-    pub(super) fn enforce_deadline(&self) -> bool {
-        if !self.time_budget.borrow().as_ref().is_some_and(Budget::allows_long_work) {
+    pub(super) fn stop_unless_time_is_left(&self) -> bool {
+        let has_time_left = self.time_budget.borrow().as_ref().is_some_and(Budget::allows_long_work);
+        if !has_time_left {
             self.stop(Stop::BudgetExhausted);
         }
         !self.is_stopped()
@@ -169,20 +181,21 @@ impl Meter {
     /// Ends the script, whether or not it catches the error that this returns.
     pub(super) fn stop(&self, why: Stop) -> mlua::Error {
         self.stop_reason.borrow_mut().get_or_insert(why);
-        stopped()
+        stopped_error()
     }
 
-    fn steps(&self) -> usize {
-        self.instruction_count.get().saturating_mul(INSTRUCTION_STEPS)
+    /// The cost of all instructions of this run so far, in steps.
+    fn instruction_steps(&self) -> usize {
+        self.instruction_count.get().saturating_mul(STEPS_PER_INSTRUCTION)
     }
 
     /// On a budget of steps, deducts the steps that were counted since the last call. Stops the run if the budget does not cover them.
-    fn flush_steps(&self, budget: &Budget) {
+    fn deduct_steps(&self, budget: &Budget) {
         if self.has_step_budget() {
-            let unflushed = self.steps().saturating_sub(self.flushed_steps.get());
-            self.flushed_steps.set(self.steps());
+            let new_steps = self.instruction_steps().saturating_sub(self.step_account.deducted.get());
+            self.step_account.deducted.set(self.instruction_steps());
             let left = budget.steps_left();
-            if budget.pay(unflushed.min(left)).is_err() || unflushed > left {
+            if budget.pay(new_steps.min(left)).is_err() || new_steps > left {
                 self.stop(Stop::BudgetExhausted);
             }
         }
@@ -192,16 +205,15 @@ impl Meter {
     fn check_limits(&self) {
         if self.has_step_budget() {
             // Slow instructions count for more: raise the count to what the elapsed time stands for.
-            let steps_by_time = usize::try_from(self.elapsed().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
-            self.instruction_count.set(self.instruction_count.get().max(steps_by_time / INSTRUCTION_STEPS));
-            if self.steps() > self.steps_max.get() {
+            self.instruction_count.set(self.instruction_count.get().max(instructions_for(self.elapsed())));
+            if self.instruction_steps() > self.step_account.limit.get() {
                 self.stop(Stop::BudgetExhausted);
             }
         } else {
             if self.instruction_count.get() >= INSTRUCTIONS_MAX {
                 self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
             }
-            self.enforce_deadline();
+            self.stop_unless_time_is_left();
         }
         self.next_check_at.set(self.instruction_count.get().saturating_add(CHECK_INTERVAL));
     }
@@ -240,7 +252,13 @@ impl Meter {
     }
 }
 
-fn stopped() -> mlua::Error {
+/// The least number of instructions that a run on a budget of steps is charged for this much time.
+fn instructions_for(elapsed: Duration) -> usize {
+    let steps = usize::try_from(elapsed.as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
+    steps / STEPS_PER_INSTRUCTION
+}
+
+fn stopped_error() -> mlua::Error {
     mlua::Error::runtime("the script was stopped")
 }
 
@@ -263,7 +281,7 @@ pub(super) fn error_with_line(lua: &Lua, why: &impl Display) -> mlua::Error {
 pub(super) fn current_line(lua: &Lua) -> Option<usize> {
     let line_at = |level| {
         lua.inspect_stack(level, |frame| {
-            let is_script = frame.source().source.is_some_and(|source| source == NAME);
+            let is_script = frame.source().source.is_some_and(|source| source == SCRIPT_NAME);
             is_script.then(|| frame.current_line()).flatten()
         })
     };

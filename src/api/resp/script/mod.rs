@@ -43,7 +43,7 @@ mod search;
 mod source;
 mod state;
 mod structs;
-mod tools;
+mod host_functions;
 mod values;
 
 pub(super) use cache::Scripts;

@@ -130,19 +130,19 @@ impl Matcher<'_, '_> {
                 },
                 _ => {
                     let end = self.class_end(p)?;
-                    let is_one = self.single(s, p, end)?;
+                    let matches_once = self.single(s, p, end)?;
                     match self.byte(end) {
                         Some(b'?') => {
-                            if is_one && let Some(found) = self.match_at(s + 1, end + 1, deeper)? {
+                            if matches_once && let Some(found) = self.match_at(s + 1, end + 1, deeper)? {
                                 return Ok(Some(found));
                             }
                             p = end + 1;
                         }
                         Some(b'*') => return self.max_expand(s, p, end, deeper),
-                        Some(b'+') if is_one => return self.max_expand(s + 1, p, end, deeper),
+                        Some(b'+') if matches_once => return self.max_expand(s + 1, p, end, deeper),
                         Some(b'-') => return self.min_expand(s, p, end, deeper),
                         Some(b'+') => return Ok(None),
-                        _ if is_one => (s, p) = (s + 1, end),
+                        _ if matches_once => (s, p) = (s + 1, end),
                         _ => return Ok(None),
                     }
                 }

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use mlua::{Function, Lua, LuaOptions, StdLib};
 
 use super::compile;
-use super::meter::{NAME, exceeded};
+use super::meter::{SCRIPT_NAME, exceeded};
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::resp::args::Refusal;
 use crate::memory::MemoryBounds;
 
-/// The most memory that a script may use, in bytes. It is less if the node has a small memory limit.
+/// The most memory that a script may use on any node, in bytes. The check of a script's syntax always gets this much. A run gets less if
+/// the node has a small memory limit.
 pub(super) const MEMORY_BYTES_MAX: usize = MemoryBounds::UNLIMITED.script;
 
 /// The flags that a script may declare. All but the first have no effect: they ask for what holds anyway, or for what cannot occur.
@@ -85,12 +86,12 @@ impl Script {
         (4 * self.text.len() + 512).min(CODE_BYTES_MAX)
     }
 
-    pub(super) fn code(&self) -> Option<&[u8]> {
+    pub(super) fn bytecode(&self) -> Option<&[u8]> {
         self.code.get().map(|code| &**code)
     }
 
     /// Stores the code that its [body](Self::body) was compiled to, if that fits into the reserved space.
-    pub(super) fn keep_code(&self, compiled: &Function) {
+    pub(super) fn cache_bytecode(&self, compiled: &Function) {
         let code = (self.text.len() <= 4 * CODE_BYTES_MAX).then(|| compiled.dump(false));
         if let Some(code) = code.filter(|code| code.len() <= self.code_bytes_max()) {
             self.code.get_or_init(|| code.into());
@@ -103,7 +104,7 @@ pub(super) fn out_of_memory(bytes_max: usize) -> Stop {
 }
 
 /// The error for a failure of the Lua runtime itself: it is out of memory, or else the error is internal.
-pub(super) fn failed(why: &mlua::Error) -> Stop {
+pub(super) fn runtime_error(why: &mlua::Error) -> Stop {
     match why {
         mlua::Error::MemoryError(_) => out_of_memory(MEMORY_BYTES_MAX),
         why => {
@@ -112,7 +113,7 @@ pub(super) fn failed(why: &mlua::Error) -> Stop {
     }
 }
 
-pub(super) fn not_compiled(why: &str) -> Refusal {
+pub(super) fn compile_error(why: &str) -> Refusal {
     Refusal::new(format!("ERR Error compiling script (new function): {why}"))
 }
 
@@ -148,8 +149,8 @@ pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(),
     };
     let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let compiled = compile::compile_source(&lua, text, NAME, lua.create_table()?, &|| budget.allows_long_work())?;
-        Ok(compiled.map(drop).map_err(|why| not_compiled(&why)))
+        let compiled = compile::compile_source(&lua, text, SCRIPT_NAME, lua.create_table()?, &|| budget.allows_long_work())?;
+        Ok(compiled.map(drop).map_err(|why| compile_error(&why)))
     });
-    compiled.map_err(|why| if budget.allows_long_work() { failed(&why) } else { Stop::BudgetExhausted })
+    compiled.map_err(|why| if budget.allows_long_work() { runtime_error(&why) } else { Stop::BudgetExhausted })
 }

@@ -1,6 +1,10 @@
 //! Lua states, which are reused from one run to the next, and the scripts that are loaded in them.
 //!
-//! A state belongs to one thread and one org. It is taken out of the thread's list for a run, so a panic drops it.
+//! A state belongs to one thread and one org. Between runs it is *idle*, and waits in its thread's list. It is taken out of that list for a
+//! run, so a panic drops it.
+//!
+//! Idle states are limited at three levels: the size of one state, the number and size of one thread's states, and the size of all
+//! threads' states together.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -11,9 +15,9 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table};
 
 use super::host::CallBuffers;
-use super::meter::{Meter, NAME};
+use super::meter::{Meter, SCRIPT_NAME};
 use super::source::{MEMORY_BYTES_MAX, Script, ScriptDigest};
-use super::{compile, tools};
+use super::{compile, host_functions};
 use crate::api::resp::reply::Version;
 use crate::types::Org;
 
@@ -33,7 +37,7 @@ const LOADED_MAX: usize = 512;
 const LOADED_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// How much a state may grow in a run on an async task, which is limited by a budget of steps (see `meter.rs`). With so little memory, no
 /// single instruction can take long.
-const SMALL_GROWTH_BYTES_MAX: usize = 512 * 1024;
+const ASYNC_RUN_GROWTH_BYTES_MAX: usize = 512 * 1024;
 
 thread_local! {
     /// The thread's idle states, with the most recently used one last.
@@ -64,6 +68,24 @@ impl Drop for IdleBytes {
     }
 }
 
+fn process_idle_bytes() -> usize {
+    IDLE_BYTES.load(Ordering::Relaxed)
+}
+
+/// Whether one thread's `idle` states are too many, or too large together.
+fn exceeds_thread_limits(idle: &[IdleState], states_max: usize) -> bool {
+    idle.len() > states_max || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
+}
+
+/// Whether a thread has to drop one of its `idle` states, because all threads together keep too much. It may always keep one small state.
+fn exceeds_process_limit(idle: &[IdleState], process_bytes_max: usize) -> bool {
+    match idle {
+        [] => false,
+        [only] if only.bytes.0 <= SMALL_STATE_BYTES_MAX => false,
+        _ => process_idle_bytes() > process_bytes_max,
+    }
+}
+
 /// Where a script runs, and so which kind of budget it has (see `meter.rs`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RunMode {
@@ -78,7 +100,7 @@ pub(super) struct LuaState {
     /// The Lua function that runs a script and catches its errors. It takes the script, `redis.call`, `KEYS` and `ARGV`.
     pub(super) run_protected: Function,
     /// Undoes what a run did to the state. Returns false if it cannot.
-    clean: Function,
+    reset: Function,
     globals: Table,
     loaded: HashMap<ScriptDigest, RegistryKey>,
     loaded_bytes: usize,
@@ -95,9 +117,9 @@ impl LuaState {
         let (meter, version) = (Rc::new(Meter::default()), Rc::new(Cell::new(Version::Resp2)));
         // `prelude.lua` builds the scripts' environment from Rust functions. It returns the scripts' globals, and two functions.
         let prelude = compile::prelude(&lua)?;
-        let (globals, run_protected, clean) = prelude.call(tools::all(&lua, &meter, &version)?)?;
+        let (globals, run_protected, reset) = prelude.call(host_functions::build_table(&lua, &meter, &version)?)?;
         let (org, loaded, buffers) = (org.clone(), HashMap::new(), RefCell::default());
-        Ok(Box::new(Self { org, run_protected, clean, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
+        Ok(Box::new(Self { org, run_protected, reset, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
     }
 
     /// Takes the state that this thread has kept for an org, if any. `put_back` returns it.
@@ -108,49 +130,44 @@ impl LuaState {
         })
     }
 
-    /// Keeps the state for this thread's next run, if it is small enough and can be cleaned. `all_bytes_max` limits the idle states of all
-    /// threads together.
-    pub(super) fn put_back(mut self: Box<Self>, mode: RunMode, all_bytes_max: usize) {
-        let all_idle_bytes = || IDLE_BYTES.load(Ordering::Relaxed);
-        let mut bytes = self.lua.used_memory();
-        if bytes > STATE_BYTES_MAX || !self.try_clean() {
-            return;
-        }
-        if bytes > SMALL_STATE_BYTES_MAX && all_idle_bytes() + bytes > all_bytes_max {
-            // Much of the memory is usually garbage.
-            if self.lua.gc_collect().is_err() {
-                return;
-            }
-            bytes = self.lua.used_memory();
-        }
-        self.version.set(Version::Resp2);
-        self.buffers.get_mut().shrink();
+    /// Keeps the state for this thread's next run, if it is small enough and can be reset. `process_bytes_max` limits the idle states of
+    /// all threads together.
+    pub(super) fn put_back(mut self: Box<Self>, mode: RunMode, process_bytes_max: usize) {
+        let Some(bytes) = self.prepare_for_reuse(process_bytes_max) else { return };
         let states_max = match mode {
             RunMode::OnAsyncTask => STATES_MAX,
             // There are many such threads.
             RunMode::OnOwnThread => 1,
         };
-        // The newest state may stay beyond the limit of all threads, if it is small.
-        let is_small = bytes <= SMALL_STATE_BYTES_MAX;
-        let exceeds_a_limit = |idle: &[IdleState]| {
-            let is_exempt = idle.is_empty() || (idle.len() == 1 && is_small);
-            idle.len() > states_max
-                || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
-                || (!is_exempt && all_idle_bytes() > all_bytes_max)
-        };
         IDLE.with_borrow_mut(|idle| {
             idle.push(IdleState { state: self, bytes: IdleBytes::new(bytes) });
             // Drop the oldest states first.
-            while exceeds_a_limit(idle) {
+            while exceeds_thread_limits(idle, states_max) || exceeds_process_limit(idle, process_bytes_max) {
                 idle.remove(0);
             }
         });
     }
 
+    /// Resets the state, and returns its size in bytes. `None` if it is too large to keep, or cannot be reset.
+    fn prepare_for_reuse(&mut self, process_bytes_max: usize) -> Option<usize> {
+        let mut bytes = self.lua.used_memory();
+        if bytes > STATE_BYTES_MAX || !self.try_reset() {
+            return None;
+        }
+        if bytes > SMALL_STATE_BYTES_MAX && process_idle_bytes() + bytes > process_bytes_max {
+            // Much of the memory is usually garbage.
+            self.lua.gc_collect().ok()?;
+            bytes = self.lua.used_memory();
+        }
+        self.version.set(Version::Resp2);
+        self.buffers.get_mut().shrink();
+        Some(bytes)
+    }
+
     /// Undoes what the last run did to the state. Returns false if that fails.
-    fn try_clean(&self) -> bool {
-        // The run's memory limit still applies, and may be used up. Raise it, so that cleaning does not fail for that reason.
-        self.limit_growth(MEMORY_BYTES_MAX).is_ok() && matches!(self.clean.call(()), Ok(true))
+    fn try_reset(&self) -> bool {
+        // The run's memory limit still applies, and may be used up. Raise it, so that the reset does not fail for that reason.
+        self.limit_growth(MEMORY_BYTES_MAX).is_ok() && matches!(self.reset.call(()), Ok(true))
     }
 
     /// Lets the state grow by `bytes` from its current size, so that what earlier runs left does not count.
@@ -163,9 +180,9 @@ impl LuaState {
         self.limit_growth(bytes_max)?;
         if !self.loaded.contains_key(&script.digest) {
             let before = self.lua.used_memory();
-            let function = match self.function_of(script)? {
+            let function = match self.load_function(script)? {
                 Ok(function) => function,
-                Err(why) => return Ok(Err(why)),
+                Err(syntax_error) => return Ok(Err(syntax_error)),
             };
             // Estimate the script's memory. A garbage collection may have hidden the growth, so count at least the length of its text.
             let bytes = self.lua.used_memory().saturating_sub(before).max(script.text.len());
@@ -178,7 +195,7 @@ impl LuaState {
             self.loaded_bytes += bytes;
         }
         if self.meter.has_step_budget() {
-            self.limit_growth(SMALL_GROWTH_BYTES_MAX)?;
+            self.limit_growth(ASYNC_RUN_GROWTH_BYTES_MAX)?;
         }
         Ok(Ok(()))
     }
@@ -189,17 +206,17 @@ impl LuaState {
     }
 
     /// Loads the script from its cached bytecode, or else compiles its text and caches the bytecode. The inner error is a syntax error.
-    fn function_of(&self, script: &Script) -> mlua::Result<Result<Function, String>> {
-        if let Some(code) = script.code() {
-            self.meter.charge(code.len())?;
-            let chunk = self.lua.load(code).set_name(NAME).set_mode(ChunkMode::Binary);
+    fn load_function(&self, script: &Script) -> mlua::Result<Result<Function, String>> {
+        if let Some(bytecode) = script.bytecode() {
+            self.meter.charge(bytecode.len())?;
+            let chunk = self.lua.load(bytecode).set_name(SCRIPT_NAME).set_mode(ChunkMode::Binary);
             // Lua's check of compiled code is stricter than its compiler. If it refuses the code, the text is compiled again.
             if let Ok(function) = chunk.set_environment(self.globals.clone()).into_function() {
                 return Ok(Ok(function));
             }
         }
-        let compiled = compile::metered(&self.lua, script.body(), NAME, self.globals.clone(), &self.meter)?;
-        Ok(compiled.inspect(|function| script.keep_code(function)))
+        let compiled = compile::compile_metered(&self.lua, script.body(), SCRIPT_NAME, self.globals.clone(), &self.meter)?;
+        Ok(compiled.inspect(|function| script.cache_bytecode(function)))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) fn list<'a>(
 }
 
 /// Converts a complete reply to a Lua value. Of the RESP3 types, it supports those that commands on keys reply with.
-pub(super) fn of_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
+pub(super) fn from_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
     meter.charge(reply.len() / 8)?;
     read(lua, meter, &mut &*reply)
 }

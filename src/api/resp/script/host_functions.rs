@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, LightUserData, Lua, LuaString, Table, Value};
 
-use super::meter::{Meter, NAME, current_line};
+use super::meter::{Meter, SCRIPT_NAME, current_line};
 use super::native::{CallArguments, Library, PerRun};
 use super::source::digest_of;
 use super::{bit, cjson, cmsgpack, compile, search, structs, values};
@@ -45,7 +45,7 @@ pub(super) fn error_reply(line: impl Into<String>) -> mlua::Error {
 ///
 /// A function that is added with `library.add` is charged for its arguments, and reports bad ones as Lua does. The others are plain
 /// functions in the same table.
-pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, resp_version: &Rc<Cell<Version>>) -> mlua::Result<Table> {
+pub(super) fn build_table(lua: &Lua, meter: &Rc<Meter>, resp_version: &Rc<Cell<Version>>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
     add_redis_functions(&library, resp_version)?;
     add_error_handling(lua, meter, &library.table)?;
@@ -141,8 +141,8 @@ fn load(
     meter: &Meter,
     (text, name, globals): (LuaString, Option<String>, Table),
 ) -> mlua::Result<Result<Function, String>> {
-    let name = name.map_or_else(|| NAME.to_owned(), |name| format!("={name}"));
-    compile::metered(lua, &text.as_bytes(), &name, globals, meter)
+    let name = name.map_or_else(|| SCRIPT_NAME.to_owned(), |name| format!("={name}"));
+    compile::compile_metered(lua, &text.as_bytes(), &name, globals, meter)
 }
 
 /// `redis.log`: writes to the node's own log.
