@@ -219,8 +219,10 @@ mod tests {
     fn the_branch_that_adds_more_counts_against_the_quota() {
         let put = |name, bytes: usize| (key(name), Change::Put(Value::from(vec![0; bytes])));
         let transaction = |then, otherwise| Transaction { when: Vec::new(), then, otherwise };
-        // Keys count as well as values: the first branch adds 11 + 7 bytes, and the second 18.
-        assert_eq!(max_growth(&transaction(vec![put("a", 10), put("bc", 5)], vec![put("a", 17)])), Some(18));
+        // Keys count as well as values: the larger branch adds 11 + 7 bytes, and the smaller one 4.
+        let (larger, smaller) = (vec![put("a", 10), put("bc", 5)], vec![put("a", 3)]);
+        assert_eq!(max_growth(&transaction(larger.clone(), smaller.clone())), Some(18));
+        assert_eq!(max_growth(&transaction(smaller, larger)), Some(18));
         assert_eq!(max_growth(&transaction(vec![(key("a"), Change::Del)], vec![(key("a"), Change::Read)])), None);
     }
 
