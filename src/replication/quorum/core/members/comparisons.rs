@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use tokio::comparison_id::Id;
+use tokio::task::Id;
 
 use super::peer::{CaughtUp, PeerState};
 use super::{Files, Members};
