@@ -307,8 +307,8 @@ pub(super) struct SavedShard {
     /// A checksum of the keys and versions, if those were known. A shard that still has this checksum need not be read again.
     #[serde(rename = "sum")]
     pub(super) sum: Option<u64>,
-    /// A position in the logging node's change feed, which numbers the commits. The saved rows include all changes up to it. A restore replays only
-    /// the later ones.
+    /// A position in the logging node's change feed, which numbers the commits. The saved rows include all changes up to it. A restore
+    /// replays only the later ones.
     pub(super) position: u64,
     pub(super) chunks: Vec<SavedChunk>,
 }

@@ -4,8 +4,9 @@
 //!
 //! - With a majority, the node writes a *flush request*, and waits until the holder has answered it in the lease record. The node may be or
 //!   become the holder itself.
-//! - Without a majority, the holder ships what it has, and releases the lease. A node that may still have unshipped rows then makes a *final
-//!   backup* of its own copy. It does so only if the lease is released, and its copy is complete and not older than the last backup.
+//! - Without a majority, the holder ships what it has, and releases the lease. A node that may still have unshipped rows then makes a
+//!   *final backup* of its own copy. It does so only if the lease is released, and its copy is complete and not older than the last
+//!   backup.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -70,7 +70,8 @@ impl Lock {
             format!("{host} pid {}", std::process::id())
         });
         let mut watchdog = Watchdog::start();
-        // Wait for the lock. As process 1 of a container, SIGTERM and SIGINT have no default action, so `termination_signal_as_pid1` waits for them.
+        // Wait for the lock. As process 1 of a container, SIGTERM and SIGINT have no default action, so
+        // `termination_signal_as_pid1` waits for them.
         let taken = tokio::select! {
             taken = client.lock(&self.name, &holder, self.ttl, self.wait) => taken?,
             Some(signal) = signals::termination_signal_as_pid1() => return Err(Failure::Command(shell_status(ExitStatus::from_raw(signal.as_raw())))),

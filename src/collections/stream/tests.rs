@@ -17,7 +17,8 @@ fn id() -> impl Strategy<Value = StreamId> {
     (number(), number()).prop_map(|(millis, sequence)| StreamId { millis, sequence })
 }
 
-/// A stream with entries, groups, consumers and pending entries. `none_if_minus_one` turns -1 into `None`, so optional fields are sometimes absent.
+/// A stream with entries, groups, consumers and pending entries. `none_if_minus_one` turns -1 into `None`, so optional fields are
+/// sometimes absent.
 fn stream() -> impl Strategy<Value = Stream> {
     let word = prop_oneof![8 => name(), 1 => (0..5_000_usize).prop_map(|length| vec![b'7'; length])];
     let entries = prop::collection::vec((id(), prop::collection::vec([word.clone(), word], 1..3)), 0..30);
