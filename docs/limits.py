@@ -218,7 +218,7 @@ Outside `MULTI`, an `MSET` of more keys is not refused: it runs as [separate wri
 | `CLIENT SETNAME`, `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
 | `CLIENT TRACKING` | {count tracking::PREFIXES_MAX} prefixes and {count tracking::SHARDS_MAX} namespaces per connection; {count tracker::PREFIXES_MAX} prefixes per namespace |
 
-`SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_FROM} or more.
+`SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_LOG_THRESHOLD} or more.
 A tracking client is told to drop its whole cache once {size invalidations::BYTES_MAX} of invalidations wait for it, or after one read of more than {count tracking::KEYS_MAX} keys.
 
 The node closes a connection that exceeds one of these:
@@ -240,7 +240,7 @@ The node closes a connection that exceeds one of these:
 | elements that `table.insert` or `table.remove` moves | about 4 million |
 | Lua patterns | {count patterns::CAPTURES_MAX} captures, {count patterns::DEPTH_MAX} levels |
 | `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, {count native::DEPTH_MAX} levels. As in Redis, `cmsgpack.pack` writes nil below {count cmsgpack::PACKED_DEPTH_MAX} levels |
-| a line of `redis.log` | cut at {size tools::LOG_BYTES_MAX} |
+| a line of `redis.log` | cut at {size host_functions::LOG_BYTES_MAX} |
 
 ## Messages and watches
 

@@ -30,23 +30,23 @@ pub fn is_inline() -> bool {
 }
 
 /// Called by a simulated disk to say that its last operation completes only this long from now.
-pub fn owe(time: Duration) {
+pub fn add_simulated_delay(time: Duration) {
     SIMULATED_DELAY.set(SIMULATED_DELAY.get().max(time));
 }
 
 /// Runs some work on this thread, and also returns the delay that simulated disks ask for it.
-pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+pub fn with_simulated_delay<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let before = SIMULATED_DELAY.replace(Duration::ZERO);
     let done = work();
     let owed = SIMULATED_DELAY.get();
     // Calls may nest. Leave the longer of the two delays for the enclosing call.
-    owe(before);
+    add_simulated_delay(before);
     (done, owed)
 }
 
 /// Starts some work on a thread that may block. It runs whether or not its caller waits for it.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    if is_inline() { tokio::spawn(timed(work)) } else { tokio::task::spawn_blocking(work) }
+    if is_inline() { tokio::spawn(run_then_delay(work)) } else { tokio::task::spawn_blocking(work) }
 }
 
 /// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
@@ -59,8 +59,8 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Runs blocking work on this thread, as a [`Worker`] may, and then sleeps for the delay that simulated disks asked for, if any.
-pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
-    let (done, owed) = owing(work);
+pub async fn run_then_delay<T>(work: impl FnOnce() -> T) -> T {
+    let (done, owed) = with_simulated_delay(work);
     if !owed.is_zero() {
         tokio::time::sleep(owed).await;
     }
@@ -92,3 +92,11 @@ impl Drop for Worker {
         }
     }
 }
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::add_simulated_delay as owe;
+#[doc(hidden)]
+pub use self::run_then_delay as timed;
+#[doc(hidden)]
+pub use self::with_simulated_delay as owing;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::replication::local::Unreplicated;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::writes::{self, AckBy};
 use crate::replication::{Proposal, Replicator};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update, Verdict};
 use crate::store::{Error, Shard, Store};
 use crate::types::{Ballot, Key, ShardId, Value};
@@ -40,8 +40,12 @@ impl Shard {
     }
 
     /// Proposes a transaction over keys of this shard. It writes everything or nothing. See [`Shard::update`].
-    pub async fn transact(&self, transaction: Transaction, timeout: Option<Duration>) -> Result<Transacted, Error> {
-        writes::transact(&*self.decider(), self, transaction, timeout, OnLoss::Retry).await
+    pub async fn transact(
+        &self,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Result<TransactionOutcome, Error> {
+        writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry).await
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone. On return it is on this disk and visible to this node's clients.

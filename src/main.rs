@@ -109,7 +109,7 @@ async fn serve(
             return Err(Failure::other(why));
         }
     };
-    node.follow_setup(reader);
+    node.reload_setup_with(reader);
     let peer = node.member().peer_addr().map_or_else(|| "none".to_owned(), |addr| addr.to_string());
     info!(node = %name, socket = %socket.display(), tcp, peer, admin = %node.admin_addr(), "started");
 
@@ -122,7 +122,7 @@ async fn serve(
                 ready = true;
                 info!(node = %name, "ready");
             }
-            () = node.member().must_start_over() => {
+            () = node.member().wait_until_restart_needed() => {
                 warn!(node = %name, "this disk must not vote any more: it starts over as another one");
                 ended = StopCause::StartsOver;
                 break None;
@@ -136,7 +136,7 @@ async fn serve(
         error!(node = %name, %reason, "failed");
     }
     info!(node = %name, "draining; a second signal ends the process at once");
-    // Why the last writes may be missing from the backups. `finish_backups` replaces this, unless a second signal comes first.
+    // Why the last writes may be missing from the backups. `begin_shutdown_and_finish_backups` replaces this, unless a second signal comes first.
     let mut unshipped = backup.as_ref().map(|_| "a second signal came first".to_owned());
     let is_stop_requested = ended == StopCause::Requested && failed.is_none();
     let drain = async {
@@ -144,7 +144,7 @@ async fn serve(
             // In a `StatefulSet` that is being scaled down, keep serving until the voters have changed.
             node.hand_over().await;
         }
-        unshipped = node.finish_backups().await.err();
+        unshipped = node.begin_shutdown_and_finish_backups().await.err();
         tokio::time::timeout(DRAIN_WITHIN, node.drain()).await
     };
     tokio::select! {
@@ -159,7 +159,7 @@ async fn serve(
     }
     match (failed, unshipped) {
         (Some(reason), _) => Err(Failure::Other(format!("node {name} failed: {reason}"))),
-        (None, Some(why)) if ended == StopCause::Requested => Err(Failure::NotInTime(format!(
+        (None, Some(why)) if ended == StopCause::Requested => Err(Failure::Timeout(format!(
             "the backups may lack the last writes of node {name}: {why}. Keep the disks until the cluster has made another backup"
         ))),
         (None, _) => Ok(ended),

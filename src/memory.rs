@@ -60,13 +60,13 @@ pub struct MemoryBounds {
     /// Requests on their way in.
     pub input: usize,
     /// Large values that were read for responses, and are not sent yet.
-    pub answers: usize,
+    pub response_values: usize,
     /// One org's part of those.
-    pub org_answers: usize,
+    pub org_response_values: usize,
     /// Replies that wait for all clients to read them: the default of `socket.replies_total_size_max`.
-    pub replies: usize,
+    pub unread_replies: usize,
     /// Replies that wait for one client to read them: the default of `socket.replies_size_max`.
-    pub connection_replies: usize,
+    pub connection_unread_replies: usize,
     /// Channels and patterns of this node's clients.
     pub subscriptions: usize,
     /// One org's part of those.
@@ -83,13 +83,13 @@ pub struct MemoryBounds {
     /// The most of `work` that one request reserves. A request that needs more runs with no others beside it, except for small ones.
     pub request_work: usize,
     /// The rows, or the elements of collections, that one command holds.
-    pub held: usize,
+    pub command_data: usize,
     /// What one transaction writes, and one whole list of an org.
     pub transaction: usize,
     /// The Lua state of one run of a script.
     pub script: usize,
     /// The memory for a script's first attempt, before it asks for its full limit.
-    pub script_first: usize,
+    pub script_first_attempt: usize,
     /// The Lua states that all threads keep between runs, not counting one small state per thread.
     pub idle_scripts: usize,
     /// The scripts that are kept for `EVALSHA`.
@@ -136,10 +136,10 @@ impl MemoryBounds {
             // The clients' pool, and its uses.
             clients: part.saturating_mul(CLIENT_POOL_PARTS),
             input: share(part, 9, 256),
-            answers: share(part, 12, 320),
-            org_answers: share(part, 8, 256),
-            replies: share(part, 12, 256),
-            connection_replies: share(part, 8, 128),
+            response_values: share(part, 12, 320),
+            org_response_values: share(part, 8, 256),
+            unread_replies: share(part, 12, 256),
+            connection_unread_replies: share(part, 8, 128),
             subscriptions: share(part, 12, 512),
             org_subscriptions: share(part, 9, 256),
             mailboxes: share(part, 8, 256),
@@ -149,10 +149,10 @@ impl MemoryBounds {
 
             // Single requests, scripts and orgs.
             request_work: part.saturating_mul(18),
-            held: command_data_bytes(part),
+            command_data: command_data_bytes(part),
             transaction: share(part, 4, 64),
             script: share(part, 4, 64),
-            script_first: share(part / 4, 1, 64),
+            script_first_attempt: share(part / 4, 1, 64),
             idle_scripts: part.saturating_mul(2),
             // Job queues load dozens of scripts, and expect them all to stay.
             script_cache: clamp(part, 4 * MIB, 16 * MIB),
@@ -171,15 +171,15 @@ impl MemoryBounds {
         let value_buffer_bytes = 2 * value_bytes_max + MIB;
         // The pool grows by as much as the settings raise its uses.
         let input_growth = value_buffer_bytes.saturating_sub(self.input);
-        let replies_growth = replies_bytes_max.saturating_sub(self.replies);
+        let replies_growth = replies_bytes_max.saturating_sub(self.unread_replies);
         self.clients = self.clients.saturating_add(input_growth + replies_growth);
         // Every buffer that a value passes through must hold the largest one.
         for bound in [
             &mut self.input,
-            &mut self.answers,
-            &mut self.org_answers,
+            &mut self.response_values,
+            &mut self.org_response_values,
             &mut self.peer_queue,
-            &mut self.held,
+            &mut self.command_data,
             &mut self.undecided,
             &mut self.journal,
             &mut self.overlay,
@@ -226,7 +226,12 @@ mod tests {
     fn all_bounds_together_fit_into_the_limit_with_one_lagging_peer() {
         for mib in (64..4_096).chain([1 << 16, 1 << 20]) {
             let bounds = of_mib(mib);
-            let store = bounds.cache + bounds.cache_extra + bounds.feed + bounds.overlay + bounds.outbox + bounds.backup_changes;
+            let store = bounds.cache
+                + bounds.cache_extra
+                + bounds.feed
+                + bounds.overlay
+                + bounds.outbox
+                + bounds.backup_changes;
             let replication = bounds.undecided.max(bounds.journal) + bounds.peer_queue + bounds.peer_messages;
             // 7 parts are set aside for the process, its connections and the open shards.
             let process = 7 * mib * MIB / PARTS;
@@ -240,7 +245,10 @@ mod tests {
         let bounds = MemoryBounds::UNLIMITED;
         assert_eq!((bounds.connections, bounds.open_shards), (api::CONNECTIONS_MAX, store::OPEN_SHARDS_MAX));
         assert_eq!((bounds.input, bounds.list_page), (api::INPUT_BYTES_MAX, api::list::PAGE_BYTES_MAX));
-        assert_eq!((bounds.connection_replies, bounds.replies), (api::REPLIES_BYTES_MAX, api::REPLIES_TOTAL_BYTES_MAX));
+        assert_eq!(
+            (bounds.connection_unread_replies, bounds.unread_replies),
+            (api::REPLIES_BYTES_MAX, api::REPLIES_TOTAL_BYTES_MAX)
+        );
         assert_eq!((bounds.feed, bounds.peer_queue), (store::feed::FEED_BYTES_MAX, transport::LANE_BYTES_MAX));
         assert_eq!((bounds.overlay as u64, bounds.clients), (store::APPLY_BACKLOG_BYTES_MAX, usize::MAX));
         assert_eq!(bounds.with_settings(64 * MIB, 1 << 36), bounds);
@@ -249,9 +257,12 @@ mod tests {
     #[test]
     fn a_limit_of_one_gibibyte_lowers_no_bound_of_a_single_client() {
         let (bounds, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
-        let of_one = |bounds: MemoryBounds| [bounds.connections, bounds.connection_replies, bounds.outbox, bounds.org_load];
+        let of_one = |bounds: MemoryBounds| {
+            [bounds.connections, bounds.connection_unread_replies, bounds.outbox, bounds.org_load]
+        };
         assert_eq!(of_one(bounds), of_one(unlimited));
-        let of_command = |bounds: MemoryBounds| [bounds.held, bounds.transaction, bounds.script, bounds.script_cache];
+        let of_command =
+            |bounds: MemoryBounds| [bounds.command_data, bounds.transaction, bounds.script, bounds.script_cache];
         assert_eq!(of_command(bounds), of_command(unlimited));
         // The input of waiting requests must leave enough of the pool for the largest request to run.
         assert!(
@@ -259,18 +270,19 @@ mod tests {
             "waiting input should leave enough for the largest request"
         );
         // The largest transaction fits into every buffer on its way: twice into the input, and with an eighth to spare into the last four.
-        assert!(bounds.input > 2 * TRANSACTION_BYTES_MAX && bounds.org_answers > TRANSACTION_BYTES_MAX);
+        assert!(bounds.input > 2 * TRANSACTION_BYTES_MAX && bounds.org_response_values > TRANSACTION_BYTES_MAX);
         assert!(
-            bounds.undecided.min(bounds.journal).min(bounds.overlay).min(bounds.backup_changes) > TRANSACTION_BYTES_MAX / 8 * 9
+            bounds.undecided.min(bounds.journal).min(bounds.overlay).min(bounds.backup_changes)
+                > TRANSACTION_BYTES_MAX / 8 * 9
         );
     }
 
     #[test]
     fn larger_settings_raise_the_bounds() {
         let bounds = of_mib(256);
-        assert_eq!(bounds.with_settings(MIB, bounds.replies), bounds);
-        let raised = bounds.with_settings(64 * MIB, bounds.replies + 100 * MIB);
-        assert!(raised.input > 128 * MIB && raised.org_answers > 64 * MIB);
+        assert_eq!(bounds.with_settings(MIB, bounds.unread_replies), bounds);
+        let raised = bounds.with_settings(64 * MIB, bounds.unread_replies + 100 * MIB);
+        assert!(raised.input > 128 * MIB && raised.org_response_values > 64 * MIB);
         assert_eq!(raised.clients - bounds.clients, raised.input - bounds.input + 100 * MIB);
     }
 }

@@ -34,7 +34,7 @@ use tokio_util::task::TaskTracker;
 
 use self::connection_limit::{ConnectionLimit, ConnectionPermit};
 use self::socket::SocketProbe;
-use crate::cluster::status::{ClusterReport, Observe};
+use crate::cluster::status::{ClusterReport, StatusSource};
 use crate::telemetry::{self, Kind, METRICS};
 
 /// How many connections are served at once, if file descriptors are not scarce. A further connection evicts an idle one.
@@ -109,7 +109,7 @@ pub struct Admin {
 }
 
 struct AdminState {
-    observe: Arc<dyn Observe>,
+    observe: Arc<dyn StatusSource>,
     metrics: PrometheusHandle,
     ready: Gauge,
     limit: Arc<ConnectionLimit>,
@@ -121,7 +121,7 @@ impl Admin {
     pub async fn start(
         listen: SocketAddr,
         connections_max: usize,
-        observe: Arc<dyn Observe>,
+        observe: Arc<dyn StatusSource>,
         metrics: PrometheusHandle,
     ) -> Result<Self, Error> {
         Self::start_with_socket(None, listen, connections_max, observe, metrics).await
@@ -132,7 +132,7 @@ impl Admin {
         socket: Option<PathBuf>,
         listen: SocketAddr,
         connections_max: usize,
-        observe: Arc<dyn Observe>,
+        observe: Arc<dyn StatusSource>,
         metrics: PrometheusHandle,
     ) -> Result<Self, Error> {
         let listener = TcpListener::bind(listen).await.map_err(|source| Error::Listen { listen, source })?;

@@ -14,7 +14,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node with a fixed status, whose readiness the test sets.
 struct Observed(Mutex<Result<(), String>>);
 
-impl Observe for Observed {
+impl StatusSource for Observed {
     fn cluster(&self) -> ClusterStatus {
         let shard = ShardId::parse("a-secret-org", "pay").unwrap();
         let change = VoterChange::Move { shard, to: vec![NodeId::parse("a").unwrap()] }.to_string();

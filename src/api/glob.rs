@@ -49,7 +49,7 @@ impl Glob {
     /// Whether the pattern matches all of `text`. It backtracks only to the last `*`, so the worst case is quadratic in the text's length.
     /// The work is charged to `budget`, in units of processor time called steps. Fails once that is spent.
     pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {
-        budget.pay(ITEM_STEPS + text.len())?;
+        budget.charge(ITEM_STEPS + text.len())?;
         // The positions in the pattern and in the text.
         let (mut p, mut t) = (0, 0);
         // Where to resume after a mismatch: after the last star, one byte further in the text.
@@ -62,7 +62,7 @@ impl Glob {
                 (Some(element), Some(byte), _) if self.element_matches(*element, *byte) => (p, t) = (p + 1, t + 1),
                 // A mismatch after a star: let that star take one more byte, and pay for matching the rest again.
                 (_, Some(_), Some((star, from))) => {
-                    budget.pay(2 * (p - star))?;
+                    budget.charge(2 * (p - star))?;
                     (p, t, backtrack) = (star, from, Some((star, from + 1)));
                 }
                 _ => return Ok(false),

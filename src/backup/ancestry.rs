@@ -68,7 +68,7 @@ impl HistoryHeads {
 
 /// The template for a new backup: it describes the cluster that makes the backup, and what the backup covers.
 #[derive(Debug, Clone, Default)]
-pub struct Maker {
+pub struct BackupTemplate {
     /// The manifest, still without shards.
     pub(super) manifest: BackupManifest,
     /// The history, if it is known. Otherwise it is found by the cluster's storage ids.
@@ -79,10 +79,10 @@ pub struct Maker {
     pub(super) verifies_all_chunks: bool,
 }
 
-impl Maker {
+impl BackupTemplate {
     /// Describes the cluster with this status. `only` is the org or shard that the backup is limited to, if any.
     #[must_use]
-    pub fn of(status: ClusterStatus, only: Option<String>) -> Self {
+    pub fn for_cluster(status: ClusterStatus, only: Option<String>) -> Self {
         let disks = status.nodes.iter().filter_map(|node| Some(node.storage_id?.0)).collect();
         let (cluster, node, version) = (status.cluster, status.node.to_string(), status.version);
         Self {
@@ -158,8 +158,8 @@ impl Maker {
             return Ok(ResumePoint { last_backup: None, running_time: None });
         };
         // The running time of the latest state that can be restored from this backup and the changes after it.
-        let last_running_time = match repository.point(last, None).await {
-            Ok(point) if point.manifest.began.is_some() => point.running_time(),
+        let last_running_time = match repository.restore_point(last, None).await {
+            Ok(point) if point.manifest.began_ms.is_some() => point.running_time(),
             Err(error) if !error.is_unreadable() => return Err(error),
             // The manifest is unreadable, or has no start date: the program's first version wrote it, whose dates may jump.
             _ => last.run.running_time_ms(),
@@ -191,8 +191,8 @@ impl Maker {
             let has_other_cluster_id = head.cluster != own.cluster;
             own.ancestors.push(AncestorHistory {
                 history: name.history,
-                run: name.run,
-                keep: head.keep,
+                last_backup_id: name.run,
+                keep_ms: head.keep_ms,
                 was_always_empty: head.was_always_empty,
                 has_other_cluster_id,
             });
@@ -211,7 +211,7 @@ impl Maker {
         let own = &mut self.manifest;
         // Of an ancestor's duplicates, keep the one with the earliest backup id. Retention compares that id with the ancestor's last
         // backup, and so notices if the ancestor's cluster has gone on making backups.
-        own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.run));
+        own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.last_backup_id));
         own.ancestors.dedup_by_key(|ancestor| ancestor.history);
         for disks in [&mut own.disks, &mut own.restored_from_disks] {
             // Keep one id for each history that this list links to.

@@ -50,7 +50,7 @@ impl RestorePlan {
 
     /// The disk ids of the clusters that made these backups, and of the clusters that those were restored from. A cluster that is restored
     /// from this plan lists them in its manifests, which marks it as their successor.
-    pub(super) fn disks(&self) -> Vec<u64> {
+    pub(super) fn source_cluster_disks(&self) -> Vec<u64> {
         self.points()
             .flat_map(|point| [&point.manifest.disks, &point.manifest.restored_from_disks])
             .fold(Vec::new(), |all, more| union_of_disks(&all, more))
@@ -79,7 +79,7 @@ struct RestoreCandidate {
 impl RestoreCandidate {
     /// The date up to which the history has writes, in Unix milliseconds. A damaged backup counts too.
     fn last_write_date(&self) -> i64 {
-        let restorable_until = self.point.as_ref().map_or(0, RestorePoint::reach);
+        let restorable_until = self.point.as_ref().map_or(0, RestorePoint::restorable_until);
         if self.manifest_error.is_some() { restorable_until.max(self.name.ended) } else { restorable_until }
     }
 
@@ -175,7 +175,7 @@ impl Repository {
             let (readable, manifest_error) = self.last_readable(up_to_start).await?;
             let mut candidate = RestoreCandidate { name: *name, manifest_error, point: None, key_count: 0 };
             if let Some((readable_name, mut manifest)) = readable {
-                let (key_count, _bytes) = manifest.size();
+                let (key_count, _bytes) = manifest.key_and_byte_counts();
                 candidate.key_count = key_count;
                 manifest.shards = Vec::new();
                 candidate.point = Some(self.with_logged_changes(readable_name, manifest, at).await?);
@@ -198,9 +198,9 @@ impl Repository {
     ) -> Result<Option<RestorePoint>, BackupError> {
         let Some(point) = candidate.point.take() else { return Ok(None) };
         if let Some(manifest_error) = candidate.manifest_error.take() {
-            let restorable_dates = point.name.ended..=point.reach();
+            let restorable_dates = point.name.ended..=point.restorable_until();
             if !restorable_dates.contains(&candidate.name.ended) {
-                let advice = format!("{} takes the backup before", point.restore_flags(point.reach()));
+                let advice = format!("{} takes the backup before", point.restore_flags(point.restorable_until()));
                 return Err(if point.manifest.was_always_empty {
                     manifest_error
                 } else {
@@ -209,7 +209,7 @@ impl Repository {
             }
             warnings
                 .push(format!("{manifest_error}; the backup before it and the changes since then are used instead"));
-        } else if point.at.is_none() {
+        } else if point.requested_date.is_none() {
             warnings.extend(Box::pin(self.data_loss_warning(&point)).await);
         }
         Ok(Some(RestorePoint { manifest: self.manifest(point.name).await?, ..point }))
@@ -275,7 +275,7 @@ fn wrong_location_hint(location: &str, name: &str) -> Option<String> {
 fn skip_unreadable(candidate: RestoreCandidate, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
     let (name, Some(manifest_error)) = (candidate.name, candidate.manifest_error) else { return Ok(None) };
     let Some(base) = base else { return Err(manifest_error) };
-    let base_reaches_target = base.at.is_none_or(|at| at == base.reach());
+    let base_reaches_target = base.requested_date.is_none_or(|at| at == base.restorable_until());
     if base_reaches_target && base.manifest.descends_from(name) {
         return Ok(None);
     }
@@ -285,15 +285,15 @@ fn skip_unreadable(candidate: RestoreCandidate, base: Option<&RestorePoint>) -> 
     if existed_before_base || is_dated_before(name, base) {
         return Ok(Some(format!("the older history {} is passed over: {manifest_error}", name.history)));
     }
-    Err(manifest_error.advise(&format!("{} restores an older state", base.restore_flags(base.reach()))))
+    Err(manifest_error.advise(&format!("{} restores an older state", base.restore_flags(base.restorable_until()))))
 }
 
 /// Whether the backup `name` has an earlier date than the state that `base` restores.
 fn is_dated_before(name: BackupName, base: &RestorePoint) -> bool {
-    if base.at.is_some() {
-        return name.ended < base.reach();
+    if base.requested_date.is_some() {
+        return name.ended < base.restorable_until();
     }
     // For the latest state, the histories' ids count too. A restored cluster's id is above all earlier dates, even if its clocks are
     // behind.
-    name.ended.max(name.history.date_ms()) < base.reach().max(base.name.history.date_ms())
+    name.ended.max(name.history.date_ms()) < base.restorable_until().max(base.name.history.date_ms())
 }

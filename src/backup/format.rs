@@ -137,7 +137,7 @@ pub(super) fn histories(names: &[BackupName]) -> impl DoubleEndedIterator<Item =
 pub(super) struct ChunkName {
     /// The backup that wrote the chunk.
     #[serde(rename = "run")]
-    pub(super) run: BackupId,
+    pub(super) backup_id: BackupId,
     pub(super) number: u64,
 }
 
@@ -148,12 +148,12 @@ impl ChunkName {
 
     /// The full name of the object.
     pub(super) fn object_name(self, history: BackupId) -> String {
-        format!("{}{}/{:08}", Self::folder(history), self.run, self.number)
+        format!("{}{}/{:08}", Self::folder(history), self.backup_id, self.number)
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
-        Some(Self { number: parts.next()?.parse().ok()?, run: BackupId::parse(parts.next()?)? })
+        Some(Self { number: parts.next()?.parse().ok()?, backup_id: BackupId::parse(parts.next()?)? })
     }
 }
 
@@ -161,13 +161,13 @@ impl ChunkName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SegmentId {
     #[serde(rename = "term")]
-    pub(super) term: BackupId,
+    pub(super) log_id: BackupId,
     pub(super) number: u64,
 }
 
 impl SegmentId {
     /// Stands in for the first segment in the manifest of a stopping node's final backup, which no segment follows.
-    pub(super) const NEVER_WRITTEN: Self = Self { term: BackupId(0, 0), number: 0 };
+    pub(super) const NEVER_WRITTEN: Self = Self { log_id: BackupId(0, 0), number: 0 };
 
     pub(super) fn next(self) -> Self {
         Self { number: self.number.saturating_add(1), ..self }
@@ -178,7 +178,7 @@ impl SegmentId {
     }
 
     pub(super) fn folder(self, history: BackupId) -> String {
-        format!("changes/{history}/{}/{:07}/", self.term, self.number / SEGMENTS_PER_FOLDER)
+        format!("changes/{history}/{}/{:07}/", self.log_id, self.number / SEGMENTS_PER_FOLDER)
     }
 }
 
@@ -199,7 +199,7 @@ impl SegmentName {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
         let (number, millis) = parts.next()?.split_once('-')?;
-        let id = SegmentId { term: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
+        let id = SegmentId { log_id: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
         Some(Self { id, date_ms: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
     }
 }
@@ -210,10 +210,10 @@ pub(super) struct AncestorHistory {
     pub(super) history: BackupId,
     /// The ancestor's last known backup. If a later one appears, its cluster is still alive, and the history is not deleted.
     #[serde(rename = "run")]
-    pub(super) run: BackupId,
+    pub(super) last_backup_id: BackupId,
     /// Its retention period, the setting `backup.keep`, if its manifest records that.
     #[serde(rename = "keep")]
-    pub(super) keep: Option<i64>,
+    pub(super) keep_ms: Option<i64>,
     /// None of its backups ever contained a row.
     #[serde(rename = "is_blank")]
     pub(super) was_always_empty: bool,
@@ -246,10 +246,10 @@ pub struct BackupManifest {
     pub(super) future_dated_backups: Vec<BackupId>,
     /// The date at which the backup began, in Unix milliseconds.
     #[serde(default, rename = "began")]
-    pub(super) began: Option<i64>,
+    pub(super) began_ms: Option<i64>,
     /// The retention period, the setting `backup.keep`.
     #[serde(default, rename = "keep")]
-    pub(super) keep: Option<i64>,
+    pub(super) keep_ms: Option<i64>,
     /// Neither this backup nor an earlier one of its history contains a row.
     #[serde(rename = "is_blank")]
     pub(super) was_always_empty: bool,
@@ -268,18 +268,20 @@ impl BackupManifest {
     }
 
     /// Whether this is the final backup of a node that stopped without a majority (`scheduler/stop.rs`).
-    pub(super) fn is_final(&self) -> bool {
+    pub(super) fn is_from_stopping_node(&self) -> bool {
         self.first_segment == Some(SegmentId::NEVER_WRITTEN)
     }
 
     /// The date at which the backup began. The first version stored it in the backup's id.
     pub(super) fn start_date_ms(&self, name: BackupName) -> i64 {
-        self.began.unwrap_or(name.run.0)
+        self.began_ms.unwrap_or(name.run.0)
     }
 
     /// Whether this backup's cluster descends from the history of `backup`, as of that backup or a later one.
     pub(super) fn descends_from(&self, backup: BackupName) -> bool {
-        self.ancestors.iter().any(|ancestor| ancestor.history == backup.history && backup.run <= ancestor.run)
+        self.ancestors
+            .iter()
+            .any(|ancestor| ancestor.history == backup.history && backup.run <= ancestor.last_backup_id)
     }
 
     pub(super) fn chunks(&self) -> impl Iterator<Item = &SavedChunk> {
@@ -287,12 +289,12 @@ impl BackupManifest {
     }
 
     pub(super) fn format(&self) -> u8 {
-        self.chunks().map(|chunk| format_of(chunk.internal > 0, chunk.streams > 0)).fold(FORMAT, u8::max)
+        self.chunks().map(|chunk| format_of(chunk.internal_rows > 0, chunk.streams > 0)).fold(FORMAT, u8::max)
     }
 
     /// How many keys it has, and what its chunks take up in bytes.
     #[must_use]
-    pub fn size(&self) -> (u64, u64) {
+    pub fn key_and_byte_counts(&self) -> (u64, u64) {
         let add = |(keys, bytes): (u64, u64), chunk: &SavedChunk| {
             (keys.saturating_add(chunk.keys), bytes.saturating_add(chunk.bytes))
         };
@@ -306,7 +308,7 @@ pub(super) struct SavedShard {
     pub(super) shard: ShardId,
     /// A checksum of the keys and versions, if those were known. A shard that still has this checksum need not be read again.
     #[serde(rename = "sum")]
-    pub(super) sum: Option<u64>,
+    pub(super) checksum: Option<u64>,
     /// A position in the logging node's change feed, which numbers the commits. The saved rows include all changes up to it. A restore
     /// replays only the later ones.
     pub(super) position: u64,
@@ -323,7 +325,7 @@ pub(super) struct SavedChunk {
     pub(super) keys: u64,
     /// How many internal rows the chunk has in addition to `keys`: pages, and the rows that go with them.
     #[serde(default, skip_serializing_if = "is_zero", rename = "internal")]
-    pub(super) internal: u64,
+    pub(super) internal_rows: u64,
     /// How many of its keys are streams.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) streams: u64,
@@ -373,7 +375,7 @@ impl SavedRow {
 
     /// Whether the row is the head or a page of a large collection.
     pub(super) fn is_paged(&self) -> bool {
-        let is_head = |bytes: &Bytes| Value::from(bytes.clone()).of_kind(self.value_type()).is_paged();
+        let is_head = |bytes: &Bytes| Value::from(bytes.clone()).with_type(self.value_type()).is_paged();
         self.key().is_internal() || self.value().is_some_and(is_head)
     }
 
@@ -402,7 +404,7 @@ pub(super) struct ChangeSlice {
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
     #[serde(rename = "behind")]
-    pub(super) behind: Vec<ShardId>,
+    pub(super) lagging_shards: Vec<ShardId>,
 }
 
 impl ChangeSlice {
@@ -422,9 +424,9 @@ mod tests {
         assert_eq!(BackupName::parse(&backup.to_string()), Some(backup));
         assert_eq!(BackupName::parse(&format!("{backup}.partial")), None);
         assert_eq!(BackupName::parse("backups/../x"), None);
-        let chunk = ChunkName { run, number: 3 };
+        let chunk = ChunkName { backup_id: run, number: 3 };
         assert_eq!(ChunkName::parse(&chunk.object_name(history)), Some(chunk));
-        let segment = SegmentName { id: SegmentId { term: run, number: 1234 }, date_ms: 9 };
+        let segment = SegmentName { id: SegmentId { log_id: run, number: 1234 }, date_ms: 9 };
         assert_eq!(segment.object_name(history), format!("changes/{history}/{run}/0000001/0000001234-0000000000009"));
         assert_eq!(SegmentName::parse(&segment.object_name(history)), Some(segment));
     }

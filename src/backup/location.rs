@@ -58,7 +58,7 @@ pub enum Location {
 
 impl Location {
     /// What [`Location::parse`] takes, for errors.
-    pub const WANTED: &str =
+    pub const EXPECTED_FORMAT: &str =
         "s3://bucket/prefix, gs://bucket/prefix, az://container/prefix, file:///path or a directory's path";
 
     /// `None` if `text` is neither a bucket URL nor a path.

@@ -37,7 +37,7 @@ mod tree;
 mod typos;
 mod verify;
 
-pub use ancestry::Maker;
+pub use ancestry::BackupTemplate;
 pub use choice::{RestorePlan, RestoreTarget};
 pub use error::BackupError;
 pub use format::{BackupId, BackupManifest, BackupName, show_date};
@@ -46,8 +46,16 @@ pub use objects::StoreRetries;
 pub use packer::ChunkPacker;
 pub use point::RestorePoint;
 pub use repository::Repository;
-pub use run::{BackupRun, RunFigures};
+pub use run::{BackupRun, BackupStats};
 pub(crate) use scheduler::{BackupHealth, BackupScheduler, SchedulerContext, give_up_initial_restore};
-pub use staging::Staged;
+pub use staging::StagedRows;
 pub use tree::SavedTree;
 pub use typos::location_typo;
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::BackupStats as RunFigures;
+#[doc(hidden)]
+pub use self::BackupTemplate as Maker;
+#[doc(hidden)]
+pub use self::StagedRows as Staged;

@@ -34,7 +34,7 @@ const WAITING_IN_MEMORY_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) struct PackerContext {
     pub(super) keyring: Arc<Keyring>,
     pub(super) history: BackupId,
-    pub(super) run: BackupId,
+    pub(super) backup_id: BackupId,
     /// The directory for buffer files.
     pub(super) scratch: PathBuf,
     /// The number in the name of the run's next new chunk.
@@ -107,13 +107,13 @@ impl ChunkPacker {
             return Ok(());
         }
         let content = rmp_serde::to_vec(&rows).map_err(BackupError::failed)?;
-        let PackerContext { keyring: keys, history, run, next_number, .. } = &*self.packing;
+        let PackerContext { keyring: keys, history, backup_id: run, next_number, .. } = &*self.packing;
         let hash = keys.hash(&content);
         if let Some(known) = self.known.remove(&hash) {
             self.chunks.push(known);
             return Ok(());
         }
-        let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
+        let name = ChunkName { backup_id: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
         // The object gets the newest format version that any of its rows needs.
         let object = keys.seal(
             &name.object_name(*history),
@@ -124,7 +124,7 @@ impl ChunkPacker {
         let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
         let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);
         let streams = rows.0.iter().filter(|row| row.2 == ValueType::Stream).count() as u64;
-        self.chunks.push(SavedChunk { name, hash, bytes, keys, internal, streams });
+        self.chunks.push(SavedChunk { name, hash, bytes, keys, internal_rows: internal, streams });
         let spooled = self.spool(object)?;
         self.new.push((name, spooled));
         Ok(())

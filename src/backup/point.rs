@@ -17,7 +17,7 @@ pub struct RestorePoint {
     pub name: BackupName,
     pub manifest: BackupManifest,
     /// The moment that was asked for, in Unix milliseconds; none for the latest.
-    pub(super) at: Option<i64>,
+    pub(super) requested_date: Option<i64>,
     /// The segments to replay. The last one may extend beyond `at`.
     pub(super) segments: Vec<SegmentName>,
     /// The segment after those, if it is missing although later ones exist.
@@ -27,14 +27,14 @@ pub struct RestorePoint {
 impl RestorePoint {
     /// The date up to which the point includes all writes, in Unix milliseconds.
     #[must_use]
-    pub fn reach(&self) -> i64 {
+    pub fn restorable_until(&self) -> i64 {
         let last_change = self.segments.last().map_or(0, |segment| segment.date_ms);
-        last_change.max(self.manifest.start_date_ms(self.name)).min(self.at.unwrap_or(i64::MAX))
+        last_change.max(self.manifest.start_date_ms(self.name)).min(self.requested_date.unwrap_or(i64::MAX))
     }
 
     /// The running time that corresponds to `restorable_until`.
     pub(super) fn running_time(&self) -> i64 {
-        let since_backup_began = self.reach().saturating_sub(self.manifest.start_date_ms(self.name));
+        let since_backup_began = self.restorable_until().saturating_sub(self.manifest.start_date_ms(self.name));
         self.name.run.running_time_ms().saturating_add(since_backup_began)
     }
 
@@ -46,7 +46,7 @@ impl RestorePoint {
 
 impl Repository {
     /// This backup, with the changes after it up to `at`.
-    pub async fn point(&self, name: BackupName, at: Option<i64>) -> Result<RestorePoint, BackupError> {
+    pub async fn restore_point(&self, name: BackupName, at: Option<i64>) -> Result<RestorePoint, BackupError> {
         self.with_logged_changes(name, self.manifest(name).await?, at).await
     }
 
@@ -57,7 +57,8 @@ impl Repository {
         manifest: BackupManifest,
         at: Option<i64>,
     ) -> Result<RestorePoint, BackupError> {
-        let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), missing_segment: None };
+        let mut point =
+            RestorePoint { name, manifest, requested_date: at, segments: Vec::new(), missing_segment: None };
         // A manual backup has no log of changes.
         let Some(mut expected) = point.manifest.first_segment else { return Ok(point) };
         loop {
@@ -97,13 +98,13 @@ impl Repository {
     pub(super) async fn data_loss_warning(&self, point: &RestorePoint) -> Option<String> {
         // The check below compares ids, which does not work for the final backup of a stopping node. That backup gets the lowest free id
         // instead of the current running time, so an unfinished backup from before the stop would be mistaken for a later one.
-        if point.manifest.is_final() {
+        if point.manifest.is_from_stopping_node() {
             return None;
         }
         let BackupName { history, run: backup_id, .. } = point.name;
         // The name of a segment has the id of its log, and that of a chunk of rows has the id of its backup.
-        let log_start = |name: &str| Some(SegmentName::parse(name)?.id.term.running_time_ms());
-        let backup_start = |name: &str| Some(ChunkName::parse(name)?.run.running_time_ms());
+        let log_start = |name: &str| Some(SegmentName::parse(name)?.id.log_id.running_time_ms());
+        let backup_start = |name: &str| Some(ChunkName::parse(name)?.backup_id.running_time_ms());
         // Every log begins with a backup, so a log that began after this backup means a later backup. Chunks count only if their backup
         // began after the point's last change. Otherwise this log went on after that backup began.
         let (backup_began, point_ends) = (backup_id.running_time_ms(), point.running_time());
@@ -119,7 +120,7 @@ impl Repository {
         } else {
             return None;
         };
-        Some(format!("history {history} {sign}: writes after {} may be missing", show_date(point.reach())))
+        Some(format!("history {history} {sign}: writes after {} may be missing", show_date(point.restorable_until())))
     }
 
     /// Whether `folder` has an object with a running time after `time`. Errors are ignored: a refused listing must not stop a restore.

@@ -49,7 +49,7 @@ impl CandidateSummary<'_> {
         // The manifest records the id of each earlier cluster's last backup. Within a history, later backups have higher ids.
         let other_backup_id = other.name.run;
         let recorded = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
-        let has_backed_up_since = recorded.is_some_and(|recorded| other_backup_id > recorded.run);
+        let has_backed_up_since = recorded.is_some_and(|recorded| other_backup_id > recorded.last_backup_id);
         was_restored_from_other && !has_written_since && !has_backed_up_since
     }
 }
@@ -70,7 +70,8 @@ impl AgeOrder<'_> {
             return candidate.last_write_date;
         }
         let backup_id = candidate.name.run;
-        let listing_it = self.candidates.iter().filter(|other| other.manifest.future_dated_backups.contains(&backup_id));
+        let listing_it =
+            self.candidates.iter().filter(|other| other.manifest.future_dated_backups.contains(&backup_id));
         listing_it.map(|other| other.last_write_date - 1).fold(candidate.last_write_date, i64::min)
     }
 

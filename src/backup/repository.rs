@@ -57,7 +57,7 @@ impl Repository {
 
     /// Whether a directory has been used as a repository. Blocking.
     #[must_use]
-    pub fn is_at(directory: &Path) -> bool {
+    pub fn is_repository_dir(directory: &Path) -> bool {
         let is_history = |entry: std::fs::DirEntry| entry.file_name().to_str().and_then(BackupId::parse).is_some();
         let has_one = |folder| std::fs::read_dir(directory.join(folder)).is_ok_and(|all| all.flatten().any(is_history));
         ["backups", "rows"].into_iter().any(has_one)
@@ -101,7 +101,7 @@ impl Repository {
     pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
         let name = chunk.name.object_name(history);
         let rows: ChunkRows = self.read(name.clone()).await?;
-        if rows.0.len() as u64 != chunk.keys.saturating_add(chunk.internal) {
+        if rows.0.len() as u64 != chunk.keys.saturating_add(chunk.internal_rows) {
             return Err(self.damaged(&name, "it does not have the rows that its manifest counts"));
         }
         Ok(rows)

@@ -18,7 +18,9 @@ use std::collections::HashSet;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::error::BackupError;
-use super::format::{AncestorHistory, BackupId, BackupManifest, BackupName, ChunkName, SegmentId, SegmentName, histories};
+use super::format::{
+    AncestorHistory, BackupId, BackupManifest, BackupName, ChunkName, SegmentId, SegmentName, histories,
+};
 use super::repository::{REQUESTS_MAX, Repository};
 
 /// What to delete of one history.
@@ -70,7 +72,7 @@ impl NeededObjects {
 
     fn chunk_verdict(&self, object_name: &str) -> ObjectVerdict {
         match ChunkName::parse(object_name) {
-            Some(chunk) if chunk.run >= self.first_backup_id => ObjectVerdict::TooNew,
+            Some(chunk) if chunk.backup_id >= self.first_backup_id => ObjectVerdict::TooNew,
             Some(chunk) => ObjectVerdict::of_old_object(self.reused_chunks.contains(&chunk)),
             None => ObjectVerdict::Keep,
         }
@@ -97,7 +99,7 @@ fn should_trim(ancestor: &AncestorHistory, backups: &[BackupName], period_start:
     // The oldest backup can have expired only if the second oldest began before the period too.
     let has_expired_backup = backups.get(1).is_some_and(|second| second.run.running_time_ms() <= period_start);
     // The program's first version did not record its retention period, which may have been longer than this cluster's.
-    let is_period_known = ancestor.keep.is_some();
+    let is_period_known = ancestor.keep_ms.is_some();
     has_expired_backup && is_period_known && !ancestor.was_always_empty
 }
 
@@ -140,11 +142,11 @@ impl Repository {
         for ancestor in ancestors.iter().rev().filter(|ancestor| !ancestor.has_other_cluster_id) {
             let backups = backups_of(ancestor.history, all_backups);
             let Some(last) = backups.last() else { continue };
-            if last.run != ancestor.run {
+            if last.run != ancestor.last_backup_id {
                 // It has made a backup since it was recorded as an ancestor, so its cluster is still alive.
                 continue;
             }
-            let keep = own_keep.max(ancestor.keep.unwrap_or_default());
+            let keep = own_keep.max(ancestor.keep_ms.unwrap_or_default());
             let period_start = now - keep;
 
             let successor_covers_period = self.oldest_needed(successor, period_start).await?.is_some();
@@ -171,7 +173,7 @@ impl Repository {
     /// Whether the changes after the backup `last` reach past `date`, which shows that its cluster went on running.
     async fn has_changes_after(&self, last: BackupName, date: i64) -> Result<bool, BackupError> {
         let Some(manifest) = self.manifest_if_readable(last).await? else { return Ok(false) };
-        let last_change_date = self.with_logged_changes(last, manifest, None).await?.reach();
+        let last_change_date = self.with_logged_changes(last, manifest, None).await?.restorable_until();
         Ok(last_change_date > date)
     }
 
@@ -192,7 +194,7 @@ impl Repository {
             return Ok(None);
         };
         let has_ended = match self.manifest_if_readable(*name).await? {
-            Some(manifest) if !manifest.is_final() => {
+            Some(manifest) if !manifest.is_from_stopping_node() => {
                 let duration = name.ended.saturating_sub(manifest.start_date_ms(*name));
                 duration <= since - name.run.running_time_ms()
             }

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU64;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::ancestry::{BackupKind, Maker};
+use super::ancestry::{BackupKind, BackupTemplate};
 use super::error::{BackupError, run_blocking};
 use super::format::{
     BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentId, histories,
@@ -26,7 +26,7 @@ use crate::types::ShardId;
 
 /// The progress of a backup.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RunFigures {
+pub struct BackupStats {
     /// The shards that are done.
     pub shards: u64,
     /// How many keys they have.
@@ -47,7 +47,7 @@ pub struct BackupRun {
     /// The parent's shards, without the chunks that were found damaged.
     parent_shards: HashMap<ShardId, SavedShard>,
     manifest: Mutex<BackupManifest>,
-    stats: Mutex<RunFigures>,
+    stats: Mutex<BackupStats>,
 }
 
 /// What a new backup takes over from the previous one.
@@ -83,7 +83,7 @@ impl BackupRun {
     /// await upload are buffered in the directory `scratch`.
     pub async fn begin(
         repository: Arc<Repository>,
-        mut template: Maker,
+        mut template: BackupTemplate,
         scratch: PathBuf,
         now: i64,
     ) -> Result<Self, BackupError> {
@@ -100,7 +100,7 @@ impl BackupRun {
             None => None,
         };
 
-        let mut manifest = BackupManifest { began: Some(now), ..template.manifest };
+        let mut manifest = BackupManifest { began_ms: Some(now), ..template.manifest };
         // Forget the earlier clusters whose histories have been deleted.
         manifest.ancestors.retain(|ancestor| last_backup_of(ancestor.history).is_some());
         manifest.future_dated_backups = ids_dated_after(now, &last_backups);
@@ -113,7 +113,13 @@ impl BackupRun {
         let keyring = Arc::clone(&repository.keyring);
         Ok(Self {
             repository,
-            packer_context: Arc::new(PackerContext { keyring, history, run: backup_id, scratch, next_number: AtomicU64::new(0) }),
+            packer_context: Arc::new(PackerContext {
+                keyring,
+                history,
+                backup_id,
+                scratch,
+                next_number: AtomicU64::new(0),
+            }),
             latest,
             parent: parent.as_ref().map(|parent| parent.name),
             parent_shards: parent.map(|parent| parent.shards).unwrap_or_default(),
@@ -123,14 +129,17 @@ impl BackupRun {
     }
 
     /// The progress so far.
-    pub fn figures(&self) -> RunFigures {
+    pub fn stats(&self) -> BackupStats {
         *self.stats.lock()
     }
 
     /// A packer for the shard. Feed it the shard's rows, then pass it to [`BackupRun::save`].
     pub fn packer(&self, shard: &ShardId) -> ChunkPacker {
         let chunks = self.parent_shards.get(shard).into_iter().flat_map(|saved| &saved.chunks);
-        ChunkPacker::new(Arc::clone(&self.packer_context), chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect())
+        ChunkPacker::new(
+            Arc::clone(&self.packer_context),
+            chunks.map(|chunk| (chunk.hash.clone(), chunk.clone())).collect(),
+        )
     }
 
     /// Writes the shard's new chunks.
@@ -148,10 +157,11 @@ impl BackupRun {
         checksum: Option<u64>,
         position: u64,
     ) -> Result<(), BackupError> {
-        let ChunkPacker { chunks, new: to_upload, .. } = run_blocking(move || packer.finish_chunk().map(|()| packer)).await?;
+        let ChunkPacker { chunks, new: to_upload, .. } =
+            run_blocking(move || packer.finish_chunk().map(|()| packer)).await?;
         let uploads = stream::iter(to_upload).map(|(name, spooled)| self.upload(name, spooled));
         uploads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-        self.add_shard(SavedShard { shard, sum: checksum, position, chunks })
+        self.add_shard(SavedShard { shard, checksum, position, chunks })
     }
 
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
@@ -164,7 +174,7 @@ impl BackupRun {
 
     /// The shard in the parent backup, if it had this checksum there.
     pub(super) fn unchanged(&self, shard: &ShardId, checksum: u64) -> Option<&SavedShard> {
-        self.parent_shards.get(shard).filter(|saved| saved.sum == Some(checksum))
+        self.parent_shards.get(shard).filter(|saved| saved.checksum == Some(checksum))
     }
 
     /// How many shards the parent backup has. 0 if there is no parent.
@@ -173,7 +183,12 @@ impl BackupRun {
     }
 
     /// Reuses the shard's chunks from the parent backup, if the shard had this checksum there. Returns whether it did.
-    pub(super) fn carry_over(&self, shard: &ShardId, checksum: u64, position: u64) -> Result<bool, BackupError> {
+    pub(super) fn reuse_if_unchanged(
+        &self,
+        shard: &ShardId,
+        checksum: u64,
+        position: u64,
+    ) -> Result<bool, BackupError> {
         let Some(saved) = self.unchanged(shard, checksum) else { return Ok(false) };
         self.add_shard(SavedShard { position, ..saved.clone() }).map(|()| true)
     }
@@ -209,12 +224,12 @@ impl BackupRun {
         first_segment: Option<SegmentId>,
         now: i64,
     ) -> Result<BackupName, BackupError> {
-        let PackerContext { history, run: backup_id, .. } = *self.packer_context;
+        let PackerContext { history, backup_id, .. } = *self.packer_context;
         let mut manifest = BackupManifest { first_segment, ..self.manifest.lock().clone() };
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         // If the clock was set back meanwhile, the backup must not end before it began.
-        manifest.began = manifest.began.min(Some(now));
+        manifest.began_ms = manifest.began_ms.min(Some(now));
         let name = BackupName { history, ended: now, run: backup_id, parent };
         let format = manifest.format();
         self.repository.write(name.to_string(), manifest, format).await?;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::error::BackupError;
 use crate::disk::OsDisk;
-use crate::store::COPY_ROOM_KEPT_BYTES;
+use crate::store::COPY_FREE_BYTES_MIN;
 
 /// Creates a file in `directory`, and calls `open` on it before it is unlinked.
 pub(super) fn unlinked_file<T>(
@@ -25,7 +25,7 @@ pub(super) fn unlinked_file<T>(
 pub(super) fn check_free_space(directory: &Path, bytes: usize) -> Result<(), BackupError> {
     let free = OsDisk::shared().free_bytes(directory);
     let free = free.map_err(|error| BackupError::file("look for room in", directory, &error))?;
-    if free >= COPY_ROOM_KEPT_BYTES.saturating_add(bytes as u64) {
+    if free >= COPY_FREE_BYTES_MIN.saturating_add(bytes as u64) {
         return Ok(());
     }
     let directory = directory.display();

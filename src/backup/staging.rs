@@ -42,7 +42,7 @@ const SCHEMA: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = OFF
     CREATE TABLE kv (shard INTEGER, key TEXT, value BLOB, type TEXT, expires INTEGER, PRIMARY KEY (shard, key)); BEGIN";
 
 /// All rows that are to be restored.
-pub struct Staged {
+pub struct StagedRows {
     /// The shards that have rows, with their row counts.
     pub shards: Vec<(ShardId, u64)>,
     /// The rows are as they were at this date, in Unix milliseconds.
@@ -115,7 +115,7 @@ impl StagingFile {
     }
 }
 
-impl Staged {
+impl StagedRows {
     /// Downloads the shards of `plan` into a file in the directory `scratch`, and reports the progress in `percent`.
     pub async fn read(
         repository: &Repository,
@@ -190,7 +190,7 @@ impl Staged {
         error: BackupError,
     ) -> Result<(), BackupError> {
         // A restore to the very date of the backup is the way around damaged changes, so it must not fail on them.
-        let is_date_of_backup = point.at == Some(point.name.ended);
+        let is_date_of_backup = point.requested_date == Some(point.name.ended);
         if is_date_of_backup && error.is_unreadable() {
             self.lacks.push(format!("each shard is as the backup read it, without later changes: {error}"));
             return Ok(());
@@ -211,7 +211,7 @@ impl Staged {
         self.moment = point.manifest.start_date_ms(point.name);
         let saved_positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
-        let (requested_date, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
+        let (requested_date, history) = (point.requested_date.unwrap_or(i64::MAX), point.name.history);
         let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.object_name(history));
         // Two at a time: one may be large.
         let mut segments = stream::iter(point.segments.clone()).map(read).buffered(2);
@@ -236,7 +236,7 @@ impl Staged {
                     break;
                 }
                 self.moment = self.moment.max(slice.until_ms);
-                lagging_shards = slice.behind;
+                lagging_shards = slice.lagging_shards;
                 for (shard, rows) in slice.shards.into_iter().filter(|(shard, _)| plan.reads_shard_from(shard, point)) {
                     // Changes are numbered in the order of the log. The backup already includes those up to the shard's saved position.
                     let saved_position = saved_positions.get(&shard).copied().unwrap_or_default();
@@ -254,12 +254,13 @@ impl Staged {
 
     /// After the replay: warns if the log ends well before the requested date, and of each restored shard in `lagging_shards`.
     fn warn_of_missing_changes(&mut self, plan: &RestorePlan, lagging_shards: &[ShardId]) {
-        if let Some(requested_date) = plan.base.at
+        if let Some(requested_date) = plan.base.requested_date
             && requested_date - self.moment > GAP_MILLIS_MIN
         {
             let (reached, requested) = (show_date(self.moment), show_date(requested_date));
-            self.lacks
-                .push(format!("no changes are recorded between {reached} and {requested}: this is the state of {reached}"));
+            self.lacks.push(format!(
+                "no changes are recorded between {reached} and {requested}: this is the state of {reached}"
+            ));
         }
         for shard in lagging_shards.iter().filter(|shard| plan.reads_shard_from(shard, &plan.base)) {
             self.lacks.push(format!("shard {shard} is older than the others: the node was catching up on it"));
@@ -273,7 +274,7 @@ impl Staged {
 
     /// The shard's next rows in key order, without internal keys. Empty at the end. Their expiries are dates, and their values are not
     /// validated against their types. Blocking.
-    pub fn page(&self, shard: &ShardId, after: Option<&Key>) -> Result<Vec<(Key, Value)>, BackupError> {
+    pub fn rows_after(&self, shard: &ShardId, after: Option<&Key>) -> Result<Vec<(Key, Value)>, BackupError> {
         let file = self.file.lock();
         let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key >= ? ORDER BY key";
         let mut statement = file.connection.prepare_cached(sql).map_err(scratch_error)?;
@@ -288,10 +289,10 @@ impl Staged {
             let (key, value, kind, expires): (String, Vec<u8>, String, Option<i64>) =
                 row.try_into().map_err(scratch_error)?;
             bytes += key.len() + value.len();
-            let kind = ValueType::named(kind.as_bytes()).ok_or_else(|| scratch_error("a type is unknown"))?;
+            let kind = ValueType::from_name(kind.as_bytes()).ok_or_else(|| scratch_error("a type is unknown"))?;
             batch.push((
                 Key::parse(&key).map_err(scratch_error)?,
-                Value::from(value).of_kind(kind).expiring(expires.map(Expiry)),
+                Value::from(value).with_type(kind).expiring(expires.map(Expiry)),
             ));
         }
         Ok(batch)
@@ -300,14 +301,14 @@ impl Staged {
     /// Validates each value as a restore would, large collections with all their pages. Adds the number of keys to `rows`. Blocking.
     pub fn check(&self, rows: &AtomicU64) -> Result<(), BackupError> {
         for (shard, _) in &self.shards {
-            let mut batch = self.page(shard, None)?;
+            let mut batch = self.rows_after(shard, None)?;
             while let Some(last) = batch.last().map(|(key, _)| key.clone()) {
                 for (key, value) in batch {
                     let invalid = |why| BackupError::Failed(format!("shard {shard}, key {:?}: {why}", key.as_str()));
                     self.check_value(shard, value).map_err(invalid)?;
                     rows.fetch_add(1, Ordering::Relaxed);
                 }
-                batch = self.page(shard, Some(&last))?;
+                batch = self.rows_after(shard, Some(&last))?;
             }
         }
         Ok(())
@@ -320,7 +321,7 @@ impl Staged {
         // The elements are read a part at a time. That validates them, and returns where the next part starts.
         let (tree, mut next) = (self.tree(shard, value), Some(0));
         while let Some(start) = next {
-            let (_elements, next_start) = tree.portion(start)?;
+            let (_elements, next_start) = tree.chunk_at(start)?;
             next = next_start;
         }
         Ok(())

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::error::BackupError;
-use crate::collections::paged::{PageSource, TreeNode, WantedPage};
-use crate::collections::{self, Form};
+use crate::collections::paged::{PageRef, PageSource, TreeNode};
+use crate::collections::{self, RawCollection};
 use crate::types::{Key, Value, ValueType};
 
 type ReadPage = dyn Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync;
@@ -41,16 +41,16 @@ impl SavedTree {
 
     /// A chunk of elements from index `start` on, as a validated, flat collection, and the start of the next chunk, if any.
     /// [`BackupError::Damaged`] concerns this collection alone.
-    pub fn portion(&self, start: usize) -> Result<(Value, Option<usize>), BackupError> {
+    pub fn chunk_at(&self, start: usize) -> Result<(Value, Option<usize>), BackupError> {
         let (kind, pages) =
             (self.value_type(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
-        let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
-        let (portion, next_start) = form.next_portion(kind, start);
+        let form = RawCollection::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
+        let (portion, next_start) = form.chunk_at(kind, start);
         // A page that could not be read gives a wrong chunk and no error, so check whether `pages` has recorded one.
         pages.fault.take().map_or(Ok(()), Err)?;
         // This also refuses an empty chunk, so every call makes progress.
         collections::check(kind, portion.bytes()).map_err(damaged)?;
-        Ok((Value::from(portion.bytes().clone()).of_kind(kind), (next_start < form.len(kind)).then_some(next_start)))
+        Ok((Value::from(portion.bytes().clone()).with_type(kind), (next_start < form.len(kind)).then_some(next_start)))
     }
 }
 
@@ -61,18 +61,18 @@ struct SavedPages {
 }
 
 impl SavedPages {
-    fn open(&self, wanted: WantedPage) -> Result<TreeNode, BackupError> {
+    fn open(&self, wanted: PageRef) -> Result<TreeNode, BackupError> {
         let key = wanted.key();
         let missing = |how| {
             damaged(format!("its page {} is {how}; take it from another backup", key.as_str().trim_matches('\0')))
         };
         let page = (self.read)(&key)?.ok_or_else(|| missing("missing"))?;
-        wanted.open(&page).ok_or_else(|| missing("of another version"))
+        wanted.decode(&page).ok_or_else(|| missing("of another version"))
     }
 }
 
 impl PageSource for SavedPages {
-    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+    fn page(&self, wanted: PageRef, _: bool) -> Option<TreeNode> {
         if self.fault.borrow().is_some() {
             return None;
         }

@@ -71,7 +71,7 @@ impl Repository {
         for saved in &mut shards {
             let count = saved.chunks.len();
             saved.chunks.retain(|chunk| sound.contains(&chunk.name) && !unsound.contains(&chunk.name));
-            saved.sum = saved.sum.filter(|_| saved.chunks.len() == count);
+            saved.checksum = saved.checksum.filter(|_| saved.chunks.len() == count);
         }
         Ok(shards)
     }
@@ -105,7 +105,7 @@ impl Repository {
         objects: &AtomicU64,
     ) -> Result<(), BackupError> {
         // The backup's manifest, and the consecutive segments after it up to the latest.
-        let point = self.point(name, None).await?;
+        let point = self.restore_point(name, None).await?;
         // A segment is missing if there is a hole among them, or if they stop before `end`.
         let found_end = point.segments.last().map(|last| last.id.next()).or(point.manifest.first_segment);
         if let Some(missing) = point.missing_segment.or(found_end.filter(|found| *found < end)) {

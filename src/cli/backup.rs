@@ -110,7 +110,8 @@ impl Backup {
         let client = global.client()?.build();
         let is_local = global.is_local();
         let listing = client.copyable(selection.org()).await;
-        let Copyable { cluster, node, version, shards } = listing.map_err(|error| with_local_hint(error.into(), is_local))?;
+        let Copyable { cluster, node, version, shards } =
+            listing.map_err(|error| with_local_hint(error.into(), is_local))?;
         let shards = selection.to_back_up(shards)?;
         let directory = &self.dir;
         create_empty_directory(directory)?;
@@ -131,7 +132,7 @@ impl Backup {
                 "note: this node need not have every shard; take a backup of each node that is left\n",
             );
         }
-        let warnings = manifest.lacks();
+        let warnings = manifest.warnings();
         if warnings.is_empty() {
             return Ok(printed?);
         }
@@ -163,7 +164,9 @@ impl Backup {
                         let ShardId { org, namespace } = shard;
                         manifest.left_out.push(LeftOut { org, namespace, why: failure.message().to_owned() });
                     }
-                    Err(error) => return Err(with_local_hint(error, is_local).map(|message| format!("shard {shard}: {message}"))),
+                    Err(error) => {
+                        return Err(with_local_hint(error, is_local).map(|message| format!("shard {shard}: {message}")));
+                    }
                 }
             }
             Ok(())
@@ -241,7 +244,8 @@ fn create_empty_directory(directory: &Path) -> Result<(), Failure> {
 /// Whether the directory holds only org directories with shard files, as an interrupted backup leaves it.
 fn is_unfinished(directory: &Path) -> bool {
     fn has_only(directory: &Path, predicate: impl Fn(&Path) -> bool) -> bool {
-        fs::read_dir(directory).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| predicate(&entry.path()))))
+        fs::read_dir(directory)
+            .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| predicate(&entry.path()))))
     }
     has_only(directory, |org| has_only(org, |file| file.extension().is_some_and(|end| end == "db" || end == "partial")))
 }

@@ -40,7 +40,7 @@ pub(super) struct Wait {
 /// Retries until the change is done or `--within` has passed.
 ///
 /// Adding a node that is a voter already succeeds even without a majority: after `MAJORITY_WAIT_MAX`, this node's own status is trusted.
-pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
+pub(super) async fn apply_change(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
     let clock = OsClock::shared();
     let (began, mut shown) = (clock.monotonic(), None);
     loop {
@@ -113,7 +113,8 @@ fn is_in_force(change: &VoterChange, status: &ClusterStatus, epoch_before: u64) 
 
 /// Whether `node` is a voter with its current disk, and not with one that it has lost.
 fn is_voter(status: &ClusterStatus, node: &NodeId) -> bool {
-    let has_other_disk = status.nodes.iter().any(|known| known.node == *node && known.live && known.role != Role::Voter);
+    let has_other_disk =
+        status.nodes.iter().any(|known| known.node == *node && known.live && known.role != Role::Voter);
     status.voters.contains(node) && !has_other_disk
 }
 
@@ -127,7 +128,9 @@ fn is_live(status: &ClusterStatus, node: &NodeId) -> bool {
 pub(super) async fn recover(client: &Client, monitor: &Client) -> Result<ClusterStatus, Failure> {
     let mut shown_step = monitor.cluster().await?.change;
     let mut show = |status: &ClusterStatus| {
-        if let Some(change) = status.change.as_ref().filter(|change| change.change == "recover" && status.change != shown_step) {
+        if let Some(change) =
+            status.change.as_ref().filter(|change| change.change == "recover" && status.change != shown_step)
+        {
             print_stderr(&format!("{}: {}\n", change.change, change.step));
             shown_step.clone_from(&status.change);
         }
@@ -196,7 +199,7 @@ fn not_answered(error: client::Error) -> Failure {
 }
 
 /// Describes how many voters replicate each shard.
-pub(super) fn spread(status: &ClusterStatus) -> String {
+pub(super) fn describe_replication(status: &ClusterStatus) -> String {
     match status.replication_factor {
         None => "each shard on all voters".to_owned(),
         Some(factor) if factor < status.voters.len() as u64 => format!("each shard on {factor} of the voters"),
@@ -205,7 +208,7 @@ pub(super) fn spread(status: &ClusterStatus) -> String {
 }
 
 /// A suffix for the output if a change is still in progress.
-pub(super) fn under_way(status: &ClusterStatus) -> &'static str {
+pub(super) fn in_progress_suffix(status: &ClusterStatus) -> &'static str {
     if status.joint { " (a change is under way)" } else { "" }
 }
 
@@ -235,14 +238,20 @@ mod tests {
         for change in [move_to("acme", &["c", "b"]), move_to("", &["a"]), move_to("beta", &[])] {
             assert!(is_in_force(&change, &status, epoch_before), "{change:?} should be in force");
         }
-        for change in [move_to("acme", &["b"]), move_to("acme", &["b", "c", "a"]), move_to("acme", &[]), move_to("beta", &["b"])] {
+        for change in
+            [move_to("acme", &["b"]), move_to("acme", &["b", "c", "a"]), move_to("acme", &[]), move_to("beta", &["b"])]
+        {
             assert!(!is_in_force(&change, &status, epoch_before), "{change:?} should not be in force");
         }
 
         // A replication factor of `None` means all voters.
-        for (requested, actual, expected) in
-            [(Some(3), Some(3), true), (Some(3), Some(5), false), (Some(3), None, false), (None, None, true), (None, Some(3), false)]
-        {
+        for (requested, actual, expected) in [
+            (Some(3), Some(3), true),
+            (Some(3), Some(5), false),
+            (Some(3), None, false),
+            (None, None, true),
+            (None, Some(3), false),
+        ] {
             status.replication_factor = actual;
             let found = is_in_force(&VoterChange::Factor(requested), &status, epoch_before);
             assert_eq!(found, expected, "requested {requested:?}, actual {actual:?}");

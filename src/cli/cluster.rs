@@ -6,7 +6,7 @@ use outrigger::cluster::change::VoterChange;
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use super::change::{Wait, carry_out, recover, spread, under_way};
+use super::change::{Wait, apply_change, describe_replication, in_progress_suffix, recover};
 use super::check::Check;
 use super::failure::Failure;
 use super::global::Global;
@@ -123,13 +123,13 @@ impl Cluster {
         let (client, json) = (&global.client()?.build(), global.client.json);
         let is_factor = matches!(self.what, ClusterAction::ReplicationFactor { .. });
         let done = match self.what {
-            ClusterAction::Add { node, wait } => carry_out(client, &VoterChange::Add(node), &wait).await?,
+            ClusterAction::Add { node, wait } => apply_change(client, &VoterChange::Add(node), &wait).await?,
             ClusterAction::Remove { node, and_higher: true, wait } => remove_from(client, &node, &wait).await?,
-            ClusterAction::Remove { node, wait, .. } => carry_out(client, &VoterChange::Remove(node), &wait).await?,
+            ClusterAction::Remove { node, wait, .. } => apply_change(client, &VoterChange::Remove(node), &wait).await?,
             ClusterAction::Replace { node, with, wait } => {
-                carry_out(client, &VoterChange::Replace { node, with }, &wait).await?
+                apply_change(client, &VoterChange::Replace { node, with }, &wait).await?
             }
-            ClusterAction::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
+            ClusterAction::ReplicationFactor { factor, wait } => apply_change(client, &factor, &wait).await?,
             ClusterAction::Check(check) => return check.run(global).await,
             // The second client follows the progress, while the first waits for the result.
             ClusterAction::Recover { .. } => recover(client, &global.client()?.build()).await?,
@@ -140,8 +140,8 @@ impl Cluster {
         let voters = done.voters.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ");
         // Mention the replication factor only if this command set it, or the cluster has one.
         let shows_factor = is_factor || done.replication_factor.is_some();
-        let spread = if shows_factor { format!("; {}", spread(&done)) } else { String::new() };
-        Ok(output::print(&format!("epoch {}: voters {voters}{spread}{}\n", done.epoch, under_way(&done)))?)
+        let spread = if shows_factor { format!("; {}", describe_replication(&done)) } else { String::new() };
+        Ok(output::print(&format!("epoch {}: voters {voters}{spread}{}\n", done.epoch, in_progress_suffix(&done)))?)
     }
 }
 
@@ -158,7 +158,7 @@ async fn remove_from(client: &Client, node: &NodeId, wait: &Wait) -> Result<Clus
         let beyond = now.voters.iter().filter(|voter| number(voter).is_some_and(|number| number >= from));
         match beyond.max_by_key(|voter| number(voter)) {
             None => return Ok(now),
-            Some(highest) => carry_out(client, &VoterChange::Remove(highest.clone()), wait).await?,
+            Some(highest) => apply_change(client, &VoterChange::Remove(highest.clone()), wait).await?,
         };
     }
 }

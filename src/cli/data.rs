@@ -258,7 +258,7 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
 }
 
 fn parse_kind(text: &str) -> Result<ValueType, String> {
-    ValueType::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set, zset or stream".to_owned())
+    ValueType::from_name(text.as_bytes()).ok_or_else(|| "want string, hash, list, set, zset or stream".to_owned())
 }
 
 fn json_item(item: &Item) -> serde_json::Value {

@@ -20,7 +20,7 @@ pub(crate) enum Failure {
     /// Exit status 1.
     Other(String),
     /// Exit status 75: another client still holds the lock, or a stopping node's last writes did not reach its backup repository.
-    NotInTime(String),
+    Timeout(String),
     /// The exit status of a child command, which has printed its own error.
     Command(u8),
     /// The reader of our output closed the pipe, as `head` does. Nothing is printed.
@@ -35,7 +35,7 @@ impl Failure {
             Self::Configuration(text) => Self::Configuration(message(text)),
             Self::Unavailable(text) => Self::Unavailable(message(text)),
             Self::Other(text) => Self::Other(message(text)),
-            Self::NotInTime(text) => Self::NotInTime(message(text)),
+            Self::Timeout(text) => Self::Timeout(message(text)),
             Self::Command(_) | Self::PipeClosed => self,
         }
     }
@@ -51,7 +51,7 @@ impl Failure {
             | Self::Configuration(text)
             | Self::Unavailable(text)
             | Self::Other(text)
-            | Self::NotInTime(text) => text,
+            | Self::Timeout(text) => text,
             Self::Command(_) | Self::PipeClosed => "",
         }
     }
@@ -95,7 +95,7 @@ impl Failure {
         let (code, message) = match self {
             Self::PipeClosed => return ExitCode::SUCCESS,
             Self::Command(status) => return ExitCode::from(status),
-            Self::NotInTime(message) => (75, message),
+            Self::Timeout(message) => (75, message),
             Self::Usage(message) => (2, message),
             Self::Configuration(message) => (64, message),
             Self::Unavailable(message) => (69, message),

@@ -12,7 +12,7 @@ use outrigger::config::{Environment, Overrides, Setup};
 use outrigger::token;
 use outrigger::types::{NodeId, Org};
 
-use super::change::spread;
+use super::change::describe_replication;
 use super::failure::Failure;
 use super::output::colours;
 use super::output::{self, Tone, milliseconds, paint};
@@ -176,7 +176,7 @@ fn moment(unix_seconds: i64) -> String {
 fn render_replicas(status: &ClusterStatus) -> String {
     let mut out = String::new();
     if status.replication_factor.is_some() {
-        let _ = writeln!(out, "{}", spread(status));
+        let _ = writeln!(out, "{}", describe_replication(status));
     }
     for pin in status.pins.iter().take(PINS_SHOWN_MAX) {
         let nodes: Vec<&str> = pin.nodes.iter().map(NodeId::as_str).collect();

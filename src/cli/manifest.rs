@@ -114,7 +114,7 @@ impl Manifest {
     }
 
     /// A line for each shard that is left out or flawed.
-    pub(super) fn lacks(&self) -> Vec<String> {
+    pub(super) fn warnings(&self) -> Vec<String> {
         let flawed =
             |entry: &Entry| Some(format!("shard {} ({} keys saved): {}", entry.shard(), entry.keys, entry.flaw?));
         let left_out =

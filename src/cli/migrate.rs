@@ -5,7 +5,7 @@ use outrigger::client::Client;
 use outrigger::cluster::change::VoterChange;
 use outrigger::types::{NodeId, ShardId};
 
-use super::change::{Wait, carry_out, under_way};
+use super::change::{Wait, apply_change, in_progress_suffix};
 use super::failure::Failure;
 use super::output;
 
@@ -54,11 +54,11 @@ impl Migrate {
             names => format!("pinned to {}", names.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")),
         };
         let change = VoterChange::Move { shard: shard.clone(), to };
-        let done = carry_out(client, &change, &self.wait).await?;
+        let done = apply_change(client, &change, &self.wait).await?;
         if json {
             return output::print_json(&done);
         }
         let placement = if self.wait.no_wait { format!("to be {placement}") } else { placement };
-        Ok(output::print(&format!("epoch {}: {shard} {placement}{}\n", done.epoch, under_way(&done)))?)
+        Ok(output::print(&format!("epoch {}: {shard} {placement}{}\n", done.epoch, in_progress_suffix(&done)))?)
     }
 }

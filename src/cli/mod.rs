@@ -188,7 +188,8 @@ pub(crate) struct ServeCommand<'a> {
 impl ServeCommand<'_> {
     /// Starts logging and reads the configuration.
     pub(crate) fn configuration(&self) -> Result<outrigger::config::Setup, Failure> {
-        stderr::detach().map_err(|why| Failure::Other(format!("cannot start the thread that logs: {why}")))?;
+        stderr::start_writer_thread()
+            .map_err(|why| Failure::Other(format!("cannot start the thread that logs: {why}")))?;
         self.global.log.install("info")?;
         variables::warn_of_unknown(&self.global.client);
         let setup = self.flags.configuration(self.global.socket.clone())?;

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use outrigger::backup::{
-    BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePlan, RunFigures,
-    Staged, StoreRetries, location_typo, show_date,
+    BackupError, BackupId, BackupName, BackupRun, BackupStats, BackupTemplate, ChunkPacker, Location, Repository,
+    RestorePlan, StagedRows, StoreRetries, location_typo, show_date,
 };
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
@@ -68,7 +68,9 @@ pub(super) fn parse_destination(argument: &Path) -> Result<Option<Location>, Fai
 
 fn check_for_typo(argument: &Path) -> Result<(), Failure> {
     let Some(expected) = argument.to_str().and_then(location_typo) else { return Ok(()) };
-    Err(Failure::Usage(format!("that is not a backup location: want {expected}; a folder of just that name takes ./ before it")))
+    Err(Failure::Usage(format!(
+        "that is not a backup location: want {expected}; a folder of just that name takes ./ before it"
+    )))
 }
 
 /// `None` if `argument` is a path.
@@ -76,7 +78,7 @@ fn parse_url(argument: &Path) -> Result<Option<Location>, Failure> {
     let Some(text) = argument.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
     Location::parse(text)
         .map(Some)
-        .ok_or_else(|| Failure::Usage(format!("that is not a backup location: want {}", Location::WANTED)))
+        .ok_or_else(|| Failure::Usage(format!("that is not a backup location: want {}", Location::EXPECTED_FORMAT)))
 }
 
 /// The repository to read from: a URL, or a directory that holds a repository. `None` for any other path.
@@ -90,7 +92,7 @@ pub(super) fn detect_source(argument: &Path) -> Result<Option<Location>, Failure
         check_for_typo(argument)?;
     }
     let is_plain_backup = argument.join(MANIFEST).exists();
-    Ok((!is_plain_backup && Repository::is_at(argument)).then(|| Location::Directory(argument.to_owned())))
+    Ok((!is_plain_backup && Repository::is_repository_dir(argument)).then(|| Location::Directory(argument.to_owned())))
 }
 
 /// Parses `--at` into Unix milliseconds.
@@ -171,16 +173,17 @@ impl RepositoryOptions {
         let scratch = self.scratch();
         let (began, start_date) = (clock.monotonic(), now_ms());
         let shards = selection.to_back_up(client.copyable(selection.org()).await?.shards)?;
-        let template = Maker::of(client.cluster().await?, selection.name());
+        let template = BackupTemplate::for_cluster(client.cluster().await?, selection.name());
         let shard_count = shards.len() as u64;
         let begin_backup = BackupRun::begin(Arc::clone(&repository), template, scratch.clone(), start_date);
-        let run = with_progress(&repository, || "backup: checking the previous backup".to_owned(), begin_backup).await?;
+        let run =
+            with_progress(&repository, || "backup: checking the previous backup".to_owned(), begin_backup).await?;
         let saves = futures_util::stream::iter(shards).map(async |shard| {
             let saved = save(&client, &run, &shard, &scratch).await;
             saved.map_err(|failure| failure.map(|message| format!("shard {shard}: {message}")))
         });
         let progress_line = || {
-            let RunFigures { shards, uploaded_bytes, .. } = run.figures();
+            let BackupStats { shards, uploaded_bytes, .. } = run.stats();
             format!(
                 "backup: {shards} of {}, {} uploaded",
                 output::count(shard_count, "shard"),
@@ -189,7 +192,7 @@ impl RepositoryOptions {
         };
         with_progress(&repository, progress_line, saves.buffer_unordered(jobs).try_collect::<()>()).await?;
         let BackupName { history, ended, .. } = with_progress(&repository, progress_line, run.finish(now_ms())).await?;
-        let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
+        let BackupStats { shards, keys, bytes, uploaded_bytes } = run.stats();
         let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
             let (to, history) = (location.to_string(), history.to_string());
@@ -205,10 +208,10 @@ impl RepositoryOptions {
     }
 
     /// Downloads and checks the objects of `plan`, and collects (*stages*) the rows to restore in a scratch file.
-    pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<Staged, Failure> {
+    pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<StagedRows, Failure> {
         let (percent, scratch) = (AtomicU64::new(0), self.scratch());
         let progress_line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
-        Ok(with_progress(repository, progress_line, Staged::read(repository, plan, &scratch, &percent)).await?)
+        Ok(with_progress(repository, progress_line, StagedRows::read(repository, plan, &scratch, &percent)).await?)
     }
 }
 
@@ -218,12 +221,14 @@ pub(super) fn with_progress<T>(
     progress_line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
-    let progress_line = move || repository.retry_reason().map_or_else(&progress_line, |why| format!("{}; trying again: {why}", progress_line()));
+    let progress_line = move || {
+        repository.retry_reason().map_or_else(&progress_line, |why| format!("{}; trying again: {why}", progress_line()))
+    };
     progress::show(progress_line, Box::pin(work))
 }
 
 /// Checks every row of `staged`, and prints what a restore would bring. `description` names the backup.
-pub(super) async fn verify(staged: Staged, description: &str, json: bool) -> Result<(), Failure> {
+pub(super) async fn verify(staged: StagedRows, description: &str, json: bool) -> Result<(), Failure> {
     for warning in &staged.lacks {
         super::failure::print_error(&format!("in this backup, {warning}"));
     }
@@ -237,7 +242,9 @@ pub(super) async fn verify(staged: Staged, description: &str, json: bool) -> Res
         .await
         .map_err(Failure::other)??;
     if json {
-        return output::print_json(&json!({ "verified": true, "moment": restored_to_date, "shards": shards, "rows": rows }));
+        return output::print_json(
+            &json!({ "verified": true, "moment": restored_to_date, "shards": shards, "rows": rows }),
+        );
     }
     output::print_line(&format!(
         "{}, {} can be restored: {description}",
@@ -282,11 +289,11 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
         let column = |number: usize| row.get_ref(number).map_err(failed);
         // An invalid key was written by another program. No node shows it to clients.
         let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok()) else { continue };
-        let kind = column(3)?.as_str().map_or(Some(ValueType::String), |name| ValueType::named(name.as_bytes()));
+        let kind = column(3)?.as_str().map_or(Some(ValueType::String), |name| ValueType::from_name(name.as_bytes()));
         let kind =
             kind.ok_or_else(|| Failure::other("it has a type that this version does not know: take a newer one"))?;
         let value = Value::from(Bytes::from(manifest::value(column(1)?)));
-        packer.push(key, value.of_kind(kind).expiring(column(2)?.as_i64().ok().map(Expiry)))?;
+        packer.push(key, value.with_type(kind).expiring(column(2)?.as_i64().ok().map(Expiry)))?;
     }
     Ok(packer)
 }
@@ -303,7 +310,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
     let lines = futures_util::stream::iter(names.iter().zip(next)).map(async |(name, next)| {
         // The changes after a backup count only up to the next backup of the same history.
         let until = next.filter(|next| next.history == name.history && next.ended >= name.ended).map(|next| next.ended);
-        (name, repository.point(*name, until).await)
+        (name, repository.restore_point(*name, until).await)
     });
     let (mut lines, mut rows) = (lines.buffered(READS_MAX), Vec::new());
     // By history: how many cannot be read, and why the last cannot.
@@ -318,8 +325,8 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
             }
             point => point?,
         };
-        let (manifest, (keys, bytes)) = (&point.manifest, point.manifest.size());
-        let last_change_date = point.reach();
+        let (manifest, (keys, bytes)) = (&point.manifest, point.manifest.key_and_byte_counts());
+        let last_change_date = point.restorable_until();
         let until = manifest.is_scheduled().then(|| show_date(last_change_date.max(name.ended)));
         if json {
             let line = json!({ "history": history, "cluster": manifest.cluster, "only": manifest.only, "ended": ended,
@@ -327,7 +334,8 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
             output::print_json(&line)?;
         } else {
             // A backup may be limited to one org or shard.
-            let scope = manifest.only.as_ref().map_or_else(String::new, |org_or_shard| format!(", {org_or_shard} alone"));
+            let scope =
+                manifest.only.as_ref().map_or_else(String::new, |org_or_shard| format!(", {org_or_shard} alone"));
             let cluster = super::escape::one_line(&format!("{}{scope}", manifest.cluster)).to_string();
             let until = until.unwrap_or_else(|| "-".to_owned());
             rows.push((vec![history, cluster, ended, until, keys.to_string(), output::bytes(bytes)], Tone::Plain));

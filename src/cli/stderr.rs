@@ -50,7 +50,7 @@ impl Write for Lines {
 }
 
 /// Starts the writer thread, so that [`Lines`] never blocks from now on. Does nothing if standard error is a regular file.
-pub(super) fn detach() -> io::Result<()> {
+pub(super) fn start_writer_thread() -> io::Result<()> {
     if fstat(io::stderr()).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::RegularFile) {
         return Ok(());
     }

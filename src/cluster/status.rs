@@ -11,7 +11,7 @@ use crate::types::{NodeId, ShardId};
 
 /// Administrative operations on the cluster, for the listeners of a node that allow them.
 #[async_trait]
-pub trait Govern: Send + Sync + 'static {
+pub trait ClusterAdmin: Send + Sync + 'static {
     /// Begins a change of voters. Returns once it has begun, or at once if nothing needs to change.
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError>;
 
@@ -23,7 +23,7 @@ pub trait Govern: Send + Sync + 'static {
 }
 
 /// The source of the status that a node's listeners (socket, admin port) report.
-pub trait Observe: Send + Sync + 'static {
+pub trait StatusSource: Send + Sync + 'static {
     /// The cluster's full status as this node sees it, including the names of shards.
     fn cluster(&self) -> ClusterStatus;
 
@@ -82,3 +82,9 @@ pub trait Observe: Send + Sync + 'static {
     /// The connected nodes that held the same rows as this one when all were last compared.
     fn in_step(&self) -> Vec<NodeId>;
 }
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::ClusterAdmin as Govern;
+#[doc(hidden)]
+pub use self::StatusSource as Observe;

@@ -92,7 +92,7 @@ impl Cells {
     }
 
     /// Like `get`, as a reference-counted slice.
-    pub(super) fn shared(&self, index: usize) -> Bytes {
+    pub(super) fn get_shared(&self, index: usize) -> Bytes {
         self.bytes.slice_ref(self.get(index))
     }
 

@@ -3,7 +3,7 @@
 //! A `RawCollection` is a collection of any type (`kind`). It is *flat*, which is one value, or *paged*, which is a tree of rows. A chunk
 //! is always flat. An element's `name` is a hash's field, a list's element or a set's member.
 
-use super::form::Form;
+use super::form::RawCollection;
 use super::{Collection as _, Hash, Set};
 use crate::types::ValueType;
 
@@ -13,20 +13,20 @@ const CHUNK_BYTES: usize = 512 * 1024;
 /// memory at once.
 const SCORED_CHUNK_BYTES: usize = 64 * 1024;
 
-impl Form {
+impl RawCollection {
     /// The chunk that begins at the index `start`, and the index after it.
-    pub fn next_portion(&self, kind: ValueType, start: usize) -> (Self, usize) {
-        self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_CHUNK_BYTES } else { CHUNK_BYTES })
+    pub fn chunk_at(&self, kind: ValueType, start: usize) -> (Self, usize) {
+        self.chunk_with_limit(kind, start, if kind == ValueType::SortedSet { SCORED_CHUNK_BYTES } else { CHUNK_BYTES })
     }
 
     /// All chunks of a flat collection.
-    pub fn portions(&self, kind: ValueType) -> Vec<Self> {
+    pub fn split_into_chunks(&self, kind: ValueType) -> Vec<Self> {
         if matches!(kind, ValueType::Hash | ValueType::Set) {
             return self.split_in_checksum_order(kind);
         }
         let (mut chunks, mut start) = (Vec::new(), 0);
         while start < self.len(kind) {
-            let (chunk, next_index) = self.next_portion(kind, start);
+            let (chunk, next_index) = self.chunk_at(kind, start);
             chunks.push(chunk);
             start = next_index;
         }

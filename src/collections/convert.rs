@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::cells::{CELL_OVERHEAD_BYTES, Cells, CellsBuilder};
 use super::element::Element;
-use super::form::Form;
+use super::form::RawCollection;
 use super::paged::{Generation, PageWrites, Paged};
 use super::stream::Stream;
 use super::{Collection, Hash, List, Set, SortedSet};
@@ -34,7 +34,7 @@ const CONTENDED_HEAD_FACTOR: usize = 4;
 
 /// Options for storing a changed collection. They decide its form, and when a head is flushed.
 #[derive(Debug, Clone, Copy)]
-pub struct Storing {
+pub struct EncodeOptions {
     /// The limit on the size of one stored value.
     pub value_bytes_max: usize,
     /// Whether to count one more write of the head towards its flush. Several changes may share one write, so only the first sets this.
@@ -43,7 +43,7 @@ pub struct Storing {
     pub is_contended: bool,
 }
 
-impl Form {
+impl RawCollection {
     /// The number of fields, elements, members or entries. Reads no page.
     /// It differs from `len` only for a stream, where `len` also counts the records that are not entries.
     pub fn count(&self, kind: ValueType) -> usize {
@@ -51,7 +51,7 @@ impl Form {
     }
 
     /// The size of the longest field, value, element, member or entry of a flat collection.
-    pub fn longest(&self, kind: ValueType) -> usize {
+    pub fn largest_element_bytes(&self, kind: ValueType) -> usize {
         if kind == ValueType::Stream {
             return Stream(self.clone()).largest_entry_bytes();
         }
@@ -60,21 +60,21 @@ impl Form {
     }
 
     /// Whether the collection is flat, and too large to stay flat.
-    pub fn wants_pages(&self, kind: ValueType, value_bytes_max: usize) -> bool {
+    pub fn is_too_large_for_flat(&self, kind: ValueType, value_bytes_max: usize) -> bool {
         let max = if self.len(kind) <= FEW_ELEMENTS { FEW_ELEMENTS_BYTES_MAX } else { FLAT_BYTES_MAX };
         matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
     }
 
     /// Encodes a changed collection. Returns the value to store under the collection's key, and the page rows to write with it. `random` is
     /// called only if pages are written.
-    pub fn stored(
+    pub fn encode(
         &self,
         kind: ValueType,
-        options: Storing,
+        options: EncodeOptions,
         mut random: impl FnMut() -> u64,
     ) -> (Bytes, Option<PageWrites>) {
         match self {
-            Self::Flat(_) if self.wants_pages(kind, options.value_bytes_max) => {
+            Self::Flat(_) if self.is_too_large_for_flat(kind, options.value_bytes_max) => {
                 let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
                 let (generation, page_version) = (Generation(random()), random());
                 let (head, writes) = Paged::create(kind, &elements, generation, page_version);
@@ -110,7 +110,7 @@ impl Form {
 
     /// A flat chunk with the elements from the index `start` on, until they take more than `bytes_max`. Also returns the index after
     /// the chunk.
-    pub fn portion(&self, kind: ValueType, start: usize, bytes_max: usize) -> (Self, usize) {
+    pub fn chunk_with_limit(&self, kind: ValueType, start: usize, bytes_max: usize) -> (Self, usize) {
         if kind == ValueType::Stream {
             let (Stream(chunk), next_index) = Stream(self.clone()).chunk(start, bytes_max);
             return (chunk, next_index);
@@ -138,7 +138,7 @@ impl Form {
 
     /// Whether the collection already contains `chunk`, as it does after [`extended`](Self::extended). A list must end with it. This
     /// recognizes a chunk that is sent a second time.
-    pub fn ends_with(self, kind: ValueType, chunk: &Self) -> bool {
+    pub fn contains_chunk(self, kind: ValueType, chunk: &Self) -> bool {
         let mut elements = (0..chunk.len(kind)).map(|index| chunk.element(kind, index));
         match kind {
             ValueType::Hash => {
@@ -184,10 +184,10 @@ impl Form {
 }
 
 /// Puts gathered cells into the order of the flat form. Pages order a hash or a set by the names' checksums, the flat form by name.
-fn into_flat_order(kind: ValueType, cells: Cells) -> Form {
+fn into_flat_order(kind: ValueType, cells: Cells) -> RawCollection {
     match kind {
         // Adding the elements to an empty flat collection sorts them.
-        ValueType::Hash | ValueType::Set => Form::default().extended(kind, &Form::Flat(cells)),
-        ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => Form::Flat(cells),
+        ValueType::Hash | ValueType::Set => RawCollection::default().extended(kind, &RawCollection::Flat(cells)),
+        ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => RawCollection::Flat(cells),
     }
 }

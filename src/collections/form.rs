@@ -13,19 +13,19 @@ use crate::types::{Value, ValueType};
 
 /// A collection of any type, in either form. It does not know its type, so most methods take that as `kind`.
 #[derive(Debug, Clone)]
-pub enum Form {
+pub enum RawCollection {
     /// One value holds the whole collection.
     Flat(Cells),
     Paged(Box<Paged>),
 }
 
-impl Default for Form {
+impl Default for RawCollection {
     fn default() -> Self {
         Self::Flat(Cells::default())
     }
 }
 
-impl Form {
+impl RawCollection {
     /// Opens a value that is a collection. `pages` is called only if it is paged.
     pub fn open(value: &Value, pages: impl FnOnce() -> Rc<dyn PageSource>) -> Result<Self, Malformed> {
         if !value.is_paged() {
@@ -62,7 +62,7 @@ impl Form {
     }
 
     /// The approximate size of the elements in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn approximate_bytes(&self) -> usize {
         match self {
             Self::Flat(cells) => cells.bytes().len(),
             Self::Paged(paged) => paged.approximate_bytes(),
@@ -97,8 +97,8 @@ impl Form {
 }
 
 impl Paged {
-    pub(super) fn into_form(self) -> Form {
-        Form::Paged(Box::new(self))
+    pub(super) fn into_form(self) -> RawCollection {
+        RawCollection::Paged(Box::new(self))
     }
 }
 

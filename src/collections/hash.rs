@@ -3,7 +3,7 @@
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, require, search};
-use super::form::Form;
+use super::form::RawCollection;
 use crate::types::ValueType;
 
 /// Up to this many fields keep their insertion order. Redis does not promise that, but programs rely on it. More fields are sorted by
@@ -11,16 +11,16 @@ use crate::types::ValueType;
 const UNSORTED_MAX: usize = 128;
 
 #[derive(Debug, Clone, Default)]
-pub struct Hash(pub(super) Form);
+pub struct Hash(pub(super) RawCollection);
 
 impl Collection for Hash {
     const KIND: ValueType = ValueType::Hash;
 
-    fn of(form: Form) -> Self {
+    fn of(form: RawCollection) -> Self {
         Self(form)
     }
 
-    fn form(&self) -> &Form {
+    fn form(&self) -> &RawCollection {
         &self.0
     }
 }
@@ -33,8 +33,8 @@ impl Hash {
 
     pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
         match &self.0 {
-            Form::Flat(cells) => find(cells, field).ok().map(|index| cells.get(2 * index + 1)),
-            Form::Paged(paged) => paged.value_of(field),
+            RawCollection::Flat(cells) => find(cells, field).ok().map(|index| cells.get(2 * index + 1)),
+            RawCollection::Paged(paged) => paged.value_of(field),
         }
     }
 
@@ -46,19 +46,21 @@ impl Hash {
     pub fn with<'a>(&self, pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
         let pairs = pairs.into_iter();
         Self(match &self.0 {
-            Form::Flat(cells) => Form::Flat(with_pairs(cells, pairs)),
-            Form::Paged(paged) => paged.with_entries(pairs.map(|(field, value)| (field, Some(value)))).into_form(),
+            RawCollection::Flat(cells) => RawCollection::Flat(with_pairs(cells, pairs)),
+            RawCollection::Paged(paged) => {
+                paged.with_entries(pairs.map(|(field, value)| (field, Some(value)))).into_form()
+            }
         })
     }
 
     pub fn without<'a>(&self, fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let fields = fields.into_iter();
         Self(match &self.0 {
-            Form::Flat(cells) => {
+            RawCollection::Flat(cells) => {
                 // The 2 is the number of cells of each field.
-                Form::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
+                RawCollection::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
             }
-            Form::Paged(paged) => paged.with_entries(fields.map(|field| (field, None))).into_form(),
+            RawCollection::Paged(paged) => paged.with_entries(fields.map(|field| (field, None))).into_form(),
         })
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::cells::Cells;
 use super::json_bytes::{JsonByteBuf, JsonBytes};
 use super::stream::Stream;
-use super::{Collection as _, Form, Hash, List, Set, SortedSet};
+use super::{Collection as _, Hash, List, RawCollection, Set, SortedSet};
 use crate::types::ValueType;
 
 /// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`. A stream is an object.
@@ -22,15 +22,15 @@ pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     let _ = match kind {
         ValueType::String => JsonBytes(bytes).serialize(&mut json),
         ValueType::List | ValueType::Set => json.collect_seq(cells.iter().map(JsonBytes)),
-        ValueType::Stream => Stream(Form::Flat(cells)).serialize(&mut json),
+        ValueType::Stream => Stream(RawCollection::Flat(cells)).serialize(&mut json),
         ValueType::Hash => {
-            let hash = Hash(Form::Flat(cells));
+            let hash = Hash(RawCollection::Flat(cells));
             let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
             let is_text = hash.names().all(|field| std::str::from_utf8(field).is_ok());
             if is_text { json.collect_map(pairs) } else { json.collect_seq(pairs) }
         }
         ValueType::SortedSet => json.collect_seq(
-            SortedSet(Form::Flat(cells))
+            SortedSet(RawCollection::Flat(cells))
                 .entries()
                 .map(|(score, name)| JsonMember { member: JsonBytes(name), score: JsonScore(score) }),
         ),

@@ -5,20 +5,20 @@ use std::ops::Range;
 
 use super::Collection;
 use super::cells::Splice;
-use super::form::Form;
+use super::form::RawCollection;
 use crate::types::ValueType;
 
 #[derive(Debug, Clone, Default)]
-pub struct List(pub(super) Form);
+pub struct List(pub(super) RawCollection);
 
 impl Collection for List {
     const KIND: ValueType = ValueType::List;
 
-    fn of(form: Form) -> Self {
+    fn of(form: RawCollection) -> Self {
         Self(form)
     }
 
-    fn form(&self) -> &Form {
+    fn form(&self) -> &RawCollection {
         &self.0
     }
 }
@@ -31,12 +31,12 @@ impl List {
         elements: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
     ) -> Self {
         Self(match &self.0 {
-            Form::Flat(cells) => {
+            RawCollection::Flat(cells) => {
                 let start = range.start;
                 let inserted = elements.into_iter().map(|element| Splice::insert(start, element));
-                Form::Flat(cells.spliced(inserted.chain([Splice::remove(range)])))
+                RawCollection::Flat(cells.spliced(inserted.chain([Splice::remove(range)])))
             }
-            Form::Paged(paged) => paged.spliced([range], elements).into_form(),
+            RawCollection::Paged(paged) => paged.spliced([range], elements).into_form(),
         })
     }
 
@@ -53,8 +53,8 @@ impl List {
 
     fn without_all(&self, removed: impl Iterator<Item = Range<usize>> + Clone) -> Self {
         Self(match &self.0 {
-            Form::Flat(cells) => Form::Flat(cells.spliced(removed.map(Splice::remove))),
-            Form::Paged(paged) => paged.spliced(removed, []).into_form(),
+            RawCollection::Flat(cells) => RawCollection::Flat(cells.spliced(removed.map(Splice::remove))),
+            RawCollection::Paged(paged) => paged.spliced(removed, []).into_form(),
         })
     }
 }

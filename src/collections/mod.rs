@@ -7,6 +7,7 @@
 //! Bytes from outside are validated by [`check`]. Invalid bytes that were not checked yield wrong elements, but never a panic.
 
 mod cells;
+mod chunks;
 mod convert;
 mod element;
 mod form;
@@ -15,7 +16,6 @@ mod json;
 mod json_bytes;
 mod list;
 pub mod paged;
-mod chunks;
 pub mod rdb;
 mod set;
 mod sorted_set;
@@ -29,9 +29,9 @@ use bytes::Bytes;
 
 use self::cells::Cells;
 pub use self::cells::{CELL_OVERHEAD_BYTES, Malformed};
-pub use self::convert::{ELEMENTS_MAX, Storing};
+pub use self::convert::{ELEMENTS_MAX, EncodeOptions};
 pub use self::element::Element;
-pub use self::form::Form;
+pub use self::form::RawCollection;
 pub use self::hash::Hash;
 pub use self::json::{from_json, to_json};
 pub use self::list::List;
@@ -46,9 +46,9 @@ pub trait Collection: Default + Clone + 'static {
     const KIND: ValueType;
 
     /// Treats `form` as a collection of this type.
-    fn of(form: Form) -> Self;
+    fn of(form: RawCollection) -> Self;
 
-    fn form(&self) -> &Form;
+    fn form(&self) -> &RawCollection;
 
     /// The stored bytes of a flat collection. For a paged one, the head that it was opened from.
     fn bytes(&self) -> &Bytes {
@@ -56,7 +56,7 @@ pub trait Collection: Default + Clone + 'static {
     }
 
     fn is_paged(&self) -> bool {
-        matches!(self.form(), Form::Paged(_))
+        matches!(self.form(), RawCollection::Paged(_))
     }
 
     /// The number of fields, elements or members. For a stream, the number of cells, which include its header and its groups.
@@ -98,24 +98,24 @@ pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
         ValueType::Hash => hash::check(&cells()?),
         ValueType::Set => set::check(&cells()?),
         ValueType::SortedSet => sorted_set::check(&cells()?),
-        ValueType::Stream => Stream(Form::Flat(cells()?)).check(),
+        ValueType::Stream => Stream(RawCollection::Flat(cells()?)).check(),
     }
 }
 
 /// The number of fields, elements, members or stream entries in the stored bytes of a flat collection.
-pub fn len(kind: ValueType, bytes: &Bytes) -> usize {
-    Form::Flat(Cells::or_empty(bytes)).count(kind)
+pub fn count_flat_elements(kind: ValueType, bytes: &Bytes) -> usize {
+    RawCollection::Flat(Cells::or_empty(bytes)).count(kind)
 }
 
 /// The number of fields, elements, members or stream entries in a collection of either form. Reads no page.
-pub fn len_of(value: &Value) -> Result<usize, Malformed> {
-    Ok(Form::without_pages(value)?.count(value.value_type()))
+pub fn count_elements(value: &Value) -> Result<usize, Malformed> {
+    Ok(RawCollection::without_pages(value)?.count(value.value_type()))
 }
 
 /// The size of a value in bytes, plus the approximate size of its pages.
 pub fn stored_bytes(value: &Value) -> usize {
-    match value.is_paged().then(|| Form::without_pages(value)) {
-        Some(Ok(Form::Paged(paged))) => paged.stored_bytes(),
+    match value.is_paged().then(|| RawCollection::without_pages(value)) {
+        Some(Ok(RawCollection::Paged(paged))) => paged.stored_bytes(),
         _ => value.as_bytes().len(),
     }
 }
@@ -138,10 +138,24 @@ pub fn redis_encoding(value: &Value) -> &'static str {
         ValueType::List if value.is_paged() || value.as_bytes().len() > LIST_BYTES_MAX => "quicklist",
         // A field and its value are two cells.
         ValueType::Hash if !fits(2 * HASH_FIELDS_MAX, ITEM_BYTES_MAX) => "hashtable",
-        ValueType::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",
+        ValueType::Set
+            if !value.is_paged() && Set(RawCollection::Flat(cells.clone())).indexes_in_numeric_order().is_some() =>
+        {
+            "intset"
+        }
         ValueType::Set if !fits(MEMBERS_MAX, ITEM_BYTES_MAX) => "hashtable",
         // A sorted set's cell holds the score as well as the member.
         ValueType::SortedSet if !fits(MEMBERS_MAX, size_of::<f64>() + ITEM_BYTES_MAX) => "skiplist",
         _ => "listpack",
     }
 }
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::EncodeOptions as Storing;
+#[doc(hidden)]
+pub use self::RawCollection as Form;
+#[doc(hidden)]
+pub use self::count_elements as len_of;
+#[doc(hidden)]
+pub use self::count_flat_elements as len;

@@ -3,7 +3,7 @@
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, require, search};
-use super::form::Form;
+use super::form::RawCollection;
 use crate::types::ValueType;
 
 /// Redis keeps a set of up to this many integers in numeric order, as an *intset*.
@@ -13,16 +13,16 @@ const CELLS_PER_MEMBER: usize = 1;
 const EMPTY_VALUE: &[u8] = &[];
 
 #[derive(Debug, Clone, Default)]
-pub struct Set(pub(super) Form);
+pub struct Set(pub(super) RawCollection);
 
 impl Collection for Set {
     const KIND: ValueType = ValueType::Set;
 
-    fn of(form: Form) -> Self {
+    fn of(form: RawCollection) -> Self {
         Self(form)
     }
 
-    fn form(&self) -> &Form {
+    fn form(&self) -> &RawCollection {
         &self.0
     }
 }
@@ -30,8 +30,8 @@ impl Collection for Set {
 impl Set {
     pub fn contains(&self, member: &[u8]) -> bool {
         match &self.0 {
-            Form::Flat(cells) => find(cells, member).is_ok(),
-            Form::Paged(paged) => paged.value_of(member).is_some(),
+            RawCollection::Flat(cells) => find(cells, member).is_ok(),
+            RawCollection::Paged(paged) => paged.value_of(member).is_some(),
         }
     }
 
@@ -39,14 +39,16 @@ impl Set {
     pub fn with<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let members = members.into_iter();
         Self(match &self.0 {
-            Form::Flat(cells) => {
+            RawCollection::Flat(cells) => {
                 // The members that are not in the set yet, each with the index at which it belongs.
                 let mut new: Vec<_> = members.filter_map(|member| Some((find(cells, member).err()?, member))).collect();
                 new.sort_unstable();
                 new.dedup();
-                Form::Flat(cells.spliced(new.iter().map(|(index, member)| Splice::insert(*index, member))))
+                RawCollection::Flat(cells.spliced(new.iter().map(|(index, member)| Splice::insert(*index, member))))
             }
-            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, Some(EMPTY_VALUE)))).into_form(),
+            RawCollection::Paged(paged) => {
+                paged.with_entries(members.map(|member| (member, Some(EMPTY_VALUE)))).into_form()
+            }
         })
     }
 
@@ -54,17 +56,17 @@ impl Set {
     pub fn without<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let members = members.into_iter();
         Self(match &self.0 {
-            Form::Flat(cells) => {
+            RawCollection::Flat(cells) => {
                 let indexes = members.filter_map(|member| find(cells, member).ok()).collect();
-                Form::Flat(cells.without(indexes, CELLS_PER_MEMBER))
+                RawCollection::Flat(cells.without(indexes, CELLS_PER_MEMBER))
             }
-            Form::Paged(paged) => paged.with_entries(members.map(|member| (member, None))).into_form(),
+            RawCollection::Paged(paged) => paged.with_entries(members.map(|member| (member, None))).into_form(),
         })
     }
 
     /// The members' indexes in numeric order, or `None` unless this is a small set of integers. Redis lists such a set in that order, and
     /// programs rely on it.
-    pub fn as_few_integers(&self) -> Option<Vec<usize>> {
+    pub fn indexes_in_numeric_order(&self) -> Option<Vec<usize>> {
         if self.len() > INTSET_MEMBERS_MAX {
             return None;
         }

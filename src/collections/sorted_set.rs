@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, partition, require};
-use super::form::{Form, flat_entry};
+use super::form::{RawCollection, flat_entry};
 use crate::types::ValueType;
 
 /// For up to this many names, one scan for each is faster than hashing every member.
@@ -17,16 +17,16 @@ const PASSES_MAX: usize = 4;
 const CELLS_PER_MEMBER: usize = 1;
 
 #[derive(Debug, Clone, Default)]
-pub struct SortedSet(pub(super) Form);
+pub struct SortedSet(pub(super) RawCollection);
 
 impl Collection for SortedSet {
     const KIND: ValueType = ValueType::SortedSet;
 
-    fn of(form: Form) -> Self {
+    fn of(form: RawCollection) -> Self {
         Self(form)
     }
 
-    fn form(&self) -> &Form {
+    fn form(&self) -> &RawCollection {
         &self.0
     }
 }
@@ -48,34 +48,38 @@ impl SortedSet {
 
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         match &self.0 {
-            Form::Flat(cells) => rank_in(cells, member),
-            Form::Paged(paged) => Some(paged.rank_of(paged.score_of(member)?, member)),
+            RawCollection::Flat(cells) => rank_in(cells, member),
+            RawCollection::Paged(paged) => Some(paged.rank_of(paged.score_of(member)?, member)),
         }
     }
 
     pub fn scores<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Vec<Option<f64>> {
         match &self.0 {
-            Form::Flat(cells) => ranks_in(cells, members).into_iter().map(|rank| Some(self.score(rank?))).collect(),
-            Form::Paged(paged) => members.map(|member| paged.score_of(member)).collect(),
+            RawCollection::Flat(cells) => {
+                ranks_in(cells, members).into_iter().map(|rank| Some(self.score(rank?))).collect()
+            }
+            RawCollection::Paged(paged) => members.map(|member| paged.score_of(member)).collect(),
         }
     }
 
     /// How many members have a lower score. With `is_inclusive`, members with an equal score count too.
     pub fn rank_of_score(&self, bound: f64, is_inclusive: bool) -> usize {
         match &self.0 {
-            Form::Flat(cells) => rank_where(cells, |(score, _)| score < bound || is_inclusive && score == bound),
-            Form::Paged(paged) if is_inclusive => paged.rank_after(bound),
-            Form::Paged(paged) => paged.rank_of(bound, &[]),
+            RawCollection::Flat(cells) => {
+                rank_where(cells, |(score, _)| score < bound || is_inclusive && score == bound)
+            }
+            RawCollection::Paged(paged) if is_inclusive => paged.rank_after(bound),
+            RawCollection::Paged(paged) => paged.rank_of(bound, &[]),
         }
     }
 
     /// How many members have a lower name. With `is_inclusive`, an equal name counts too. All members must have the same score.
     pub fn rank_of_name(&self, bound: &[u8], is_inclusive: bool) -> usize {
         match &self.0 {
-            Form::Flat(cells) => rank_where(cells, |(_, name)| name < bound || is_inclusive && name == bound),
+            RawCollection::Flat(cells) => rank_where(cells, |(_, name)| name < bound || is_inclusive && name == bound),
             // `bound` followed by a zero byte is the lowest name above `bound`.
-            Form::Paged(paged) if is_inclusive => paged.rank_of(self.score(0), &[bound, &[0]].concat()),
-            Form::Paged(paged) => paged.rank_of(self.score(0), bound),
+            RawCollection::Paged(paged) if is_inclusive => paged.rank_of(self.score(0), &[bound, &[0]].concat()),
+            RawCollection::Paged(paged) => paged.rank_of(self.score(0), bound),
         }
     }
 
@@ -84,8 +88,8 @@ impl SortedSet {
         // Adding 0 turns -0 into 0.
         let entries = entries.into_iter().map(|(score, member)| (score + 0.0, member));
         Self(match &self.0 {
-            Form::Flat(cells) => Form::Flat(with_entries(cells, entries.collect())),
-            Form::Paged(paged) => {
+            RawCollection::Flat(cells) => RawCollection::Flat(with_entries(cells, entries.collect())),
+            RawCollection::Paged(paged) => {
                 paged.with_scores(&entries.map(|(score, member)| (member, Some(score))).collect::<Vec<_>>()).into_form()
             }
         })
@@ -93,11 +97,11 @@ impl SortedSet {
 
     pub fn without<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         Self(match &self.0 {
-            Form::Flat(cells) => {
+            RawCollection::Flat(cells) => {
                 let ranks = ranks_in(cells, members).into_iter().flatten().collect();
-                Form::Flat(cells.without(ranks, CELLS_PER_MEMBER))
+                RawCollection::Flat(cells.without(ranks, CELLS_PER_MEMBER))
             }
-            Form::Paged(paged) => {
+            RawCollection::Paged(paged) => {
                 paged.with_scores(&members.map(|member| (member, None)).collect::<Vec<_>>()).into_form()
             }
         })
@@ -105,9 +109,9 @@ impl SortedSet {
 
     pub fn without_ranks(&self, ranks: Range<usize>) -> Self {
         Self(match &self.0 {
-            _ if ranks.len() >= self.len() => Form::default(),
-            Form::Flat(cells) => Form::Flat(cells.spliced([Splice::remove(ranks)].into_iter())),
-            Form::Paged(paged) => paged.without_ranks(ranks).into_form(),
+            _ if ranks.len() >= self.len() => RawCollection::default(),
+            RawCollection::Flat(cells) => RawCollection::Flat(cells.spliced([Splice::remove(ranks)].into_iter())),
+            RawCollection::Paged(paged) => paged.without_ranks(ranks).into_form(),
         })
     }
 }

@@ -27,7 +27,7 @@ fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mu
             let names: Vec<_> = names.iter().map(Vec::as_slice).collect();
             let adds = random.random_bool(if round < 125 { 0.85 } else { 0.2 });
             let bytes = step(&collection, &mut model, adds, &names, &mut random).bytes().clone();
-            collection = C::of(Form::Flat(Cells::open(bytes.clone()).unwrap()));
+            collection = C::of(RawCollection::Flat(Cells::open(bytes.clone()).unwrap()));
             // `check` validates stored bytes. It refuses an empty collection, which is never stored.
             assert_eq!(check(C::KIND, &bytes).is_ok(), !collection.is_empty(), "seed {seed}, round {round}");
             if !collection.is_empty() {
@@ -172,7 +172,7 @@ fn garbage_is_refused_or_harmless() {
             assert_eq!(check(kind, &bytes), Ok(()));
         }
         let bytes = corrupt(&rdb::read(object, 1_000).unwrap().1);
-        let (cells, name) = (Form::Flat(Cells::or_empty(&bytes)), &b"a"[..]);
+        let (cells, name) = (RawCollection::Flat(Cells::or_empty(&bytes)), &b"a"[..]);
         let changed = [
             Hash(cells.clone()).without([name]).with([(name, name)]).0,
             List(cells.clone()).spliced(1..2, [name]).0,

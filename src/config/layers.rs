@@ -275,7 +275,7 @@ impl Layers {
     }
 
     /// A boolean that is false by default.
-    pub(super) fn switch(&self, path: &str) -> Result<bool, ConfigError> {
+    pub(super) fn boolean(&self, path: &str) -> Result<bool, ConfigError> {
         self.scalar(path, false, "true or false")
     }
 

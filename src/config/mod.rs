@@ -27,7 +27,7 @@ use std::path::Path;
 
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::traces::TraceSettings;
-use crate::transport::port_identity::PortIdentity;
+use crate::transport::port_identity::PortTlsPaths;
 
 pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::{OrgLimit, ShardLimit};
@@ -107,7 +107,7 @@ pub struct Setup {
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::builder`.
     pub browser: bool,
     /// `socket.tls`, the certificate of the TCP port.
-    pub(crate) tls: Option<PortIdentity>,
+    pub(crate) tls: Option<PortTlsPaths>,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::builder`.
     pub memory_max: Option<u64>,
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.

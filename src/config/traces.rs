@@ -12,10 +12,12 @@ const SERVICE_NAME_BYTES_MAX: usize = 255;
 pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Option<TraceSettings>, ConfigError> {
     let want = "the http:// or https:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"";
     let named = layers.optional("traces.endpoint", want, CollectorUrl::parse)?;
-    // The variable for traces is a complete URL. The general one is a base URL, to which `below` appends `/v1/traces`.
+    // The variable for traces is a complete URL. The general one is a base URL, to which `from_base_url` appends `/v1/traces`.
     let collector = named.or_else(|| match environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         Some(url) => CollectorUrl::parse(url),
-        None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
+        None => CollectorUrl::from_base_url(
+            environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318"),
+        ),
     });
     // A variable for traces alone overrides the general one.
     let of_exporter = |name: &str| {
@@ -43,7 +45,7 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
         return Err(layers.invalid_value("traces.ratio", want));
     }
     let per_million = (ratio * f64::from(MILLION)).round() as u32;
-    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings {
+    Ok(layers.boolean("traces.enabled")?.then_some(TraceSettings {
         collector,
         headers,
         authorities,

@@ -23,7 +23,7 @@ use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
-use crate::transport::port_identity::PortIdentity;
+use crate::transport::port_identity::PortTlsPaths;
 use crate::types::{KEY_BYTES_LIMIT, NodeId, VALUE_BYTES_LIMIT};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -103,7 +103,7 @@ pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>
 
 /// Whether the TCP port for clients also serves a page for web browsers.
 pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigError> {
-    let is_on = layers.switch("socket.browser")?;
+    let is_on = layers.boolean("socket.browser")?;
     if is_on && port(layers, rules)?.is_none() {
         let want = "socket.listen beside it, as in \"127.0.0.1:6379\": the page is served on that port";
         return Err(layers.invalid_value("socket.browser", want));
@@ -112,7 +112,7 @@ pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigErr
 }
 
 /// The TLS certificate and key of the TCP port for clients, if it has them.
-pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<PortIdentity>, ConfigError> {
+pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<PortTlsPaths>, ConfigError> {
     let (cert, key) = ("socket.tls.cert", "socket.tls.key");
     match (layers.get(cert).is_some(), layers.get(key).is_some()) {
         (false, false) => Ok(None),
@@ -121,7 +121,7 @@ pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<Po
         _ if port(layers, rules)?.is_none() => {
             Err(layers.invalid_value(cert, "socket.listen beside it: TLS is for the TCP port"))
         }
-        _ => Ok(Some(PortIdentity { cert: layers.path(cert, "")?, key: layers.path(key, "")? })),
+        _ => Ok(Some(PortTlsPaths { cert: layers.path(cert, "")?, key: layers.path(key, "")? })),
     }
 }
 
@@ -132,7 +132,7 @@ pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
 }
 
 pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigError> {
-    let to = layers.optional("backup.to", Location::WANTED, Location::parse).map_err(|mut error| {
+    let to = layers.optional("backup.to", Location::EXPECTED_FORMAT, Location::parse).map_err(|mut error| {
         // Do not echo credentials that were put into the URL.
         if let ConfigError::Invalid { got, .. } = &mut error
             && got.contains('@')
@@ -144,12 +144,12 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     let every = layers.duration("backup.every", "1h", SECOND..=YEAR)?;
     let keep = layers.duration("backup.keep", "30d", SECOND..=100 * YEAR)?;
     let key_file = layers.get("backup.key_file").map(|_| layers.path("backup.key_file", "")).transpose()?;
-    let restore_if_new = layers.switch("backup.restore_if_new")?;
+    let restore_if_new = layers.boolean("backup.restore_if_new")?;
     if restore_if_new && to.is_none() {
         return Err(layers.invalid_value("backup.restore_if_new", "backup.to beside it, to restore from"));
     }
     let verify_every = layers.duration("backup.verify_every", "1d", SECOND..=YEAR)?;
-    let instance_credentials = layers.switch("backup.instance_credentials")?;
+    let instance_credentials = layers.boolean("backup.instance_credentials")?;
     let Some(to) = to else { return Ok(None) };
     check_backup_location(layers, &to)?;
     if keep < every {
@@ -169,7 +169,7 @@ fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigErr
     }
     // A directory that has backups already stays in use.
     let path = match to {
-        Location::Directory(path) if !Repository::is_at(path) => path,
+        Location::Directory(path) if !Repository::is_repository_dir(path) => path,
         _ => return Ok(()),
     };
     if !["/", ".", ".."].iter().any(|start| path.starts_with(start)) {
@@ -207,12 +207,12 @@ fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, Config
         mode,
         replies_size_max: layers.size(
             "socket.replies_size_max",
-            &size(memory.connection_replies),
+            &size(memory.connection_unread_replies),
             REPLIES_BYTES_LIMIT,
         )?,
         replies_total_size_max: layers.size(
             "socket.replies_total_size_max",
-            &size(memory.replies),
+            &size(memory.unread_replies),
             REPLIES_BYTES_LIMIT,
         )?,
     })

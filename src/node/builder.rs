@@ -1,6 +1,6 @@
 //! How a program starts a [`Node`].
 
-use super::member::{NodeEnvironment, Start};
+use super::member::{NodeEnvironment, StartKind};
 use super::{Error, Node};
 use crate::config::Setup;
 
@@ -8,13 +8,13 @@ use crate::config::Setup;
 #[must_use = "the node runs only after `start`"]
 pub struct NodeBuilder {
     setup: Setup,
-    start: Start,
+    start: StartKind,
     environment: Option<NodeEnvironment>,
 }
 
 impl NodeBuilder {
     pub(super) fn new(setup: Setup) -> Self {
-        Self { setup, start: Start::First, environment: None }
+        Self { setup, start: StartKind::First, environment: None }
     }
 
     /// Uses this clock, disk and network in place of the machine's.
@@ -26,7 +26,7 @@ impl NodeBuilder {
     /// Marks the start as one after [`Member::must_start_over`](super::Member::must_start_over): the node's disk was fenced from
     /// voting, and it joins again as a new disk. Such a node never founds a cluster, even on an empty disk.
     pub fn starting_over(mut self) -> Self {
-        self.start = Start::AfterFencing;
+        self.start = StartKind::AfterFencing;
         self
     }
 

@@ -23,7 +23,8 @@ const ADMIN_CONNECTIONS_MIN: usize = 8;
 const REFUSALS_MIN: usize = 4;
 
 /// The fewest open files that a node starts with.
-pub const OPEN_FILES_MIN: usize = reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + ADMIN_CONNECTIONS_MIN + REFUSALS_MIN;
+pub const OPEN_FILES_MIN: usize =
+    reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + ADMIN_CONNECTIONS_MIN + REFUSALS_MIN;
 /// With this many, none of the node's limits has to be lowered.
 pub const OPEN_FILES_WANTED: usize =
     reserved_files(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
@@ -53,7 +54,7 @@ pub(super) struct FileBudget {
 
 impl FileBudget {
     /// What `limit` open files allow.
-    pub(super) fn within(limit: Option<u64>) -> Result<Self, Error> {
+    pub(super) fn for_limit(limit: Option<u64>) -> Result<Self, Error> {
         let all = Self {
             open_shards: OPEN_SHARDS_MAX,
             connections: api::CONNECTIONS_MAX,
@@ -108,13 +109,13 @@ mod tests {
 
     #[test]
     fn the_derived_limits_never_exceed_the_limit_on_open_files() {
-        let all = FileBudget::within(None).unwrap();
+        let all = FileBudget::for_limit(None).unwrap();
         assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, OPEN_SHARDS_MAX));
         assert_eq!(needed(all), OPEN_FILES_WANTED);
         assert_eq!((OPEN_FILES_MIN, OPEN_FILES_WANTED), (218, 3686), "as docs/operations.md says");
         let mut last = None;
         for limit in 0..=OPEN_FILES_WANTED {
-            match FileBudget::within(Some(limit as u64)) {
+            match FileBudget::for_limit(Some(limit as u64)) {
                 Ok(budget) => {
                     assert!(limit >= OPEN_FILES_MIN && needed(budget) <= limit, "{limit}: {budget:?}");
                     assert!(budget.open_shards >= OPEN_SHARDS_MIN && budget.connections >= CONNECTIONS_MIN);

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::view::NodeView;
 use crate::api::{Peers, Service, messages};
 use crate::cluster::gossip::{self, Gossip};
-use crate::cluster::status::{Observe, Role};
+use crate::cluster::status::{Role, StatusSource};
 use crate::disk::Disk;
 use crate::replication::{QuorumReplicator, journal};
 use crate::transport::{Call, INBOX_CALLS_MAX};
@@ -63,7 +63,7 @@ pub(super) fn spawn_tasks(
 
 /// Stops this node from voting if its data directory is deleted or moved away.
 pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, data_dir: PathBuf) {
-    let journal_position = || view.handshake.figures().position;
+    let journal_position = || view.handshake.disk_state().position;
     let (first_position, mut misses) = (journal_position(), 0);
     // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
     while misses < 2 {
@@ -75,7 +75,7 @@ pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, da
         misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
     }
     let why = "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
-    view.replicator.lose_journal(why.to_owned()).await;
+    view.replicator.report_journal_lost(why.to_owned()).await;
 }
 
 /// Reports to the driver which peers are leaving or silent, as soon as gossip knows.
@@ -86,7 +86,7 @@ async fn report_leaving_peers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplica
         let gone = |peer: &gossip::Peer| (!peer.live).then(|| peer.node.clone());
         let leaving_peers: Vec<_> = peers.borrow_and_update().iter().filter_map(gone).collect();
         if leaving_peers != reported {
-            replicator.avoid(leaving_peers.clone()).await;
+            replicator.stop_forwarding_to(leaving_peers.clone()).await;
             reported = leaving_peers;
         }
     }
@@ -147,7 +147,7 @@ fn exchange_gossip(view: &NodeView, gossip: &Gossip) {
     let own_state = view.gossiped_state();
     let own_root_digest = own_state.root;
     gossip.set_observers(view.handshake.observers_expected());
-    gossip.say(own_state);
+    gossip.publish(own_state);
     let peers = gossip.peers();
     // The handshake remembers how far each peer's disk has come, to notice if it later loses data.
     for peer in &peers {

@@ -24,14 +24,14 @@ use crate::backup::{BackupConfig, BackupScheduler, SchedulerContext};
 use crate::blocking;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::Gossip;
-use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
+use crate::cluster::hello::{LocalNode, PROTOCOL_VERSIONS};
 use crate::cluster::membership::Membership;
-use crate::cluster::status::{Govern, Observe};
+use crate::cluster::status::{ClusterAdmin, StatusSource};
 use crate::config::{Config, StatefulSet};
 use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
-use crate::replication::quorum::{DriverParts, Installed, NodeHandshake, QuorumStatus};
+use crate::replication::quorum::{DriverParts, InstalledMembership, NodeHandshake, QuorumStatus};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, free_space_to_start};
 use crate::transport::{Inbox, Transport, alone, memory, quic};
@@ -79,7 +79,7 @@ impl Default for NodeEnvironment {
 
 /// Whether this process has run the node before.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum StartKind {
     /// The first start in this process.
     First,
     /// A restart, after the node's disk has lost its vote.
@@ -98,20 +98,20 @@ impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
     pub async fn start(config: &Config, environment: NodeEnvironment) -> Result<Self, Error> {
-        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, None, environment).await
+        Self::start_as(StartKind::First, config, MemoryBounds::UNLIMITED, None, environment).await
     }
 
     /// Starts the journal, the store, the transport, the driver, gossip and the service, in that order. In Kubernetes, the pods of
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
-        start_kind: Start,
+        start_kind: StartKind,
         config: &Config,
         memory: MemoryBounds,
         stateful_set: Option<StatefulSet>,
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
         let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
-        let open_shards_max = FileBudget::within(open_files_max)?.open_shards.min(memory.open_shards);
+        let open_shards_max = FileBudget::for_limit(open_files_max)?.open_shards.min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         disk::create_directory(&*disk, data_dir)
             .map_err(|source| Error::DataDirectory { path: data_dir.clone(), source })?;
@@ -124,7 +124,7 @@ impl Member {
         let has_owner_file = has_owner_file(&*disk, data_dir, node)?;
         let store = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;
         // The stored configuration, or the initial one if none is stored.
-        let installed = Installed::read(&store, &recovered, initial_membership).await?;
+        let installed = InstalledMembership::read(&store, &recovered, initial_membership).await?;
 
         // 2. The transport.
         let handshake = new_handshake(config, &installed.membership, &journal, &recovered, clock.clone());
@@ -189,7 +189,7 @@ impl Member {
             store: self.view.store.clone(),
             replicator: self.view.replicator.clone(),
             service: self.service(),
-            observe: self.view(),
+            status_source: self.view(),
             health: self.view.backups.clone(),
         })
         .await
@@ -203,19 +203,19 @@ impl Member {
 
     /// The shards.
     #[must_use]
-    pub fn manager(&self) -> &Arc<Store> {
+    pub fn store(&self) -> &Arc<Store> {
         &self.view.store
     }
 
     /// The node's status, as the socket and the admin port show it.
     #[must_use]
-    pub fn view(&self) -> Arc<dyn Observe> {
+    pub fn view(&self) -> Arc<dyn StatusSource> {
         self.view.clone()
     }
 
     /// The handle for changing the cluster.
     #[must_use]
-    pub fn govern(&self) -> Arc<dyn Govern> {
+    pub fn govern(&self) -> Arc<dyn ClusterAdmin> {
         self.view.clone()
     }
 
@@ -239,7 +239,7 @@ impl Member {
 
     /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it. The node must then be started
     /// again, and joins as a new disk.
-    pub async fn must_start_over(&self) {
+    pub async fn wait_until_restart_needed(&self) {
         let mut status = self.view.replicator.watch();
         // Each field holds a reason: `barred` why the disk is fenced, and `no_quorum` why there is no quorum.
         let is_fenced_with_quorum = |status: &QuorumStatus| status.barred.is_some() && status.no_quorum.is_none();
@@ -298,7 +298,7 @@ impl Member {
         if drained.is_err() {
             tracing::warn!("requests in flight did not end in time; their clients will see the connection close");
         }
-        if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.retire()).await.is_err() {
+        if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.drain()).await.is_err() {
             tracing::warn!("updates under way did not end in time; what became of them is unknown");
         }
         // An observer that gets no answer is deregistered later, like one that has vanished.
@@ -318,7 +318,7 @@ impl Member {
 }
 
 async fn open_journal(
-    start_kind: Start,
+    start_kind: StartKind,
     config: &Config,
     disk: &Arc<dyn Disk>,
     segment_bytes: u64,
@@ -335,7 +335,8 @@ async fn open_journal(
         // A restart within this process that finds a new journal has lost its directory. Record that in the header. Otherwise, nodes
         // whose directories vanish together would mistake their empty disks for those of a new cluster.
         let is_new_journal = journal.header().boot() <= 1;
-        if start_kind == Start::AfterFencing && is_new_journal && journal.header().replaces_earlier_disk().is_none() {
+        if start_kind == StartKind::AfterFencing && is_new_journal && journal.header().replaces_earlier_disk().is_none()
+        {
             journal.header_mut().mark_as_replacement("its data directory was deleted or moved away while it ran")?;
         }
         Ok::<_, journal::JournalError>((journal, recovered))
@@ -362,7 +363,7 @@ fn new_handshake(
     recovered: &journal::Recovered,
     clock: Arc<dyn Clock>,
 ) -> Arc<NodeHandshake> {
-    let local = Local {
+    let local = LocalNode {
         versions: PROTOCOL_VERSIONS,
         cluster: config.cluster.id.clone(),
         node: config.node.name.clone(),

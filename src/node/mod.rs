@@ -38,9 +38,11 @@ use tokio::task::JoinSet;
 pub use builder::NodeBuilder;
 pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, NodeEnvironment};
-pub use rules::{Reader, SetupReader};
+pub use rules::{ConfigReader, SetupReader};
 
-// `NodeEnvironment` was released under this name, which is kept for compatibility.
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::ConfigReader as Reader;
 #[doc(hidden)]
 pub use member::NodeEnvironment as Surroundings;
 
@@ -64,7 +66,7 @@ use crate::transport::quic;
 use crate::types::NodeId;
 
 use files::FileBudget;
-use member::Start;
+use member::StartKind;
 use sampler::Sampler;
 
 /// How long workers, the Redis connections that have sent a blocking pop, get to finish their current jobs when their node stops.
@@ -192,12 +194,12 @@ impl Node {
     /// Starts the member, then the listeners, then the background tasks.
     ///
     /// `start_kind` tells a first start from a restart within this process. A restart that finds no journal has lost its data directory.
-    async fn start_as(start_kind: Start, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
+    async fn start_as(start_kind: StartKind, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
-        let file_budget = FileBudget::within(environment.open_files_max)?;
+        let file_budget = FileBudget::for_limit(environment.open_files_max)?;
         file_budget.log_limits(environment.open_files_max);
         log_memory_bounds(&memory);
 
@@ -281,7 +283,7 @@ impl Node {
 
     /// Starts a task that rereads the configuration through `read_config`, and applies changed access rules and limits. All other settings
     /// stay as they were at startup.
-    pub fn follow(&mut self, read_config: Reader) {
+    pub fn reload_config_with(&mut self, read_config: ConfigReader) {
         let read_rules = move || Ok((read_config()?, None));
         self.tasks.spawn(rules::reload_periodically(
             Arc::clone(&self.authorizer),
@@ -291,8 +293,8 @@ impl Node {
         ));
     }
 
-    /// Like [`Node::follow`], but also applies changes to [`Setup::shard_limits`].
-    pub fn follow_setup(&mut self, read: SetupReader) {
+    /// Like [`Node::reload_config_with`], but also applies changes to [`Setup::shard_limits`].
+    pub fn reload_setup_with(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
         self.tasks.spawn(rules::reload_periodically(
             Arc::clone(&self.authorizer),
@@ -326,7 +328,7 @@ impl Node {
     /// The node becomes unready, and closes the connections of Redis clients. With [`Setup::backup`], it then refuses writes, and waits
     /// until the last ones are in the backup repository. That takes about 20 s at most. An error says why the backups may lack writes
     /// that this node has acknowledged.
-    pub async fn finish_backups(&mut self) -> Result<(), String> {
+    pub async fn begin_shutdown_and_finish_backups(&mut self) -> Result<(), String> {
         self.begin_shutdown().await;
         let Some(backup_scheduler) = self.backup_scheduler.take() else { return Ok(()) };
         self.member.refuse_writes();
@@ -346,7 +348,7 @@ impl Node {
     /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (within a time limit), leaves the
     /// cluster, and closes every file.
     pub async fn drain(mut self) {
-        if let Err(why) = self.finish_backups().await {
+        if let Err(why) = self.begin_shutdown_and_finish_backups().await {
             tracing::warn!("the backups may lack this node's last writes: {why}");
         }
         self.member.leave().await;

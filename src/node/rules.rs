@@ -10,9 +10,9 @@ use crate::replication::quorum::IdleTimer;
 use crate::telemetry;
 
 /// Reads the configuration as it is now.
-pub type Reader = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
+pub type ConfigReader = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
-/// Like a [`Reader`], but returns a `Setup`: the `Config` and the settings kept beside it, such as the limits of shards.
+/// Like a [`ConfigReader`], but returns a `Setup`: the `Config` and the settings kept beside it, such as the limits of shards.
 pub type SetupReader = Arc<dyn Fn() -> Result<Setup, ConfigError> + Send + Sync>;
 /// A reader that also returns the limits of shards, if those are reloaded.
 type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), ConfigError> + Send + Sync>;

@@ -61,7 +61,8 @@ impl Sampler {
                 (samples.vitals, samples.cpu) = (Some(vitals), totals.cpu);
             }
             // Gossip gets only every `gossip_every`-th sample.
-            let gossip_every = view.handshake.membership().members().len().div_ceil(GOSSIPED_SAMPLES_PER_INTERVAL_MAX).max(1);
+            let gossip_every =
+                view.handshake.membership().members().len().div_ceil(GOSSIPED_SAMPLES_PER_INTERVAL_MAX).max(1);
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| sample_number.is_multiple_of(gossip_every)) {
                 gossip.set_vitals(&vitals);
             }
@@ -120,7 +121,10 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
         tokio::time::sleep(pause).await;
         let (store, began) = (view.store.clone(), clock.monotonic());
         // Count the keys and bytes of each org. The counter moves to the blocking thread, and is returned with the counts.
-        let Ok((orgs, returned_counter)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await else { return };
+        let Ok((orgs, returned_counter)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await
+        else {
+            return;
+        };
         key_counter = returned_counter;
         match orgs {
             Ok(orgs) => view.samples.lock().set_stored(orgs),

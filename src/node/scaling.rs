@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::kubernetes;
 use crate::cluster::change::{ChangeError, VoterChange};
-use crate::cluster::status::{Observe, Role, Scaling};
+use crate::cluster::status::{Role, Scaling, StatusSource};
 use crate::cluster::wanted::ordinal;
 use crate::config::StatefulSet;
 use crate::replication::QuorumReplicator;
@@ -62,9 +62,9 @@ impl PodScaling {
     }
 
     /// Waits until no scale-down needs this node.
-    pub(super) async fn hand_over(&self, view: &dyn Observe) {
+    pub(super) async fn hand_over(&self, view: &dyn StatusSource) {
         let Some(reconciler) = &self.reconciler else { return };
-        if tokio::time::timeout(HAND_OVER_WITHIN, reconciler.depart()).await.is_err() {
+        if tokio::time::timeout(HAND_OVER_WITHIN, reconciler.wait_until_may_stop()).await.is_err() {
             return tracing::warn!("the scale-down did not end in time; this node stops all the same");
         }
         // A change of voters passes through a *joint* epoch, in which both the old and the new ones vote. A voter that has missed its end

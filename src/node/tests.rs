@@ -15,7 +15,7 @@ use crate::api::RespInMemory;
 use crate::config::{Config, Environment, Overrides};
 use crate::replication::quorum::tests::paused;
 use crate::transport::Lane;
-use crate::transport::memory::{self, Ending, Fate, NetworkModel};
+use crate::transport::memory::{self, KillMode, MessageOutcome, NetworkModel};
 use crate::types::NodeId;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -34,8 +34,8 @@ struct UniformLatency {
 }
 
 impl NetworkModel for UniformLatency {
-    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
-        self.packet(from, to).map_or(Fate::Lost, Fate::Arrives)
+    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> MessageOutcome {
+        self.packet(from, to).map_or(MessageOutcome::Lost, MessageOutcome::Arrives)
     }
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
@@ -70,8 +70,9 @@ struct ClientWaits {
 
 impl HotCluster {
     async fn start(one_way_millis: u64) -> Self {
-        let model = Arc::new(UniformLatency { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
-        let (network, directory) = (memory::Network::under(model.clone()), tempfile::tempdir().unwrap());
+        let model =
+            Arc::new(UniformLatency { one_way: Duration::from_millis(one_way_millis), silent: Mutex::new(None) });
+        let (network, directory) = (memory::Network::with_model(model.clone()), tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
         for name in NAMES {
             let overrides = Overrides::default()
@@ -146,7 +147,7 @@ async fn clients_of_hot_keys_hardly_notice_that_another_node_is_killed_or_paused
         let disturb = async {
             sleep(Duration::from_millis(500)).await;
             match is_killed {
-                true => cluster.network.kill(&node, Ending::Reset),
+                true => cluster.network.kill(&node, KillMode::Reset),
                 false => *cluster.model.silent.lock() = Some(node),
             }
         };

@@ -1,6 +1,6 @@
 //! The node's status and health as the socket and the admin port show them, assembled from all modules.
 //!
-//! `NodeView` implements two traits: `Observe` reports the status, and `Govern` passes an operator's commands on to the replicator.
+//! `NodeView` implements two traits: `StatusSource` reports the status, and `ClusterAdmin` passes an operator's commands on to the replicator.
 //!
 //! The status has four verdicts:
 //!
@@ -28,7 +28,9 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Gossip, GossipedState};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
-use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Scaling, Vitals};
+use crate::cluster::status::{
+    ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, Vitals,
+};
 use crate::config::Config;
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
@@ -120,7 +122,7 @@ impl NodeView {
     /// This node's state, as gossip announces it to the other nodes.
     pub(super) fn gossiped_state(&self) -> GossipedState {
         // By the disk's id, ceiling and journal position, peers detect a disk that has lost data.
-        let disk = self.handshake.figures();
+        let disk = self.handshake.disk_state();
         GossipedState {
             address: self.advertise,
             storage_id: disk.storage_id,
@@ -169,8 +171,9 @@ impl NodeView {
     /// A note if some shards may lack a majority although the voters have one.
     fn missing_replicas_note(&self, status: &QuorumStatus) -> Option<String> {
         let own_slot = self.handshake.slot().map(Slot::replica);
-        let peer_can_vote = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !has_lost_data(peer));
-        self.handshake.membership().short_of_replicas(|slot| own_slot == Some(slot) || peer_can_vote(slot))
+        let peer_can_vote =
+            |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !has_lost_data(peer));
+        self.handshake.membership().missing_replicas_warning(|slot| own_slot == Some(slot) || peer_can_vote(slot))
     }
 
     /// How far the cluster's time, of which versions are made, is behind the date. It falls behind if the system clocks are set forward,
@@ -193,7 +196,8 @@ impl NodeView {
     fn node_statuses(&self, status: &QuorumStatus, membership: &Membership) -> Vec<NodeStatus> {
         let links = self.transport.links();
         let gossiped_peers = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
-        let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer_status(peer, &links, &gossiped_peers)).collect();
+        let mut nodes: Vec<_> =
+            status.peers.iter().map(|peer| self.peer_status(peer, &links, &gossiped_peers)).collect();
         if !membership.has_vote(&self.node) {
             // Observers are not connected with each other, and in a large fleet they hear no gossip of each other.
             for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
@@ -256,7 +260,7 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 }
 
 #[async_trait]
-impl Govern for NodeView {
+impl ClusterAdmin for NodeView {
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
         self.scaling.iter().try_for_each(|scaling| scaling.check_change(&change))?;
         self.replicator.change(change).await
@@ -271,7 +275,7 @@ impl Govern for NodeView {
     }
 }
 
-impl Observe for NodeView {
+impl StatusSource for NodeView {
     fn cluster(&self) -> ClusterStatus {
         let status = self.replicator.status();
         let membership = self.handshake.membership();
@@ -383,9 +387,9 @@ impl Observe for NodeView {
     fn notes(&self) -> Vec<String> {
         let status = self.replicator.status();
         let mut notes = status.notes();
-        notes.extend(self.replicator.lost_note());
+        notes.extend(self.replicator.lost_shards_warning());
         notes.extend(self.backups.notes.lock().iter().cloned());
-        notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_note()));
+        notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));
         if let Some(lag) = self.lag_behind_date() {
             let behind = humantime::format_duration(lag);
             notes.push(format!(

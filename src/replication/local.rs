@@ -14,7 +14,7 @@ use parking_lot::RwLock;
 use super::attached::{Attached, Counters};
 use super::{Decision, Proposal, Replicator};
 use crate::clock::{Clock, HybridClock};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Op, Outcome, Row, Verdict};
 use crate::store::{Error, Frame, Rejection, Shard, Store, StoredRow, Subscriber};
 use crate::types::{Ballot, Key, ShardId, Slot};
@@ -79,7 +79,7 @@ impl Replicator for LocalReplicator {
         shard: &ShardId,
         transaction: Transaction,
         _timeout: Option<Duration>,
-    ) -> Decision<Transacted> {
+    ) -> Decision<TransactionOutcome> {
         let shard = match self.open(shard).await {
             Ok(open) => open,
             Err(rejection) => return Decision::Reject(rejection),
@@ -113,7 +113,12 @@ impl Replicator for Unreplicated {
         update(&self.0, &proposal, self.0.clock().now().wall, |_| ())
     }
 
-    async fn transact(&self, _: &ShardId, transaction: Transaction, _: Option<Duration>) -> Decision<Transacted> {
+    async fn transact(
+        &self,
+        _: &ShardId,
+        transaction: Transaction,
+        _: Option<Duration>,
+    ) -> Decision<TransactionOutcome> {
         transact(&self.0, &transaction, self.0.clock().now().wall, |_| ())
     }
 
@@ -145,7 +150,12 @@ fn update(shard: &Shard, proposal: &Proposal, wall: i64, on_commit: impl FnOnce(
 }
 
 /// Evaluates and commits a transaction, as [`update`] does a proposal.
-fn transact(shard: &Shard, transaction: &Transaction, wall: i64, on_commit: impl FnOnce(&[Frame])) -> Decision<Transacted> {
+fn transact(
+    shard: &Shard,
+    transaction: &Transaction,
+    wall: i64,
+    on_commit: impl FnOnce(&[Frame]),
+) -> Decision<TransactionOutcome> {
     decide(shard, |counters| {
         let mut rows = BTreeMap::new();
         for key in transaction.keys() {

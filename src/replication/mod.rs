@@ -26,7 +26,7 @@ pub(crate) mod writes;
 
 pub use local::LocalReplicator;
 pub use outrigger_protocol::replication::{
-    Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, wire,
+    Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, tombstone_gc, wire,
 };
 pub use quorum::QuorumReplicator;
 

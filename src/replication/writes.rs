@@ -10,8 +10,8 @@
 use std::time::Duration;
 
 use super::{Decision, Proposal, Replicator};
-use crate::replication::register::OnLoss;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::replication::register::OnConflict;
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
 
@@ -21,7 +21,7 @@ pub(crate) enum AckBy {
     /// A majority of the shard's replicas.
     Quorum,
     /// A majority, but a write that keeps losing to other nodes' writes is rejected as busy, so that the caller can forward it.
-    QuorumOrReturn,
+    QuorumUnlessContended,
     /// This node alone; the others get it later. See [`Replicator::accept`].
     ThisNode,
 }
@@ -52,11 +52,11 @@ pub(crate) async fn update(
     }
     let timeout = proposal.timeout;
     let outcome = result(match by {
-        AckBy::QuorumOrReturn => replicator.propose_unless_contended(proposal).await,
+        AckBy::QuorumUnlessContended => replicator.propose_unless_contended(proposal).await,
         AckBy::Quorum | AckBy::ThisNode => replicator.propose(proposal).await,
     })?;
     if !replicator.is_durable() && outcome.verdict == Verdict::Written {
-        Box::pin(shard.applied(timeout)).await?;
+        Box::pin(shard.wait_for_applier_async(timeout)).await?;
     }
     Ok(outcome)
 }
@@ -67,19 +67,19 @@ pub(crate) async fn transact(
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
-    on_loss: OnLoss,
-) -> Result<Transacted, Error> {
+    on_conflict: OnConflict,
+) -> Result<TransactionOutcome, Error> {
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = shard.opened().await?;
     let is_read = transaction.is_read();
-    let transacted = result(match on_loss {
-        OnLoss::Retry => replicator.transact(shard.id(), transaction, timeout).await,
-        OnLoss::Return => replicator.transact_unless_contended(shard.id(), transaction, timeout).await,
+    let transacted = result(match on_conflict {
+        OnConflict::Retry => replicator.transact(shard.id(), transaction, timeout).await,
+        OnConflict::ReturnToCaller => replicator.transact_unless_contended(shard.id(), transaction, timeout).await,
     })?;
     if !replicator.is_durable() && !is_read {
-        shard.applied(timeout).await?;
+        shard.wait_for_applier_async(timeout).await?;
     }
     Ok(transacted)
 }

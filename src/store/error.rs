@@ -86,7 +86,7 @@ impl Error {
     /// Whether the error concerns the whole disk, not one file. After a failed sync, the page cache may show data as written that
     /// is not on disk, in any file.
     #[must_use]
-    pub fn is_of_disk(&self) -> bool {
+    pub fn affects_whole_disk(&self) -> bool {
         match self {
             Self::Io { doing, source, .. } => {
                 // A missing or forbidden file says nothing about the disk.

@@ -48,23 +48,23 @@ pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix
 pub(crate) use manager::inconsistency::InconsistencyFlag;
 pub(crate) use manager::key_counts::{KeyCounter, StoredTotals};
 pub use manager::{Store, Store as Manager};
-pub use memory::backlog::GATHERED_FRAMES_MAX;
+pub use memory::backlog::BUFFERED_FRAMES_MAX;
 pub(crate) use outrigger_protocol::store::ShardFigures;
-pub use outrigger_protocol::store::{Frame, Rejection, Seen, Subscriber, digest, transaction, update};
+pub use outrigger_protocol::store::{Frame, Rejection, RowState, Subscriber, digest, transaction, update};
 pub use outrigger_protocol::store::{
-    Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
-    is_missed,
+    Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, should_fetch,
+    was_collected_by_peer,
 };
 pub use shard::applier::APPLIERS;
-pub use shard::backup::{COPY_ROOM_KEPT_BYTES, ShardCopy};
+pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
 pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
-pub use shard::cursor::Walked;
+pub use shard::cursor::KeyPage;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};
 pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
-pub(crate) use shard::orphans::owner_in;
+pub(crate) use shard::orphans::parse_anchor_owner;
 pub(crate) use shard::pages::ReplacedRows;
-pub use shard::reads::{Reads, Shown};
-pub use shard::scrub::{Agreed, Printed};
+pub use shard::reads::{Reads, VisibleValue};
+pub use shard::scrub::{CommittedChunk, FingerprintedRow};
 pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;
@@ -78,3 +78,23 @@ pub use sqlite::writer::RowRepair as Mend;
 
 pub use crate::released::replicator;
 pub use crate::types::SENTINEL_ORG;
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::BUFFERED_FRAMES_MAX as GATHERED_FRAMES_MAX;
+#[doc(hidden)]
+pub use self::COPY_FREE_BYTES_MIN as COPY_ROOM_KEPT_BYTES;
+#[doc(hidden)]
+pub use self::CommittedChunk as Agreed;
+#[doc(hidden)]
+pub use self::FingerprintedRow as Printed;
+#[doc(hidden)]
+pub use self::KeyPage as Walked;
+#[doc(hidden)]
+pub use self::RowState as Seen;
+#[doc(hidden)]
+pub use self::VisibleValue as Shown;
+#[doc(hidden)]
+pub use self::should_fetch as is_missed;
+#[doc(hidden)]
+pub use self::was_collected_by_peer as is_forgotten;

@@ -63,7 +63,7 @@ impl Throttles {
     }
 
     /// Waits until every throttle of the shard has credit.
-    pub(crate) async fn credit(&self, shard: &ShardId) {
+    pub(crate) async fn wait_for_credit(&self, shard: &ShardId) {
         while let Some(credit) = self.exhausted(shard) {
             let granted = credit.granted.notified();
             if credit.is_exhausted() {
@@ -107,7 +107,7 @@ impl Throttle {
     }
 
     /// Waits until a write has taken the last of the credit.
-    pub(crate) async fn spent(&self) {
+    pub(crate) async fn wait_until_spent(&self) {
         self.credit.spent.notified().await;
     }
 }
@@ -137,14 +137,14 @@ mod tests {
         let (all, [shard, other]) =
             (Arc::<Throttles>::default(), ["a", "b"].map(|name| ShardId::parse("o", name).unwrap()));
         let [first, second] = [all.begin(&shard), all.begin(&shard)];
-        let mut waits = Box::pin(all.credit(&shard));
+        let mut waits = Box::pin(all.wait_for_credit(&shard));
         first.set(100);
         assert!((&mut waits).now_or_never().is_none() && !all.is_exhausted(&other));
         drop(second);
-        assert!(waits.now_or_never().is_some() && first.spent().now_or_never().is_none());
+        assert!(waits.now_or_never().is_some() && first.wait_until_spent().now_or_never().is_none());
         // This write costs 100 bytes plus the row overhead, so it leaves a debt. A grant of just the overhead brings the credit to zero.
         all.spend(&shard, 100);
-        assert!(all.is_exhausted(&shard) && first.spent().now_or_never().is_some());
+        assert!(all.is_exhausted(&shard) && first.wait_until_spent().now_or_never().is_some());
         first.grant(ROW_OVERHEAD_BYTES);
         assert!(all.is_exhausted(&shard), "that pays the debt");
         drop(first);

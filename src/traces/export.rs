@@ -22,8 +22,8 @@ use crate::web::{self, WebClient, WebError, retry_after};
 /// The most spans of one request to the collector. Encoding them takes about a millisecond.
 const BATCH_SPANS_MAX: usize = 1_024;
 /// How long a batch that is not full waits for more.
-const GATHER_FOR: Duration = Duration::from_millis(250);
-const POST_WITHIN: Duration = Duration::from_secs(10);
+const BATCH_DELAY: Duration = Duration::from_millis(250);
+const POST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before each further try of a batch, unless the collector asks for more.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
 /// The longest pause that a collector can ask for.
@@ -32,7 +32,7 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// How much of a collector's reason is logged.
 const REASON_CHARS_MAX: usize = 300;
 /// How long a node that stops waits for its last spans to leave.
-const FINISH_WITHIN: Duration = Duration::from_secs(1);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// At most one failure is logged per interval.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
@@ -87,7 +87,7 @@ impl Exporter {
     /// Sends what is left, if that goes quickly.
     pub(crate) async fn finish(self) {
         self.finishing.cancel();
-        let _ = tokio::time::timeout(FINISH_WITHIN, self.task).await;
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, self.task).await;
     }
 }
 
@@ -97,7 +97,7 @@ enum PostError {
     Web(#[from] WebError),
     #[error("{0}")]
     Request(#[from] hyper::http::Error),
-    #[error("no answer within {POST_WITHIN:?}")]
+    #[error("no answer within {POST_TIMEOUT:?}")]
     Late,
     #[error("it answered {status}")]
     Refused { status: StatusCode, retry_after: Duration },
@@ -145,7 +145,7 @@ impl SpanPoster {
                 () = finishing.cancelled() => return,
             };
             if ended.len() < BATCH_SPANS_MAX {
-                finishing.run_until_cancelled(tokio::time::sleep(GATHER_FOR)).await;
+                finishing.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
             }
             let further = std::iter::from_fn(|| ended.try_recv().ok());
             let batch: Vec<_> = std::iter::once(first).chain(further).take(BATCH_SPANS_MAX).collect();
@@ -174,7 +174,7 @@ impl SpanPoster {
     async fn post_with_retries(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
-            let posted = tokio::time::timeout(POST_WITHIN, self.post(body.clone())).await;
+            let posted = tokio::time::timeout(POST_TIMEOUT, self.post(body.clone())).await;
             match (posted.unwrap_or(Err(PostError::Late)), pauses.next()) {
                 (Err(error), Some(pause)) if error.is_retryable() => {
                     tokio::time::sleep(pause.max(error.retry_after())).await;

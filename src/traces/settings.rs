@@ -77,7 +77,7 @@ impl CollectorUrl {
     }
 
     /// The URL for traces, given the base URL that a collector has for traces, metrics and logs alike.
-    pub(crate) fn below(base: &str) -> Option<Self> {
+    pub(crate) fn from_base_url(base: &str) -> Option<Self> {
         Self::parse(&format!("{}{TRACES_PATH}", base.trim_end_matches('/')))
     }
 }

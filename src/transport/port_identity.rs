@@ -13,7 +13,7 @@ const CERTIFICATE_FILE: &str = "certificate file";
 
 /// The paths of the PEM files that the setting `socket.tls` names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PortIdentity {
+pub(crate) struct PortTlsPaths {
     /// The node's certificate first, then those that lead to its authority.
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
@@ -21,22 +21,22 @@ pub(crate) struct PortIdentity {
 
 /// What the files hold.
 #[derive(PartialEq, Eq)]
-pub(crate) struct PortPem {
+pub(crate) struct PortTlsContents {
     cert: PemFile,
     key: PemFile,
 }
 
-impl PortIdentity {
+impl PortTlsPaths {
     /// Reads both files. The key file (`Secrecy::Secret`) is refused if its permissions expose it to other users. Blocking.
-    pub(crate) fn read(&self) -> Result<PortPem, Error> {
-        Ok(PortPem {
+    pub(crate) fn read(&self) -> Result<PortTlsContents, Error> {
+        Ok(PortTlsContents {
             cert: PemFile::read(CERTIFICATE_FILE, &self.cert, Secrecy::Public)?,
             key: PemFile::read(PRIVATE_KEY_FILE, &self.key, Secrecy::Secret)?,
         })
     }
 }
 
-impl PortPem {
+impl PortTlsContents {
     /// A configuration for TLS 1.2 and 1.3, and the certificate's expiry in Unix seconds. Fails if the key does not match the certificate.
     pub(crate) fn configure(&self) -> Result<(ServerConfig, Option<i64>), Error> {
         let (chain, key) = (self.cert.certificates(CERTIFICATE_FILE)?, self.key.private_key(PRIVATE_KEY_FILE)?);

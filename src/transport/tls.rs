@@ -19,7 +19,7 @@ use rustls::{
 
 use super::certificate::{self, NoName};
 pub use super::identity::{Error, Identity, KEYS_MAX, Line, PEM_BYTES_MAX};
-use super::identity::{PRIVATE_KEY_FILE, IdentityContents};
+use super::identity::{IdentityContents, PRIVATE_KEY_FILE};
 use crate::types::NodeId;
 
 /// The name of the protocol that both ends must offer in TLS (application-layer protocol negotiation).
@@ -83,7 +83,11 @@ impl IdentityContents {
 }
 
 /// Verifies this node's own certificate as its peers will, both as a server's and as a client's.
-fn verify_own_certificate(verifier: &NodeVerifier, chain: &[CertificateDer<'static>], node: &NodeId) -> Result<(), Error> {
+fn verify_own_certificate(
+    verifier: &NodeVerifier,
+    chain: &[CertificateDer<'static>],
+    node: &NodeId,
+) -> Result<(), Error> {
     let Some((leaf, intermediates)) = chain.split_first() else { return Err(Error::NoName(NoName::Nameless)) };
     let found = certificate::name_of(leaf)?;
     if found != *node {

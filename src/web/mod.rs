@@ -36,7 +36,7 @@ pub(crate) enum WebError {
     #[error("{0}")]
     Broken(String),
     #[error("no answer in time")]
-    Late,
+    Timeout,
     #[error("its answer has more than {0} bytes")]
     TooLarge(usize),
 }
@@ -76,7 +76,7 @@ impl WebClient {
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
         let time_limit = timeout_for(request.body().len());
         let answer = tokio::time::timeout(time_limit, self.client.request(request.map(Full::new))).await;
-        answer.map_err(|_| WebError::Late)?.map_err(|error| {
+        answer.map_err(|_| WebError::Timeout)?.map_err(|error| {
             let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
             WebError::Broken(self.with_advice(cause.map_or_else(|| error.to_string(), ToString::to_string)))
         })
@@ -101,7 +101,9 @@ impl WebClient {
 pub(crate) async fn read_body(mut incoming: Incoming, bytes_max: usize) -> Result<Bytes, WebError> {
     let read = async {
         let mut body = Vec::new();
-        while let Some(frame) = tokio::time::timeout(ANSWER_TIMEOUT, incoming.frame()).await.or(Err(WebError::Late))? {
+        while let Some(frame) =
+            tokio::time::timeout(ANSWER_TIMEOUT, incoming.frame()).await.or(Err(WebError::Timeout))?
+        {
             let frame = frame.map_err(|why| WebError::Broken(why.to_string()))?;
             body.extend_from_slice(&frame.into_data().unwrap_or_default());
             if body.len() > bytes_max {
@@ -110,7 +112,7 @@ pub(crate) async fn read_body(mut incoming: Incoming, bytes_max: usize) -> Resul
         }
         Ok(body.into())
     };
-    tokio::time::timeout(timeout_for(bytes_max), read).await.map_err(|_| WebError::Late)?
+    tokio::time::timeout(timeout_for(bytes_max), read).await.map_err(|_| WebError::Timeout)?
 }
 
 /// The time limit for transferring this many bytes.

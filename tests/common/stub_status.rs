@@ -1,7 +1,7 @@
 //! What a socket without a node behind it shows of one.
 
 use outrigger::cluster::membership::Membership;
-use outrigger::cluster::status::{ChangeStatus, ClusterStatus, DecisionCounts, Observe, Pin};
+use outrigger::cluster::status::{ChangeStatus, ClusterStatus, DecisionCounts, Pin, StatusSource};
 use outrigger::types::NodeId;
 use parking_lot::Mutex;
 
@@ -14,7 +14,7 @@ pub(crate) struct StubStatus {
     pub(crate) change: Mutex<Option<ChangeStatus>>,
 }
 
-impl Observe for StubStatus {
+impl StatusSource for StubStatus {
     fn cluster(&self) -> ClusterStatus {
         let node = NodeId::parse("a").unwrap();
         ClusterStatus {

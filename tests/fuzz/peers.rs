@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger::clock::OsClock;
-use outrigger::cluster::hello::{Hello, Local, PROTOCOL_VERSIONS};
+use outrigger::cluster::hello::{Hello, LocalNode, PROTOCOL_VERSIONS};
 use outrigger::cluster::membership::Membership;
 use outrigger::replication::QuorumReplicator;
 use outrigger::replication::journal::{Durability, Journal, JournalConfig};
 use outrigger::replication::outbox::OutboxBounds;
-use outrigger::replication::quorum::{Foundations, Installed, NodeHandshake, QuorumConfig, QuorumStatus};
+use outrigger::replication::quorum::{Foundations, InstalledMembership, NodeHandshake, QuorumConfig, QuorumStatus};
 use outrigger::replication::register::{
     Address, Body, Bundle, BundleBody, BundleMessage, Lineage, Message, Record, Refusal, Vote,
 };
-use outrigger::replication::wire::{self, Answer, Batch, Collection, Request};
+use outrigger::replication::wire::{self, Answer, Batch, GcRound, Request};
 use outrigger::store::digest::{Digest, Sum};
 use outrigger::store::replicator::{Decision, Op, Proposal, Replicator};
 use outrigger::store::transaction::Transaction;
@@ -135,7 +135,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let Address { shard, key } = address();
     let of_several = |body| batch(Vec::new(), vec![BundleMessage { shard: shard.clone(), body }]);
     seeds.extend(bundles(&shard).into_iter().map(of_several));
-    let collection = Collection { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
+    let collection = GcRound { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
     let requests = [
         Request::Refuse(collection.clone()),
         Request::Old(collection.clone(), Ballot::ZERO),
@@ -200,8 +200,8 @@ impl Sound {
             JournalConfig { segment_bytes: 64 * 1024, durability: Durability::Os, ..JournalConfig::at(data_dir) };
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
         let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-        let installed = Installed::read(&manager, &recovered, membership()).await.unwrap();
-        let local = Local {
+        let installed = InstalledMembership::read(&manager, &recovered, membership()).await.unwrap();
+        let local = LocalNode {
             versions: PROTOCOL_VERSIONS,
             cluster: "fuzz".to_owned(),
             node: node(name),

@@ -186,7 +186,7 @@ async fn clocks_are_set_ahead(count: usize) {
 /// Each was within `max_skew` of the one in the middle, and a lock of 20 s was free to the last after 2 s.
 async fn clocks_are_off_in_opposite_directions() {
     let mut nodes = Nodes::start(&[-9, 0, 9]).await;
-    let behind = || nodes.running[2].member().manager().time() - nodes.running[0].member().manager().time();
+    let behind = || nodes.running[2].member().store().time() - nodes.running[0].member().store().time();
     until("they have one time", async || behind().abs() < 250_000_000).await;
     nodes.check_lives().await;
     nodes.stop().await;

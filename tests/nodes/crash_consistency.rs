@@ -65,7 +65,7 @@ fn store_workload(dir: &Path) {
         }
         if let Some(deed) = deed {
             // Another program, which syncs nothing of what it moves. The list waits until the frames are in the log.
-            manager.open(&shard()).unwrap().raised(None, 1).unwrap();
+            manager.open(&shard()).unwrap().keys_with_raised_ballot(None, 1).unwrap();
             let theirs = rusqlite::Connection::open(manager.shard_path(&shard())).unwrap();
             theirs.execute_batch(&format!("PRAGMA synchronous = OFF; {deed}")).unwrap();
         }

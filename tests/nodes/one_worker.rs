@@ -46,7 +46,7 @@ async fn local_reads_go_on_during_a_large_transaction() {
     writer.put("other", "v").await.unwrap();
     let (go_on, release) = mpsc::channel();
     let barrier = Arc::new(Barrier { reached: Notify::new(), release: Mutex::new(Some(release)) });
-    node.member().manager().replicator().unwrap().subscribe(barrier.clone());
+    node.member().store().replicator().unwrap().subscribe(barrier.clone());
 
     let large = (0..KEYS).fold(writer.transaction(), |all, n| all.then(Operation::put(format!("key-{n}"), "v")));
     let read = async {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outrigger::api::Service;
 use outrigger::api::command::{Address, Consistency, List, Scope, Write};
-use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::store::update::{Change, Condition, Row, Update, Verdict};
 use outrigger::types::{Key, ShardId, Value};
 use rand::RngExt;
@@ -147,7 +147,7 @@ async fn transact(
     log: &Log,
     transaction: Transaction,
     timeout: Option<Duration>,
-) -> Option<Transacted> {
+) -> Option<TransactionOutcome> {
     let called_ns = log.with(|log| log.tick());
     let read_before = match log.with(|log| log.bug) {
         Some(Bug::ReadsBeside) => {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger::disk::{Disk, Kind};
-use outrigger::transport::memory::Ending;
+use outrigger::transport::memory::KillMode;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rusqlite::{Connection, OpenFlags};
@@ -56,10 +56,10 @@ pub(crate) fn befall(world: &mut World, machine: usize) {
     }
 }
 
-fn ending(random: &mut StdRng) -> Ending {
-    let ending = if random.random_bool(0.5) { Ending::Reset } else { Ending::Silent };
-    sometimes!(ending == Ending::Reset, "a host was killed and its peers were told");
-    sometimes!(ending == Ending::Silent, "a host was killed in silence");
+fn ending(random: &mut StdRng) -> KillMode {
+    let ending = if random.random_bool(0.5) { KillMode::Reset } else { KillMode::Silent };
+    sometimes!(ending == KillMode::Reset, "a host was killed and its peers were told");
+    sometimes!(ending == KillMode::Silent, "a host was killed in silence");
     ending
 }
 
@@ -210,7 +210,7 @@ fn fail_write(world: &mut World, machine: usize) {
 
 fn rot(world: &mut World, machine: usize) {
     let class = [Class::Segment, Class::Header, Class::Database, Class::Wal][world.random.random_range(0..4)];
-    world.kill(machine, false, Ending::Reset);
+    world.kill(machine, false, KillMode::Reset);
     if let Some(what) = world.machines[machine].disk.rot(class) {
         sometimes!("a bit rotted");
         world.harm(machine, &what);
@@ -220,7 +220,7 @@ fn rot(world: &mut World, machine: usize) {
 fn roll_back(world: &mut World, machine: usize) {
     let Some(then) = world.machines[machine].snapshot.take() else { return };
     sometimes!("a disk was rolled back");
-    world.kill(machine, true, Ending::Reset);
+    world.kill(machine, true, KillMode::Reset);
     world.harm(machine, "it goes back to what it was");
     (world.machines[machine].forgets, world.machines[machine].is_new) = (true, false);
     world.machines[machine].disk.restore(&then);
@@ -228,7 +228,7 @@ fn roll_back(world: &mut World, machine: usize) {
 
 fn empty(world: &mut World, machine: usize) {
     sometimes!("a disk was emptied");
-    world.kill(machine, true, Ending::Reset);
+    world.kill(machine, true, KillMode::Reset);
     world.lose(machine, "it is emptied");
     world.may_blink(machine);
 }

@@ -11,7 +11,7 @@ use outrigger::api::RespInMemory;
 use outrigger::clock::Clock;
 use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::transport::Lane;
-use outrigger::transport::memory::{self, Ending, Fate, NetworkModel};
+use outrigger::transport::memory::{self, KillMode, MessageOutcome, NetworkModel};
 use outrigger::types::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -45,9 +45,9 @@ const IDLE_BYTES_MAX: u64 = 6_000;
 struct Wire(AtomicU64);
 
 impl NetworkModel for Wire {
-    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> MessageOutcome {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
-        Fate::Arrives(Duration::ZERO)
+        MessageOutcome::Arrives(Duration::ZERO)
     }
 
     fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
@@ -106,11 +106,11 @@ pub(crate) fn holds(seed: u64) -> bool {
     story::begin(false);
     outrigger::blocking::run_inline();
     let (wire, ledger) = <(Arc<Wire>, _)>::default();
-    let (network, random) = (memory::Network::under(wire.clone()), random::stream(seed, "fleet"));
+    let (network, random) = (memory::Network::with_model(wire.clone()), random::stream(seed, "fleet"));
     let mut fleet = Fleet { pods: Vec::new(), size, started: 0, wire, network, ledger, random };
     fleet.live();
     let report = story::end();
-    (0..fleet.pods.len()).for_each(|place| fleet.kill(place, Ending::Reset));
+    (0..fleet.pods.len()).for_each(|place| fleet.kill(place, KillMode::Reset));
     report.story.iter().chain(&report.failure).for_each(|line| println!("    {line}"));
     report.failure.is_none()
 }
@@ -129,14 +129,14 @@ impl Fleet {
             self.scale_up(surge)?;
             self.pods[3..3 + surge].iter().for_each(|pod| pod.shared.leave.notify_one());
             self.until("old pods have ended", WITHIN, |fleet| fleet.pods[3..3 + surge].iter().all(Pod::has_left))?;
-            (3..3 + surge).for_each(|place| self.kill(place, Ending::Reset));
+            (3..3 + surge).for_each(|place| self.kill(place, KillMode::Reset));
             self.pods.drain(3..3 + surge);
             self.until("the members are the pods", WITHIN, Self::are_members_pods)?;
         }
         self.ledger.is_quiet.store(true, Ordering::Relaxed);
         self.until("every pod has every key", WITHIN, Self::is_converged)?;
         self.check_idle_traffic()?;
-        (4..self.pods.len()).for_each(|place| self.kill(place, Ending::Silent));
+        (4..self.pods.len()).for_each(|place| self.kill(place, KillMode::Silent));
         self.pods.truncate(4);
         self.until("all that vanished are struck off, and no other", STRUCK_WITHIN, Self::are_members_pods)?;
         let (keys, heard) = (self.ledger.acknowledged.lock().len(), self.ledger.heard.load(Ordering::Relaxed));
@@ -167,7 +167,7 @@ impl Fleet {
         host.boot(|clock| application.run(environment(clock), shared.clone()));
     }
 
-    fn kill(&mut self, place: usize, ending: Ending) {
+    fn kill(&mut self, place: usize, ending: KillMode) {
         let pod = &mut self.pods[place];
         pod.disk.crash(false);
         self.network.kill(&pod.host.name, ending);
@@ -185,7 +185,7 @@ impl Fleet {
     }
 
     fn restart_voter(&mut self, place: usize) -> Option<()> {
-        self.kill(place, Ending::Silent);
+        self.kill(place, KillMode::Silent);
         self.pass(IDLE_LIMIT + TALK_EVERY);
         self.boot(place, false);
         self.until("a killed voter is back", WITHIN, |fleet| {
@@ -210,7 +210,7 @@ impl Fleet {
     fn is_converged(&self) -> bool {
         let (shard, keys) = (outrigger::types::ShardId::parse("", "default").unwrap(), self.ledger.acknowledged.lock());
         self.pods.iter().all(|pod| {
-            let Some(copy) = pod.handle().and_then(|node| node.manager.cached(&shard)) else { return false };
+            let Some(copy) = pod.handle().and_then(|node| node.manager.get_if_open(&shard)) else { return false };
             keys.iter().rev().all(|key| matches!(copy.stored(&outrigger::types::Key::parse(key).unwrap()), Ok(Some(_))))
         })
     }
@@ -263,7 +263,7 @@ impl Application {
         let mut config = config(&self.name, &voters(), 0, None, None);
         config.store.unused_drop_after = Duration::from_secs(3_600);
         let member = Box::pin(Member::start(&config, environment)).await.expect("it starts");
-        let (node, manager) = (self.name.clone(), member.manager().clone());
+        let (node, manager) = (self.name.clone(), member.store().clone());
         *shared.handle.lock() = Some(Handle { node, view: member.view(), manager, govern: member.govern() });
         member.wait_ready().await;
         let node = RespInMemory::new(member.service());

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use metrics::{Counter, CounterFn, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use outrigger::api::RespInMemory;
-use outrigger::collections::paged::{PageSource, TreeNode, WantedPage};
-use outrigger::collections::{Collection, Form, Hash, List};
+use outrigger::collections::paged::{PageRef, PageSource, TreeNode};
+use outrigger::collections::{Collection, Hash, List, RawCollection};
 use outrigger::store::Shard;
 use outrigger::types::{Key, ShardId};
 use rand::RngExt;
@@ -291,15 +291,15 @@ pub(crate) fn stored<C: Collection>(handle: &Handle, key: &str) -> C {
     let Some(row) = open.read(&Key::parse(key).expect("a key")).expect("a row") else { return C::default() };
     assert_eq!(row.value.value_type(), C::KIND, "{key} has lost its type");
     sometimes!(row.value.is_paged(), "a collection lay in pages");
-    C::of(Form::open(&row.value, || Rc::new(OwnPages(open))).expect("a collection"))
+    C::of(RawCollection::open(&row.value, || Rc::new(OwnPages(open))).expect("a collection"))
 }
 
 /// A node's own copy, which has every page once all is quiet.
 struct OwnPages(Arc<Shard>);
 
 impl PageSource for OwnPages {
-    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+    fn page(&self, wanted: PageRef, _: bool) -> Option<TreeNode> {
         let row = self.0.read(&wanted.key()).expect("a row");
-        Some(row.and_then(|row| wanted.open(&row.value.into_bytes())).unwrap_or_else(|| panic!("{wanted:?} is lost")))
+        Some(row.and_then(|row| wanted.decode(&row.value.into_bytes())).unwrap_or_else(|| panic!("{wanted:?} is lost")))
     }
 }

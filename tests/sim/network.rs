@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger::transport::Lane;
-use outrigger::transport::memory::{Fate, NetworkModel, TrafficKind};
+use outrigger::transport::memory::{MessageOutcome, NetworkModel, TrafficKind};
 use outrigger::types::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -89,18 +89,18 @@ impl Inner {
 }
 
 impl NetworkModel for SeededWeather {
-    fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> Fate {
+    fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> MessageOutcome {
         let mut inner = self.inner.lock();
         if inner.loses(from, to) {
             sometimes!("a message was lost");
-            return Fate::Lost;
+            return MessageOutcome::Lost;
         }
         let twice = inner.twice;
         if inner.random.random_bool(twice) {
             sometimes!("a message came twice");
-            return Fate::Twice(inner.delay(), inner.delay());
+            return MessageOutcome::Twice(inner.delay(), inner.delay());
         }
-        Fate::Arrives(inner.delay())
+        MessageOutcome::Arrives(inner.delay())
     }
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outrigger::clock::Clock;
 use outrigger::cluster::change::VoterChange;
-use outrigger::cluster::status::{Govern, Observe, Role};
+use outrigger::cluster::status::{ClusterAdmin, Role, StatusSource};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::disk::Disk;
 use outrigger::node::{Member, Network, NodeEnvironment};
@@ -36,9 +36,9 @@ const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Handle {
     pub(crate) node: NodeId,
-    pub(crate) view: Arc<dyn Observe>,
+    pub(crate) view: Arc<dyn StatusSource>,
     pub(crate) manager: Arc<Manager>,
-    pub(crate) govern: Arc<dyn Govern>,
+    pub(crate) govern: Arc<dyn ClusterAdmin>,
 }
 
 impl Handle {
@@ -51,7 +51,7 @@ impl Handle {
         let membership = self.view.membership();
         // A node that lost its disk may be there twice.
         let mut mine = membership.members().iter().filter(|member| member.node == self.node);
-        mine.any(|member| membership.is_replica(shard, member.replica()))
+        mine.any(|member| membership.is_replica(shard, member.slot_index()))
     }
 
     /// Whether the node refuses to vote.
@@ -161,7 +161,7 @@ impl Program {
         };
         sometimes!(member.view().cluster().outbox.entries > 0, "a restart found local writes");
         let (node, view) = (name.clone(), member.view());
-        let handle = Handle { node, view, manager: member.manager().clone(), govern: member.govern() };
+        let handle = Handle { node, view, manager: member.store().clone(), govern: member.govern() };
         *shared.handle.lock() = Some(handle.clone());
         let clients = clients::start(&name, boot, late, &member.service(), &handle, &log, random);
         let administrator = tokio::spawn(administer(member.govern(), shared.clone()));
@@ -171,7 +171,7 @@ impl Program {
                 sometimes!("a node left in good order");
                 LEFT
             }
-            () = member.must_start_over() => {
+            () = member.wait_until_restart_needed() => {
                 tell!("starts over: its disk must not vote any more");
                 sometimes!("a node started over as another disk");
                 STARTS_OVER
@@ -197,7 +197,7 @@ impl Program {
 }
 
 /// Passes on what is asked for, each without waiting for the one before.
-async fn administer(govern: Arc<dyn Govern>, shared: Shared) {
+async fn administer(govern: Arc<dyn ClusterAdmin>, shared: Shared) {
     loop {
         shared.ordered.notified().await;
         for change in std::mem::take(&mut *shared.orders.lock()) {

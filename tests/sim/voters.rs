@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger::cluster::change::VoterChange;
 use outrigger::cluster::status::{ClusterStatus, Role};
-use outrigger::transport::memory::Ending;
+use outrigger::transport::memory::KillMode;
 use outrigger::types::NodeId;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -63,7 +63,7 @@ fn lose_disk(world: &mut World, machine: usize) {
     let heals_from = newest.epoch + if is_voter { 2 - u64::from(newest.joint) } else { 0 };
     world.faults += 1;
     sometimes!("a disk was lost while voters changed");
-    world.kill(machine, true, Ending::Reset);
+    world.kill(machine, true, KillMode::Reset);
     world.lose(machine, "it is lost, and an empty one is in its place");
     world.machines[machine].heals_from = Some(heals_from);
     world.boot(machine);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger::transport::memory::{Ending, Network};
+use outrigger::transport::memory::{KillMode, Network};
 use outrigger::types::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -163,7 +163,7 @@ impl World {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut random = random::stream(seed, "world");
         let weather = Arc::new(SeededWeather::new(seed));
-        let network = Network::under(weather.clone());
+        let network = Network::with_model(weather.clone());
         let ends_ahead = bug.is_none() && ahead::is_meant(seed);
         let count = if random.random_ratio(1, FIVE_ONE_IN) && !ends_ahead { 5 } else { 3 };
         sometimes!(count == 5, "five nodes");
@@ -263,7 +263,7 @@ impl World {
             machine.host.pass();
             if machine.disk.is_cut() {
                 sometimes!("the power failed in the middle of the node's work");
-                self.kill(place, true, Ending::Silent);
+                self.kill(place, true, KillMode::Silent);
             } else if self.log.with(|log| log.trap == Trap::Sprung) {
                 sometimes!("the power failed everywhere as a write was acknowledged");
                 self.log.with(|log| log.trap = Trap::None);
@@ -297,13 +297,13 @@ impl World {
         let ended = machine.shared.ended.lock().clone();
         if machine.blinks_at.take_if(|at| *at <= self.now).is_some() {
             sometimes!("a node was restarted soon after its disk was lost");
-            self.kill(place, false, Ending::Silent);
+            self.kill(place, false, KillMode::Silent);
             self.boot(place);
         } else if machine.doomed_at.take_if(|at| *at <= self.now).is_some() {
             sometimes!("a node died that had been asked for a change of voters");
-            self.kill(place, false, Ending::Silent);
+            self.kill(place, false, KillMode::Silent);
         } else if let Some(why) = ended {
-            self.kill(place, false, Ending::Reset);
+            self.kill(place, false, KillMode::Reset);
             if why == STARTS_OVER {
                 self.boot(place);
             }
@@ -392,7 +392,7 @@ impl World {
     }
 
     /// The process is gone; with the power, so is what was never synced.
-    pub(crate) fn kill(&mut self, place: usize, power_loss: bool, ending: Ending) {
+    pub(crate) fn kill(&mut self, place: usize, power_loss: bool, ending: KillMode) {
         let machine = &mut self.machines[place];
         if !machine.host.is_up() && !power_loss {
             return;
@@ -410,7 +410,7 @@ impl World {
 
     /// The power fails everywhere.
     pub(crate) fn lose_power(&mut self) {
-        (0..self.machines.len()).for_each(|place| self.kill(place, true, Ending::Silent));
+        (0..self.machines.len()).for_each(|place| self.kill(place, true, KillMode::Silent));
     }
 
     /// It will, when the next write is acknowledged: at no other moment do disks hold less of what was said to be on them.
@@ -486,7 +486,7 @@ impl World {
     /// What no store survives: every disk forgets.
     fn forget_everywhere(&mut self, bug: Bug) {
         for place in 0..self.machines.len() {
-            self.kill(place, true, Ending::Reset);
+            self.kill(place, true, KillMode::Reset);
             let Machine { disk, snapshot, .. } = &mut self.machines[place];
             match snapshot.take() {
                 Some(then) if bug == Bug::DisksRolledBack => disk.restore(&then),
@@ -629,7 +629,7 @@ impl World {
 
     fn end(mut self) {
         for place in 0..self.machines.len() {
-            self.kill(place, false, Ending::Reset);
+            self.kill(place, false, KillMode::Reset);
         }
         let digests: Vec<u64> = self.machines.iter().map(|machine| machine.disk.digest()).collect();
         tell!("on the disks: {digests:x?}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outrigger::store::feed::WATCHERS_MAX;
 use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
-use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::ShardId;
 use tokio::io::AsyncWriteExt;
@@ -83,7 +83,12 @@ impl Replicator for Flaky {
             false => self.0.propose(proposal).await,
         }
     }
-    async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
+    async fn transact(
+        &self,
+        shard: &ShardId,
+        asked: Transaction,
+        within: Option<Duration>,
+    ) -> Decision<TransactionOutcome> {
         if self.fails() { Decision::Reject(self.2.clone()) } else { self.0.transact(shard, asked, within).await }
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outrigger::cluster::change::{ChangeError, Refused, VoterChange};
-use outrigger::cluster::status::{ChangeStatus, Govern, Pin};
+use outrigger::cluster::status::{ChangeStatus, ClusterAdmin, Pin};
 use outrigger::types::{Namespace, NodeId, Org, ShardId};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -21,7 +21,7 @@ struct Orders {
 }
 
 #[async_trait]
-impl Govern for Orders {
+impl ClusterAdmin for Orders {
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
         self.taken.lock().push(change);
         self.refusal.lock().take().map_or(Ok(()), Err)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
-use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::types::ShardId;
 use tokio::sync::Notify;
 
@@ -35,7 +35,12 @@ impl Replicator for Gated {
         self.1.pass().await;
         self.0.propose(proposal).await
     }
-    async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
+    async fn transact(
+        &self,
+        shard: &ShardId,
+        asked: Transaction,
+        within: Option<Duration>,
+    ) -> Decision<TransactionOutcome> {
         self.1.pass().await;
         self.0.transact(shard, asked, within).await
     }

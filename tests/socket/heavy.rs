@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use outrigger::api::{self, Server, Service, ServiceConfig};
 use outrigger::store::Manager;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
-use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -50,7 +50,12 @@ impl Replicator for Dam {
         self.hold(&proposal.shard).await;
         self.local.propose(proposal).await
     }
-    async fn transact(&self, shard: &ShardId, all: Transaction, timeout: Option<Duration>) -> Decision<Transacted> {
+    async fn transact(
+        &self,
+        shard: &ShardId,
+        all: Transaction,
+        timeout: Option<Duration>,
+    ) -> Decision<TransactionOutcome> {
         self.hold(shard).await;
         self.local.transact(shard, all, timeout).await
     }

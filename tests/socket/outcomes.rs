@@ -18,7 +18,7 @@ fn outcome(verdict: Verdict, before: Option<&'static str>, after: Option<&'stati
 async fn a_shard_whose_file_is_lost_is_busy() {
     let (node, scripted) = Node::scripted(Decision::Timeout, 1_000).await;
     let shard = node.shard("_", "default").await;
-    node.manager.give_up(shard.id(), "it was deleted or emptied".to_owned());
+    node.manager.poison_as_damaged(shard.id(), "it was deleted or emptied".to_owned());
     for command in ["GET k", "LRANGE l 0 -1", "KEYS *", "SET k v", "RPUSH l a", "MULTI; INCR n; INCR m; EXEC"] {
         let answer = node.typed(command).await;
         assert!(

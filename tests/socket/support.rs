@@ -7,11 +7,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outrigger::api::{self, Server, Service, ServiceConfig};
 use outrigger::clock::{Clock, ManualClock, OsClock};
-use outrigger::cluster::status::{Govern, Observe};
+use outrigger::cluster::status::{ClusterAdmin, StatusSource};
 use outrigger::memory::MemoryBounds;
 use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
-use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::store::update::Update;
 use outrigger::store::{Manager, Shard, StoreConfig};
 use outrigger::types::{Key, ShardId, Value};
@@ -50,9 +50,11 @@ impl Replicator for Scripted {
         self.turns.acquire().await.unwrap().forget();
         self.decision.clone()
     }
-    async fn transact(&self, _: &ShardId, _: Transaction, _: Option<Duration>) -> Decision<Transacted> {
+    async fn transact(&self, _: &ShardId, _: Transaction, _: Option<Duration>) -> Decision<TransactionOutcome> {
         match self.decision.clone() {
-            Decision::Accept(outcome) => Decision::Accept(Transacted { succeeded: true, outcomes: vec![outcome] }),
+            Decision::Accept(outcome) => {
+                Decision::Accept(TransactionOutcome { succeeded: true, outcomes: vec![outcome] })
+            }
             Decision::Reject(why) => Decision::Reject(why),
             Decision::Timeout => Decision::Timeout,
         }
@@ -83,7 +85,7 @@ pub(crate) fn manual_clock() -> Arc<ManualClock> {
 pub(crate) struct Setup {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) limits: ServiceConfig,
-    pub(crate) govern: Option<Arc<dyn Govern>>,
+    pub(crate) govern: Option<Arc<dyn ClusterAdmin>>,
     pub(crate) memory: MemoryBounds,
 }
 
@@ -136,7 +138,7 @@ impl Node {
     }
 
     /// A node that agrees with itself, and has this one change its cluster.
-    pub(crate) async fn governed(govern: Arc<dyn Govern>) -> Self {
+    pub(crate) async fn governed(govern: Arc<dyn ClusterAdmin>) -> Self {
         Self::start_as(local, |config| config, Setup { govern: Some(govern), ..Setup::default() }).await
     }
 
@@ -168,7 +170,7 @@ impl Node {
         let manager = Manager::without_evictor(store, clock, memory).unwrap();
         manager.with_replicator(replicator(&manager));
         let told = Arc::new(StubStatus::default());
-        let service = Service::new(limits, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
+        let service = Service::new(limits, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn StatusSource>, govern);
         let socket = change(api::Config::at(dir.path().join("outrigger.sock")));
         let server = api::serve(socket, Arc::clone(&service)).await.unwrap();
         Self { dir, manager, service, told, server }

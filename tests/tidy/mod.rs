@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&[&str]] = &[
     &["main"],
     &["cli"],
+    &["compat"],
     &["node"],
     &["config"],
     &["backup"],
@@ -70,6 +71,8 @@ const PURE: &[&str] = &[
     "src/cluster/gossip/star.rs",
     "src/api/messages/duplicates.rs",
     "src/store/feed/key_watches.rs",
+    "src/store/feed/event.rs",
+    "src/store/feed/prefix_index.rs",
     "src/store/feed/ring.rs",
     "src/traces/context.rs",
     "src/traces/otlp.rs",

@@ -145,7 +145,7 @@ pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, 
         return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
     let result = |(single, op): (OpResult, &BatchOp)| {
-        let kind = ValueType::named(single.kind.as_bytes()).unwrap_or_default();
+        let kind = ValueType::from_name(single.kind.as_bytes()).unwrap_or_default();
         single.result(matches!(op, BatchOp::Get(_))).map(|done| (kind, done))
     };
     Ok(results.into_iter().zip(ops).map(result).collect())

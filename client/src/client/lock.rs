@@ -254,7 +254,13 @@ impl Client {
         Ok(Some(self.spawn_renewal(path, ttl, answer.success()?.json::<LockGrant>()?.to_held(sent_at))))
     }
 
-    async fn send_lock_request(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
+    async fn send_lock_request(
+        &self,
+        method: Method,
+        path: &str,
+        within: Duration,
+        body: Bytes,
+    ) -> Result<Answer, Error> {
         let request = self.options.begin(method, path).body(Body::new(body));
         self.send_within(within, "lock", request.map_err(|why| Error::malformed_request(path, &why))?).await
     }

@@ -481,7 +481,8 @@ impl Client {
         struct Cleared {
             deleted: u64,
         }
-        let path = format!("/v1/shards/{}?consistency={}", shard_path(&self.options.shard), self.consistency_or_quorum());
+        let path =
+            format!("/v1/shards/{}?consistency={}", shard_path(&self.options.shard), self.consistency_or_quorum());
         let request = self.options.request_without_options(Method::DELETE, &path)?;
         let within = self.options.answer_within.unwrap_or(CLEARED_WITHIN);
         let Cleared { deleted } = self.send_within(within, "drop", request).await?.success()?.json()?;

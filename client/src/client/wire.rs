@@ -80,7 +80,8 @@ impl Answer {
 
     pub(super) fn kind(&self) -> Result<ValueType, Error> {
         let Some(header) = &self.kind else { return Ok(ValueType::String) };
-        ValueType::named(header.as_bytes()).ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
+        ValueType::from_name(header.as_bytes())
+            .ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
     }
 
     pub(super) fn required_etag(&self) -> Result<Ballot, Error> {

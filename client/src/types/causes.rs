@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How many of the names in `Causes::NAMES` release 0.2.0 knows. They have the lowest bits on the wire.
+/// How many of the names in `KeyspaceEvents::NAMES` release 0.2.0 knows. They have the lowest bits on the wire.
 const FIRST_NAMES: u32 = 33;
 const FIRST_NAMES_MASK: u64 = (1 << FIRST_NAMES) - 1;
 /// The wire bit at which the later names begin. 0.2.0 drops these bits and publishes a `set` event instead. For an unknown
@@ -14,9 +14,9 @@ const LATER_NAMES_BIT: u32 = 48;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
 #[doc(hidden)]
-pub struct Causes([u8; 6]);
+pub struct KeyspaceEvents([u8; 6]);
 
-impl Causes {
+impl KeyspaceEvents {
     /// A name's index gives its bit on the wire, so new names go at the end. At most 48 fit.
     #[rustfmt::skip]
     pub const NAMES: &[&str] = &[
@@ -25,15 +25,15 @@ impl Causes {
         "zremrangebyscore", "zremrangebyrank", "zremrangebylex", "zpopmin", "zpopmax", "zinterstore", "zunionstore",
         "zdiffstore", "zrangestore", "georadiusstore", "geosearchstore", "expire", "persist", "copy_to", "rename_to", "restore",
         "xadd", "xtrim", "xdel", "xsetid", "xgroup-create", "xgroup-destroy", "xgroup-setid", "xgroup-createconsumer",
-        "xgroup-delconsumer", Self::UNANNOUNCED,
+        "xgroup-delconsumer", Self::NO_EVENT,
     ];
 
     /// The cause of a change for which Redis has no event, such as that of `XACK`.
-    pub const UNANNOUNCED: &str = "unannounced";
+    pub const NO_EVENT: &str = "unannounced";
 
     /// This set with the event `name` added. A name that is not in `NAMES` adds nothing.
     #[must_use]
-    pub fn and(self, name: &str) -> Self {
+    pub fn with(self, name: &str) -> Self {
         Self::NAMES
             .iter()
             .position(|known| *known == name)
@@ -57,14 +57,14 @@ impl Causes {
     }
 }
 
-impl From<u64> for Causes {
+impl From<u64> for KeyspaceEvents {
     fn from(bits: u64) -> Self {
         Self::from_mask((bits & FIRST_NAMES_MASK) | (bits >> LATER_NAMES_BIT << FIRST_NAMES))
     }
 }
 
-impl From<Causes> for u64 {
-    fn from(causes: Causes) -> Self {
+impl From<KeyspaceEvents> for u64 {
+    fn from(causes: KeyspaceEvents) -> Self {
         (causes.mask() & FIRST_NAMES_MASK) | (causes.mask() >> FIRST_NAMES << LATER_NAMES_BIT)
     }
 }
@@ -75,17 +75,17 @@ mod tests {
 
     #[test]
     fn every_event_has_a_bit_of_its_own() {
-        for name in Causes::NAMES {
-            assert_eq!(Causes::default().and(name).and("unknown").names().collect::<Vec<_>>(), [*name]);
+        for name in KeyspaceEvents::NAMES {
+            assert_eq!(KeyspaceEvents::default().with(name).with("unknown").names().collect::<Vec<_>>(), [*name]);
         }
     }
 
     #[test]
     fn names_added_after_0_2_0_use_only_wire_bits_that_it_drops() {
-        for (bit, name) in Causes::NAMES.iter().enumerate() {
-            let causes = Causes::default().and(name);
+        for (bit, name) in KeyspaceEvents::NAMES.iter().enumerate() {
+            let causes = KeyspaceEvents::default().with(name);
             let sent = u64::from(causes);
-            assert_eq!(Causes::from(sent), causes);
+            assert_eq!(KeyspaceEvents::from(sent), causes);
             // Below bit 48, each of the first 33 names sets its own bit, and a later name sets none.
             assert_eq!(sent & 0xffff_ffff_ffff, if bit < 33 { 1 << bit } else { 0 }, "{name}");
         }

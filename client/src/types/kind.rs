@@ -35,7 +35,7 @@ impl Kind {
     /// The type of this name, in upper or lower case.
     #[must_use]
     pub fn named(name: &[u8]) -> Option<Self> {
-        ValueType::named(name).filter(|named| *named != ValueType::Stream).map(ValueType::kind)
+        ValueType::from_name(name).filter(|named| *named != ValueType::Stream).map(ValueType::kind)
     }
 
     /// Whether it is a string, and not a collection.
@@ -82,7 +82,7 @@ impl ValueType {
 
     /// The type of this name, in upper or lower case.
     #[must_use]
-    pub fn named(name: &[u8]) -> Option<Self> {
+    pub fn from_name(name: &[u8]) -> Option<Self> {
         let all = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
         all.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }

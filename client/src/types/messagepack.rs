@@ -10,7 +10,7 @@ use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error as _, Ignored
 /// The deepest nesting that is read. This program's own output needs less than half of it.
 const DEPTH_MAX: usize = 32;
 /// The most list entries that are preallocated on the strength of a declared length alone.
-pub const BELIEVED_ENTRIES_MAX: usize = 256;
+pub const PREALLOCATED_ENTRIES_MAX: usize = 256;
 /// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
 pub const TOO_LONG: &str = "a list of more than";
 
@@ -54,7 +54,7 @@ pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
-            let mut read = Vec::with_capacity(list.size_hint().unwrap_or(0).min(MAX).min(BELIEVED_ENTRIES_MAX));
+            let mut read = Vec::with_capacity(list.size_hint().unwrap_or(0).min(MAX).min(PREALLOCATED_ENTRIES_MAX));
             while let Some(entry) = list.next_element()? {
                 if read.len() == MAX {
                     return Err(A::Error::custom(format_args!("{TOO_LONG} {MAX}")));
@@ -67,6 +67,10 @@ pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
 
     reader.deserialize_seq(AtMost::<T, MAX>(PhantomData))
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::PREALLOCATED_ENTRIES_MAX as BELIEVED_ENTRIES_MAX;
 
 #[cfg(test)]
 mod tests {

@@ -10,6 +10,7 @@
 
 mod ballot;
 mod causes;
+mod compat;
 mod flaw;
 mod kind;
 mod map;
@@ -26,7 +27,7 @@ use smol_str::SmolStr;
 #[doc(hidden)]
 pub use ballot::RoundKind;
 pub use ballot::{Ballot, Slot};
-pub use causes::Causes;
+pub use causes::KeyspaceEvents;
 pub use flaw::Flaw;
 pub use kind::{Kind, ValueType};
 pub use map::{KeyMap, Seeded};
@@ -387,6 +388,10 @@ impl TryFrom<String> for StorageId {
         u64::from_str_radix(&text, 16).map(Self)
     }
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::KeyspaceEvents as Causes;
 
 #[cfg(test)]
 mod tests {

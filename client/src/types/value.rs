@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Ballot, Causes, InvalidInput, Kind, ValueType};
+use super::{Ballot, InvalidInput, KeyspaceEvents, Kind, ValueType};
 
 /// When a value expires, in Unix nanoseconds: from then on its key counts as absent.
 ///
@@ -66,7 +66,7 @@ pub struct Value {
     does_expire: bool,
     kind: ValueType,
     /// The Redis keyspace events that led to this version of a collection. Equality ignores them.
-    causes: Causes,
+    keyspace_events: KeyspaceEvents,
 }
 
 impl PartialEq for Value {
@@ -155,21 +155,21 @@ impl Value {
     /// The same bytes as a value of this type, whose encoding they have to be in.
     #[must_use]
     #[doc(hidden)]
-    pub fn of_kind(self, kind: ValueType) -> Self {
+    pub fn with_type(self, kind: ValueType) -> Self {
         Self { kind, ..self }
     }
 
     #[must_use]
     #[doc(hidden)]
-    pub fn causes(&self) -> Causes {
-        self.causes
+    pub fn keyspace_events(&self) -> KeyspaceEvents {
+        self.keyspace_events
     }
 
     /// The same value with these causes. Only a collection keeps them.
     #[must_use]
     #[doc(hidden)]
-    pub fn caused_by(self, causes: Causes) -> Self {
-        if self.is_collection() { Self { causes, ..self } } else { self }
+    pub fn with_keyspace_events(self, causes: KeyspaceEvents) -> Self {
+        if self.is_collection() { Self { keyspace_events: causes, ..self } } else { self }
     }
 
     /// Whether it has expired at `time`, in Unix nanoseconds.
@@ -181,7 +181,13 @@ impl Value {
 
 impl From<Bytes> for Value {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, expires_at: 0, does_expire: false, kind: ValueType::String, causes: Causes::default() }
+        Self {
+            bytes,
+            expires_at: 0,
+            does_expire: false,
+            kind: ValueType::String,
+            keyspace_events: KeyspaceEvents::default(),
+        }
     }
 }
 
@@ -217,7 +223,7 @@ impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.expires() {
             expires if self.is_collection() => {
-                serializer.collect_map([(self.kind, (&self.bytes, expires, self.causes))])
+                serializer.collect_map([(self.kind, (&self.bytes, expires, self.keyspace_events))])
             }
             None => self.bytes.serialize(serializer),
             Some(expires) => (&self.bytes, expires).serialize(serializer),
@@ -252,9 +258,9 @@ impl<'de> Deserialize<'de> for Value {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-                let entry = map.next_entry::<ValueType, (Bytes, Option<Expiry>, Causes)>()?;
+                let entry = map.next_entry::<ValueType, (Bytes, Option<Expiry>, KeyspaceEvents)>()?;
                 let (kind, (bytes, expires, causes)) = entry.ok_or_else(|| A::Error::custom("want a type"))?;
-                Ok(Value::from(bytes).of_kind(kind).expiring(expires).caused_by(causes))
+                Ok(Value::from(bytes).with_type(kind).expiring(expires).with_keyspace_events(causes))
             }
         }
 
@@ -281,16 +287,16 @@ mod tests {
 
     #[test]
     fn a_collection_keeps_its_type_and_takes_no_more_memory() {
-        let hash = Value::from("v").of_kind(ValueType::Hash);
+        let hash = Value::from("v").with_type(ValueType::Hash);
         // In MessagePack: `{"hash": [bytes "v", no expiry, no causes]}`.
         assert_eq!(rmp_serde::to_vec_named(&hash).unwrap(), b"\x81\xa4hash\x93\xc4\x01v\xc0\x00");
         assert_ne!(hash, Value::from("v"));
-        let caused = hash.clone().caused_by(Causes::default().and("hset"));
+        let caused = hash.clone().with_keyspace_events(KeyspaceEvents::default().with("hset"));
         // Equality ignores causes, so that a row that is read back from its file, without them, equals the one that was written.
         assert_eq!(caused, hash, "a row that was read from its file is the same record");
         let expiring = caused.expiring(Some(Expiry(0)));
         let read: Value = rmp_serde::from_slice(&rmp_serde::to_vec_named(&expiring).unwrap()).unwrap();
-        assert_eq!((read.causes(), &read), (expiring.causes(), &expiring));
+        assert_eq!((read.keyspace_events(), &read), (expiring.keyspace_events(), &expiring));
         // The type and the causes fit into padding.
         assert_eq!(size_of::<Option<Value>>(), size_of::<(Bytes, Option<Expiry>)>());
     }

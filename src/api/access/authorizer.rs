@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
-use super::rules::{self, ClientIdentity, Denial, Rule, ShardPattern, Tokens, Want};
+use super::rules::{self, ClientIdentity, Denial, Permission, Rule, ShardPattern, Tokens};
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
 use crate::api::listening::port::PortError;
@@ -141,7 +141,7 @@ impl Authorizer {
     }
 
     /// Whether `identity` has the right `want`. Logs nothing, so it is suited to filtering lists.
-    pub(in crate::api) fn permits(&self, identity: &ClientIdentity, want: Want<'_>) -> bool {
+    pub(in crate::api) fn permits(&self, identity: &ClientIdentity, want: Permission<'_>) -> bool {
         let policy = self.policy.read();
         rules::check(&policy.rules, &policy.tokens, identity, want).is_ok()
     }
@@ -150,7 +150,7 @@ impl Authorizer {
     pub(in crate::api) fn check(
         &self,
         identity: &ClientIdentity,
-        want: Want<'_>,
+        want: Permission<'_>,
         now: impl FnOnce() -> Duration,
     ) -> Result<(), ApiError> {
         let policy = self.policy.read();
@@ -170,7 +170,7 @@ impl Authorizer {
     }
 
     /// Charges operations to the rate limit of `org`, or refuses all of them if it is exceeded. Calls `now` only if the org has a limit.
-    pub(in crate::api) fn spend(
+    pub(in crate::api) fn charge_operations(
         &self,
         org: &Org,
         operations: usize,
@@ -198,7 +198,7 @@ impl Authorizer {
     }
 
     /// Charges operations that can no longer be refused. Later operations wait until the debt is paid off.
-    pub(super) fn note_spent(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
+    pub(super) fn record_operations(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         if let Some(max) = max {
             self.buckets.lock().take_on_credit(org, u32::try_from(operations).unwrap_or(u32::MAX), max, now());
@@ -225,7 +225,7 @@ impl Authorizer {
     }
 
     /// Adds the `added_bytes` of a write to the org's last measurement.
-    pub(in crate::api) fn note_stored(&self, org: &Org, added_bytes: u64) {
+    pub(in crate::api) fn record_stored_bytes(&self, org: &Org, added_bytes: u64) {
         self.usage.lock().add(org, added_bytes);
     }
 
@@ -239,7 +239,7 @@ impl Authorizer {
         now: Duration,
     ) -> Result<(), ApiError> {
         if stored.saturating_add(added_bytes) <= max {
-            self.note_stored(org, added_bytes);
+            self.record_stored_bytes(org, added_bytes);
             return Ok(());
         }
         self.log(now, |suppressed| tracing::warn!(%org, stored, max, untold = suppressed, "an org has stored all that [limits] allow"));

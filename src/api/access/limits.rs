@@ -57,7 +57,7 @@ pub fn growth(key: &Key, change: &Change) -> Option<u64> {
     let value = match change {
         Change::Add(_) => INTEGER_BYTES_MAX,
         Change::Read | Change::Del | Change::Expire(_) => return None,
-        Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Append(_) => change.weight(),
+        Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Append(_) => change.value_bytes(),
     };
     u64::try_from(key.as_str().len() + value).ok()
 }

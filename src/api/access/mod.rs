@@ -11,9 +11,12 @@ mod rules;
 
 pub(crate) use self::rules::may_listen;
 pub use self::rules::{
-    ClientIdentity, Denial, Grant, Pattern, Peer, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens, Want, check,
+    ClientIdentity, Denial, Grant, Pattern, Peer, Permission, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens,
+    check,
 };
 
-// An alias that keeps the released name working.
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::Permission as Want;
 #[doc(hidden)]
 pub use self::rules::ClientIdentity as Who;

@@ -151,13 +151,13 @@ impl Rule {
             && self.namespaces.iter().any(|namespace| namespace.matches(shard.namespace.as_str()))
     }
 
-    fn allows(&self, want: Want<'_>) -> bool {
+    fn allows(&self, want: Permission<'_>) -> bool {
         match want {
-            Want::Anything => true,
-            Want::Read(shard) => self.allow >= Some(Grant::Read) && self.covers(shard),
-            Want::Write(shard) => self.allow >= Some(Grant::Write) && self.covers(shard),
-            Want::Govern | Want::KeepSome => self.admin,
-            Want::Keep(shard) => self.admin && (self.orgs.is_empty() || self.covers(shard)),
+            Permission::Anything => true,
+            Permission::Read(shard) => self.allow >= Some(Grant::Read) && self.covers(shard),
+            Permission::Write(shard) => self.allow >= Some(Grant::Write) && self.covers(shard),
+            Permission::Govern | Permission::KeepSome => self.admin,
+            Permission::Keep(shard) => self.admin && (self.orgs.is_empty() || self.covers(shard)),
         }
     }
 }
@@ -206,7 +206,7 @@ impl FromIterator<(PathBuf, Vec<TokenDigest>)> for Tokens {
 
 /// The right that a request needs.
 #[derive(Debug, Clone, Copy)]
-pub enum Want<'a> {
+pub enum Permission<'a> {
     /// To request a list that is filtered down to what the caller may read.
     Anything,
     /// To read, list or watch a shard.
@@ -221,7 +221,7 @@ pub enum Want<'a> {
     Keep(&'a ShardId),
 }
 
-impl fmt::Display for Want<'_> {
+impl fmt::Display for Permission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Anything => f.write_str("list what is stored"),
@@ -254,7 +254,7 @@ pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
 }
 
 /// Decides whether any rule gives `identity` the right `want`.
-pub fn check(rules: &[Rule], tokens: &Tokens, identity: &ClientIdentity, want: Want<'_>) -> Result<(), Denial> {
+pub fn check(rules: &[Rule], tokens: &Tokens, identity: &ClientIdentity, want: Permission<'_>) -> Result<(), Denial> {
     let holds = |rule: &&Rule| rule.is_for(identity, tokens);
     if rules.is_empty() || rules.iter().filter(|rule| rule.allows(want)).any(|rule| holds(&rule)) {
         return Ok(());
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn with_no_rules_everything_is_allowed() {
-        for want in [Want::Write(&shard("a/b")), Want::Govern, Want::Keep(&shard("a/b"))] {
+        for want in [Permission::Write(&shard("a/b")), Permission::Govern, Permission::Keep(&shard("a/b"))] {
             assert_eq!(check(&[], &Tokens::default(), &ClientIdentity::default(), want), Ok(()));
         }
     }
@@ -332,39 +332,39 @@ mod tests {
         let app_user = || identity(1000, 1000, None);
         let nobody = || identity(5, 5, None);
         for (identity, want, expected) in [
-            (app_user(), Want::Write(&app), Ok(())),
-            (identity(1001, 0, None), Want::Read(&app), Ok(())),
-            (app_user(), Want::Read(&acme), Err(Forbidden)),
-            (app_user(), Want::Read(&system), Err(Forbidden)),
-            (app_user(), Want::Govern, Err(Forbidden)),
-            (app_user(), Want::Keep(&app), Err(Forbidden)),
-            (app_user(), Want::KeepSome, Err(Forbidden)),
-            (app_user(), Want::Anything, Ok(())),
+            (app_user(), Permission::Write(&app), Ok(())),
+            (identity(1001, 0, None), Permission::Read(&app), Ok(())),
+            (app_user(), Permission::Read(&acme), Err(Forbidden)),
+            (app_user(), Permission::Read(&system), Err(Forbidden)),
+            (app_user(), Permission::Govern, Err(Forbidden)),
+            (app_user(), Permission::Keep(&app), Err(Forbidden)),
+            (app_user(), Permission::KeepSome, Err(Forbidden)),
+            (app_user(), Permission::Anything, Ok(())),
             // An invalid token is ignored if no token is required.
-            (identity(1000, 1000, Some(b"?")), Want::Write(&app), Ok(())),
-            (identity(1000, 1000, Some(b"?")), Want::Write(&acme), Err(TokenUnknown)),
-            (identity(1000, 1000, Some(NEW)), Want::Write(&acme), Ok(())),
-            (nobody(), Want::Read(&app), Err(TokenNeeded)),
-            (nobody(), Want::Anything, Err(TokenNeeded)),
-            (nobody(), Want::Govern, Err(TokenNeeded)),
-            (ClientIdentity::default(), Want::Read(&app), Err(TokenNeeded)),
-            (identity(5, 5, Some(b"")), Want::Anything, Err(TokenUnknown)),
-            (identity(5, 5, Some(OLD)), Want::Write(&acme), Ok(())),
-            (identity(5, 5, Some(NEW)), Want::Write(&acme), Ok(())),
-            (identity(5, 5, Some(NEW)), Want::Read(&app), Err(Forbidden)),
-            (identity(5, 5, Some(NEW)), Want::Govern, Err(Forbidden)),
-            (identity(5, 7, Some(NEW)), Want::Govern, Ok(())),
-            (identity(5, 7, Some(BETA)), Want::Govern, Err(Forbidden)),
-            (identity(5, 7, None), Want::Govern, Err(TokenNeeded)),
-            (identity(5, 5, Some(BETA)), Want::Read(&open), Ok(())),
-            (identity(5, 5, Some(BETA)), Want::Write(&open), Err(Forbidden)),
-            (identity(5, 5, Some(BETA)), Want::Read(&closed), Err(Forbidden)),
-            (identity(5, 5, Some(BETA)), Want::Read(&acme), Err(Forbidden)),
+            (identity(1000, 1000, Some(b"?")), Permission::Write(&app), Ok(())),
+            (identity(1000, 1000, Some(b"?")), Permission::Write(&acme), Err(TokenUnknown)),
+            (identity(1000, 1000, Some(NEW)), Permission::Write(&acme), Ok(())),
+            (nobody(), Permission::Read(&app), Err(TokenNeeded)),
+            (nobody(), Permission::Anything, Err(TokenNeeded)),
+            (nobody(), Permission::Govern, Err(TokenNeeded)),
+            (ClientIdentity::default(), Permission::Read(&app), Err(TokenNeeded)),
+            (identity(5, 5, Some(b"")), Permission::Anything, Err(TokenUnknown)),
+            (identity(5, 5, Some(OLD)), Permission::Write(&acme), Ok(())),
+            (identity(5, 5, Some(NEW)), Permission::Write(&acme), Ok(())),
+            (identity(5, 5, Some(NEW)), Permission::Read(&app), Err(Forbidden)),
+            (identity(5, 5, Some(NEW)), Permission::Govern, Err(Forbidden)),
+            (identity(5, 7, Some(NEW)), Permission::Govern, Ok(())),
+            (identity(5, 7, Some(BETA)), Permission::Govern, Err(Forbidden)),
+            (identity(5, 7, None), Permission::Govern, Err(TokenNeeded)),
+            (identity(5, 5, Some(BETA)), Permission::Read(&open), Ok(())),
+            (identity(5, 5, Some(BETA)), Permission::Write(&open), Err(Forbidden)),
+            (identity(5, 5, Some(BETA)), Permission::Read(&closed), Err(Forbidden)),
+            (identity(5, 5, Some(BETA)), Permission::Read(&acme), Err(Forbidden)),
             // An admin needs no right to read. It may copy the orgs that its rule names, or all orgs if the rule names none.
-            (identity(5, 7, Some(NEW)), Want::Keep(&closed), Ok(())),
-            (identity(9, 9, None), Want::Keep(&kept), Ok(())),
-            (identity(9, 9, None), Want::Keep(&acme), Err(Forbidden)),
-            (identity(9, 9, None), Want::Read(&kept), Err(Forbidden)),
+            (identity(5, 7, Some(NEW)), Permission::Keep(&closed), Ok(())),
+            (identity(9, 9, None), Permission::Keep(&kept), Ok(())),
+            (identity(9, 9, None), Permission::Keep(&acme), Err(Forbidden)),
+            (identity(9, 9, None), Permission::Read(&kept), Err(Forbidden)),
         ] {
             assert_eq!(check(&rules(), &tokens(), &identity, want), expected, "{identity:?} {want}");
         }
@@ -374,13 +374,13 @@ mod tests {
     fn tokens_of_a_missing_file_are_unknown() {
         let acme = shard("acme/x");
         let shown = identity(5, 5, Some(NEW));
-        assert_eq!(check(&rules(), &Tokens::default(), &shown, Want::Read(&acme)), Err(Denial::TokenUnknown));
+        assert_eq!(check(&rules(), &Tokens::default(), &shown, Permission::Read(&acme)), Err(Denial::TokenUnknown));
     }
 
     #[test]
     fn no_token_is_asked_for_if_no_rule_takes_one() {
         let rules = [Rule { uids: vec![1], ..rule(&["*"], &["*"], Grant::Write) }];
-        let denied = check(&rules, &Tokens::default(), &identity(2, 2, None), Want::Read(&shard("a/b")));
+        let denied = check(&rules, &Tokens::default(), &identity(2, 2, None), Permission::Read(&shard("a/b")));
         assert_eq!(denied, Err(Denial::Forbidden));
     }
 

@@ -68,12 +68,12 @@ impl WaitingReplies {
             held: AtomicUsize::new(0),
             sent_bytes: AtomicU64::new(0),
             is_sending: AtomicBool::new(false),
-            is_given_up: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
         })
     }
 
     fn add(&self, bytes: usize) {
-        self.pool.add(bytes);
+        self.pool.force_take(bytes);
         self.gauge.increment(bytes as f64);
     }
 
@@ -95,7 +95,7 @@ pub(in crate::api) struct Backlog {
     /// The client has sent input that the node has not read yet.
     is_sending: AtomicBool,
     /// The client was found to be stuck, and its connection is to be closed.
-    is_given_up: AtomicBool,
+    is_abandoned: AtomicBool,
 }
 
 impl Backlog {
@@ -151,8 +151,8 @@ impl Backlog {
     }
 
     /// True once the client has been given up on. Its final replies are then queued regardless of the limits.
-    pub(in crate::api) fn is_given_up(&self) -> bool {
-        self.is_given_up.load(Ordering::Relaxed)
+    pub(in crate::api) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
     }
 
     /// Waits until no limit is reached. An error means that the client is stuck, and must be the connection's last reply.
@@ -173,7 +173,7 @@ impl Backlog {
 
     /// Records that the client was given up on because of `bound`, and returns the error for it.
     fn end(&self, bound: Bound) -> ApiError {
-        self.is_given_up.store(true, Ordering::Relaxed);
+        self.is_abandoned.store(true, Ordering::Relaxed);
         self.count_closed_connection(bound);
         let pool = &self.replies.pool;
         let (whose, max, key) = match bound {
@@ -262,6 +262,6 @@ mod tests {
         slow.queue(100);
         slow.set_sending(true);
         let refusal = Arc::clone(&slow).wait_below_limit().await.unwrap_err();
-        assert!(refusal.to_string().contains("replies_size_max") && slow.is_given_up(), "{refusal}");
+        assert!(refusal.to_string().contains("replies_size_max") && slow.is_abandoned(), "{refusal}");
     }
 }

@@ -1,7 +1,7 @@
 //! Accounting of CPU work, so that long work can yield to other tasks or be stopped.
 //!
 //! Work is counted in *steps*, before it is done. A step is about a nanosecond, the cost of examining one byte. An async task counts its
-//! steps in a [`Slice`], and yields after each full slice. Work that cannot yield draws on a [`Budget`], and stops when that is spent.
+//! steps in a [`TimeSlice`], and yields after each full slice. Work that cannot yield draws on a [`Budget`], and stops when that is spent.
 //!
 //! This file also has a request's `Deadline`, and `Stop`, the reasons why work ends without a result.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::api::error::ApiError;
 use crate::clock::Clock;
-use crate::collections::paged::WantedPage;
+use crate::collections::paged::PageRef;
 use crate::types::Key;
 
 /// The steps that a task runs before it yields.
@@ -34,9 +34,9 @@ pub(in crate::api) fn copy_steps(bytes: usize) -> usize {
 
 /// The steps that a task has run since it last yielded.
 #[derive(Debug, Default)]
-pub(in crate::api) struct Slice(usize);
+pub(in crate::api) struct TimeSlice(usize);
 
-impl Slice {
+impl TimeSlice {
     pub(in crate::api) fn spend(&mut self, steps: usize) {
         self.0 = self.0.saturating_add(steps);
     }
@@ -68,9 +68,9 @@ impl Slice {
 
 /// Tells a job whether anything is still waiting for its result.
 #[derive(Debug, Clone)]
-pub(in crate::api) struct Wanted(Weak<()>);
+pub(in crate::api) struct CancelToken(Weak<()>);
 
-impl Wanted {
+impl CancelToken {
     /// The result is wanted until `waiting` is dropped.
     pub(in crate::api) fn as_long_as(waiting: &Arc<()>) -> Self {
         Self(Arc::downgrade(waiting))
@@ -133,7 +133,7 @@ pub(in crate::api) enum Stop {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) struct MissingPages {
-    pub(in crate::api) pages: Vec<WantedPage>,
+    pub(in crate::api) pages: Vec<PageRef>,
     /// The keys of the collections that the pages belong to.
     pub(in crate::api) heads: Vec<Key>,
 }
@@ -174,7 +174,7 @@ pub(in crate::api) struct Budget {
     /// The steps left until the budget is spent, or until `time` is checked.
     steps: Cell<usize>,
     /// `None` for a budget of steps alone.
-    time: Option<(Deadline, Wanted)>,
+    time: Option<(Deadline, CancelToken)>,
 }
 
 impl Budget {
@@ -183,12 +183,12 @@ impl Budget {
     }
 
     /// A budget that lasts until the deadline, as long as the result is wanted.
-    pub(in crate::api) fn until(deadline: Deadline, wanted: &Wanted) -> Self {
+    pub(in crate::api) fn until(deadline: Deadline, wanted: &CancelToken) -> Self {
         Self { steps: Cell::new(0), time: Some((deadline, wanted.clone())) }
     }
 
     /// Deducts the cost of work that is about to be done.
-    pub(in crate::api) fn pay(&self, steps: usize) -> Result<(), Stop> {
+    pub(in crate::api) fn charge(&self, steps: usize) -> Result<(), Stop> {
         match self.steps.get().checked_sub(steps) {
             Some(left) => self.steps.set(left),
             None if self.allows_long_work() => self.steps.set(UNCHECKED_STEPS_MAX),
@@ -216,16 +216,17 @@ mod tests {
     #[test]
     fn a_budget_ends_with_its_steps_its_time_or_its_client() {
         let budget = Budget::of_steps(10);
-        assert_eq!([budget.pay(10), budget.pay(1)], [Ok(()), Err(Stop::BudgetExhausted)]);
+        assert_eq!([budget.charge(10), budget.charge(1)], [Ok(()), Err(Stop::BudgetExhausted)]);
         let (manual, waiting) = (ManualClock::new(0), Arc::new(()));
         let clock: Arc<dyn Clock> = manual.clone();
         let deadlines = [2, 60].map(|seconds| Deadline::after(&clock, Duration::from_secs(seconds)));
-        let [short, long] = deadlines.clone().map(|deadline| Budget::until(deadline, &Wanted::as_long_as(&waiting)));
+        let [short, long] =
+            deadlines.clone().map(|deadline| Budget::until(deadline, &CancelToken::as_long_as(&waiting)));
         manual.advance(Duration::from_secs(2));
-        assert_eq!([short.pay(SLICE_STEPS), long.pay(SLICE_STEPS)], [Err(Stop::BudgetExhausted), Ok(())]);
+        assert_eq!([short.charge(SLICE_STEPS), long.charge(SLICE_STEPS)], [Err(Stop::BudgetExhausted), Ok(())]);
         // The expired deadline still gives the replicas half of its 2 s. The other gives what is left of its 60 s.
         assert_eq!(deadlines.map(|deadline| deadline.replication_timeout().as_secs()), [1, 58]);
         drop(waiting);
-        assert_eq!(long.pay(SLICE_STEPS), Err(Stop::BudgetExhausted));
+        assert_eq!(long.charge(SLICE_STEPS), Err(Stop::BudgetExhausted));
     }
 }

@@ -103,7 +103,7 @@ impl Occupancy {
             let Some(queue) = eligible.min_by_key(|queue| (queue.held, queue.served)) else { return };
             let Some((_, (count, grant))) = queue.waiting.pop_first() else { return };
             self.ticks += 1;
-            self.pool.add(count);
+            self.pool.force_take(count);
             (queue.held, queue.served) = (queue.held + count, self.ticks);
             let _ = grant.send(());
         }

@@ -21,7 +21,7 @@ use crate::api::execution::command::Consistency;
 use crate::clock::Clock;
 use crate::memory::MemoryBounds;
 use crate::replication::Replicator;
-use crate::replication::register::NARROW_KEYS_MAX;
+use crate::replication::register::LEGACY_ROUND_KEYS_MAX;
 use crate::store::Store;
 use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX};
 use crate::store::update::Writes;
@@ -148,12 +148,12 @@ impl Load {
     }
 
     /// Waits until the command may start. A timeout given by the client includes this wait. The default timeout starts after it.
-    pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<LoadPermit, ApiError> {
-        self.enter_with_known_size(demand, None).await
+    pub(in crate::api) async fn admit(&self, demand: Demand<'_>) -> Result<LoadPermit, ApiError> {
+        self.admit_with_known_size(demand, None).await
     }
 
     /// [`Load::admit`] for a caller that may already know how many bytes the keys hold (`current_bytes`).
-    pub(in crate::api) async fn enter_with_known_size(
+    pub(in crate::api) async fn admit_with_known_size(
         &self,
         demand: Demand<'_>,
         current_bytes: Option<usize>,
@@ -181,7 +181,7 @@ impl Load {
     ) -> Result<(), ApiError> {
         if is_heavy(demand.bytes) && demand.bytes / 2 > load_permit.bytes {
             load_permit.permit = None;
-            *load_permit = self.enter(demand).await?;
+            *load_permit = self.admit(demand).await?;
         }
         load_permit.slow_after = load_permit.is_heavy().then(|| self.start_timing());
         Ok(())
@@ -207,7 +207,7 @@ impl Load {
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
         }
-        let local_bytes: Option<usize> = demand.keys.iter().map(|key| self.store.value_bytes(demand.shard, key)).sum();
+        let local_bytes: Option<usize> = demand.keys.iter().map(|key| self.store.value_size(demand.shard, key)).sum();
         Some(self.estimate_from(demand, local_bytes?))
     }
 
@@ -249,8 +249,8 @@ impl Load {
 
     /// A transaction with very many keys gets a larger row cache for a while.
     fn enlarge_row_cache_if_many_keys(&self, demand: Demand<'_>) {
-        if demand.keys.len() > NARROW_KEYS_MAX {
-            self.store.expect_many_rows();
+        if demand.keys.len() > LEGACY_ROUND_KEYS_MAX {
+            self.store.enlarge_row_cache();
         }
     }
 
@@ -289,7 +289,8 @@ impl Load {
             Some(bytes) => bytes,
             None => self.estimate_with_timeout(demand, timeout, admission_deadline.timeout).await?,
         };
-        let permit = if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admission_deadline).await?) } else { None };
+        let permit =
+            if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admission_deadline).await?) } else { None };
         Ok(LoadPermit {
             slow_after: permit.is_some().then(|| self.start_timing()),
             permit,

@@ -85,7 +85,7 @@ impl PipelineShare {
         let [before, now] = [std::mem::replace(&mut self.len, len), len].map(|len| len.checked_sub(FREE_COMMANDS));
         let Some((_, of_org)) = self.org.as_ref().filter(|_| now != before) else { return };
         let change = |pool: &Pool, before: usize, now: usize| match now.cmp(&before) {
-            Ordering::Greater => pool.add(now - before),
+            Ordering::Greater => pool.force_take(now - before),
             Ordering::Less => pool.release(before - now),
             Ordering::Equal => {}
         };

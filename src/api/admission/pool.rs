@@ -26,7 +26,7 @@ pub(in crate::api) const WORK_ALLOWANCE_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 16 * 1024;
 
 /// How often a reply that waits for memory checks the pool again.
-pub(in crate::api) const CHECK_EVERY: Duration = Duration::from_millis(10);
+pub(in crate::api) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The purpose and the limits of a pool.
 #[derive(Debug, Clone, Copy)]
@@ -125,9 +125,9 @@ impl Pool {
     }
 
     /// Like `take`, but never fails: it counts `amount` even beyond the limit, as for memory that is already in use.
-    pub(in crate::api) fn add(&self, amount: usize) {
+    pub(in crate::api) fn force_take(&self, amount: usize) {
         if let Some(parent) = &self.parent {
-            parent.add(amount);
+            parent.force_take(amount);
         }
         self.taken.fetch_add(amount, Ordering::Relaxed);
     }
@@ -180,10 +180,14 @@ impl Reservation {
     }
 
     /// Resizes the reservation, waiting until the deadline for capacity.
-    pub(in crate::api) async fn resize_before(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
+    pub(in crate::api) async fn resize_with_deadline(
+        &mut self,
+        bytes: usize,
+        deadline: &Deadline,
+    ) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
-                Err(_) if !deadline.left().is_zero() => tokio::time::sleep(CHECK_EVERY).await,
+                Err(_) if !deadline.left().is_zero() => tokio::time::sleep(POLL_INTERVAL).await,
                 resized => return resized,
             }
         }
@@ -230,12 +234,14 @@ mod tests {
         let child_of_all = |what| {
             Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
         };
-        let (first, second, [a, b]) = (child_of_all("first"), child_of_all("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
+        let (first, second, [a, b]) =
+            (child_of_all("first"), child_of_all("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
         let mut held = first.reservation_for(&a);
         held.resize(2 * STEP_BYTES).unwrap();
         // Org a holds 2 steps of `first`. The three requests below exceed, in turn, the limits of the org, the pool and the parent. Each
         // error names the pool that is full.
-        let refusal = |mut reservation: Reservation, steps| reservation.resize(steps * STEP_BYTES).unwrap_err().to_string();
+        let refusal =
+            |mut reservation: Reservation, steps| reservation.resize(steps * STEP_BYTES).unwrap_err().to_string();
         assert!(
             refusal(first.reservation_for(&a), 1)
                 .contains("first take up all of the 32768 bytes that they may for one org")

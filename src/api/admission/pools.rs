@@ -25,7 +25,7 @@ pub(in crate::api) struct Pools {
     /// Requests that are being received.
     pub(in crate::api) input: Arc<Pool>,
     /// Large responses that wait for their clients.
-    pub(in crate::api) answers: Arc<Pool>,
+    pub(in crate::api) large_responses: Arc<Pool>,
     /// The subscriptions of this node's clients.
     pub(in crate::api) subscriptions: Arc<Pool>,
     /// The subscriptions that other nodes have announced.
@@ -72,8 +72,8 @@ impl Pools {
             "answers_bytes",
             PoolSpec {
                 what: "the large answers that wait for their clients",
-                max: memory.answers,
-                org_max: memory.org_answers,
+                max: memory.response_values,
+                org_max: memory.org_response_values,
                 allowance: memory.reply_allowance,
             },
         );
@@ -110,7 +110,7 @@ impl Pools {
         Self {
             total,
             input,
-            answers,
+            large_responses: answers,
             subscriptions,
             peer_subscriptions,
             mailboxes,
@@ -122,9 +122,9 @@ impl Pools {
     }
 
     /// Creates the pool for the output that the connections of one listening socket buffer. `max` comes from the configuration.
-    pub(in crate::api) fn replies(&self, max: usize) -> Arc<Pool> {
+    pub(in crate::api) fn socket_output_buffers(&self, max: usize) -> Arc<Pool> {
         let spec = PoolSpec {
-            allowance: self.answers.allowance(),
+            allowance: self.large_responses.allowance(),
             ..PoolSpec::new("the replies that wait for all clients", max)
         };
         self.registry.add("replies_bytes", Pool::new(spec, self.total.clone()))

@@ -1,12 +1,12 @@
 //! Runs long jobs off the async worker threads. Orgs share the permits for that: see [`fair`](super::fair).
 //!
 //! Dropping a job's future cancels the job. A job that still waits for a permit never starts, and a running job finds out through
-//! [`Wanted`].
+//! [`CancelToken`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::budget::{Budget, Deadline, Stop, Wanted};
+use super::budget::{Budget, CancelToken, Deadline, Stop};
 use super::fair::FairPermit;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
@@ -18,7 +18,7 @@ impl Service {
     pub(in crate::api) async fn blocking<T: Send + 'static>(
         &self,
         org: Option<&Org>,
-        job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
+        job: impl FnOnce(&CancelToken) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ApiError> {
         // The token counts the request as in flight.
         let _token = self.track_request();
@@ -57,13 +57,13 @@ impl Service {
     }
 }
 
-/// Runs `job` on a blocking thread. If this future is dropped, the job's `Wanted` turns false.
+/// Runs `job` on a blocking thread. If this future is dropped, the job's `CancelToken` turns false.
 async fn run<T: Send + 'static>(
     permit: FairPermit,
-    job: impl FnOnce(&Wanted) -> T + Send + 'static,
+    job: impl FnOnce(&CancelToken) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let waiting = Arc::new(());
-    let wanted = Wanted::as_long_as(&waiting);
+    let wanted = CancelToken::as_long_as(&waiting);
     let ended = crate::blocking::spawn(move || {
         // The job itself holds the permit, because it takes a moment to notice that it was cancelled.
         let _permit = permit;
@@ -82,7 +82,7 @@ mod tests {
     #[tokio::test]
     async fn a_job_whose_future_was_dropped_ends_and_releases_its_permit() {
         let permits = FairSemaphore::of(1);
-        let endless = |wanted: &Wanted| {
+        let endless = |wanted: &CancelToken| {
             while wanted.is_still_wanted() {
                 std::thread::yield_now();
             }

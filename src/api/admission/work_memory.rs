@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::budget::{Deadline, Stop};
 use super::fair::FairSemaphore;
-use super::pool::{CHECK_EVERY, Pool, Reservation};
+use super::pool::{POLL_INTERVAL, Pool, Reservation};
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
 use crate::types::Org;
@@ -61,7 +61,7 @@ impl WorkPool {
     }
 
     /// An empty reservation for one request, or one batch of commands.
-    pub(in crate::api) fn memory(self: &Arc<Self>) -> WorkMemory {
+    pub(in crate::api) fn new_reservation(self: &Arc<Self>) -> WorkMemory {
         WorkMemory(self.bounds.limit.map(|_| {
             let state = RequestState {
                 reservation: self.pool.reservation(),
@@ -130,7 +130,7 @@ impl WorkMemory {
     /// with an error if its rows, elements or pages exceed what any command may hold.
     pub(in crate::api) fn reserve(&self, memory_use: MemoryUse, bytes: usize) -> Result<(), Stop> {
         let Some(RequestMemory { work_pool, state }) = self.0.as_deref() else { return Ok(()) };
-        let values_bytes_max = work_pool.bounds.held;
+        let values_bytes_max = work_pool.bounds.command_data;
         if bytes > values_bytes_max && matches!(memory_use, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
             return Err(Stop::Failed(ApiError::TooLarge(format!(
                 "a command holds at most {values_bytes_max} bytes of values or elements ([node] memory_max); nothing was written: \
@@ -160,7 +160,7 @@ impl WorkMemory {
         let Some(RequestMemory { work_pool, state }) = self.0.as_deref() else {
             return ScriptLimit { bytes_max: MemoryBounds::UNLIMITED.script, is_full: true };
         };
-        let (initial_limit, full_limit) = (work_pool.bounds.script_first, work_pool.bounds.script);
+        let (initial_limit, full_limit) = (work_pool.bounds.script_first_attempt, work_pool.bounds.script);
         let bytes_max = if state.lock().needs_full_script_limit { full_limit } else { initial_limit };
         ScriptLimit { bytes_max, is_full: bytes_max == full_limit }
     }
@@ -203,11 +203,11 @@ impl WorkMemory {
             let mut idle_time = Duration::ZERO;
             loop {
                 let result = state.lock().resize(bytes);
-                idle_time = if work_pool.pool.taken() == 0 { idle_time + CHECK_EVERY } else { Duration::ZERO };
+                idle_time = if work_pool.pool.taken() == 0 { idle_time + POLL_INTERVAL } else { Duration::ZERO };
                 if result.is_ok() || idle_time > IDLE_WAIT_MAX {
                     return result;
                 }
-                tokio::time::sleep(CHECK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(deadline.left(), reserving).await.map_err(|_| work_pool.pool.refusal())??;
@@ -252,7 +252,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_waiting_command_releases_its_memory_and_only_small_ones_overtake_it() {
         let (pools, org, deadline) = start();
-        let [first, second, later, small] = [(); 4].map(|()| pools.work.memory());
+        let [first, second, later, small] = [(); 4].map(|()| pools.work.new_reservation());
         first.reserve(MemoryUse::Rows, 100 * MIB).unwrap();
         second.reserve(MemoryUse::Rows, 100 * MIB).unwrap();
         assert_eq!(second.reserve(MemoryUse::Replication, 400 * MIB), Err(Stop::NeedsMemory));
@@ -277,9 +277,10 @@ mod tests {
     async fn waiting_fails_early_if_the_memory_is_not_held_by_other_commands() {
         let (pools, org, deadline) = start();
         // Subscribers' unread messages take the memory. The wait must fail after about `IDLE_WAIT_MAX`, long before the deadline.
-        pools.mailboxes.add(400 * MIB);
+        pools.mailboxes.force_take(400 * MIB);
         let waited =
-            tokio::time::timeout(2 * IDLE_WAIT_MAX, pools.work.memory().wait_for(200 * MIB, &org, &deadline)).await;
+            tokio::time::timeout(2 * IDLE_WAIT_MAX, pools.work.new_reservation().wait_for(200 * MIB, &org, &deadline))
+                .await;
         assert!(matches!(waited, Ok(Err(_))));
     }
 }

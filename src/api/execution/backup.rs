@@ -37,7 +37,7 @@ impl Service {
         // Add the shards whose file has failed here and is not yet restored. They look empty, and a backup must not skip them silently.
         shards.extend(self.store().shards_missing_rows());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
-        shards.extend(self.filled_shards(org).await?);
+        shards.extend(self.non_empty_shards(org).await?);
         shards.sort();
         shards.dedup();
         Ok(shards)
@@ -54,7 +54,7 @@ impl Service {
         let _token = self.track_request_unless_draining()?;
         let permit = self.copy_permit().await?;
         self.catch_up(shard, consistency).await?;
-        let Some(found) = self.find(shard).await? else { return Ok(None) };
+        let Some(found) = self.open_or_fetch_shard(shard).await? else { return Ok(None) };
         self.store().wait_for_repair(shard, REPAIR_TIMEOUT).await?;
         // `is_still_wanted` turns false if the caller stops waiting, which ends the copying.
         let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.is_still_wanted())).await?;
@@ -92,7 +92,7 @@ impl Service {
     }
 
     async fn copy_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        match tokio::time::timeout(COPY_PERMIT_TIMEOUT, Arc::clone(&self.permits.copies).acquire_owned()).await {
+        match tokio::time::timeout(COPY_PERMIT_TIMEOUT, Arc::clone(&self.permits.backup_copies).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
         }

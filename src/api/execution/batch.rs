@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::command::{Address, Batch, BatchOp, Get, Write};
 use super::service::Service;
-use crate::api::admission::budget::{READ_STEPS, Slice};
+use crate::api::admission::budget::{READ_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::store::update::{Outcome, Row, Verdict};
@@ -36,7 +36,8 @@ impl Service {
     pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
         match self.this.upgrade() {
             Some(this) => {
-                this.batch_with_reservation(batch, &mut self.pools.answers.reservation(), Replaced::Values).await
+                this.batch_with_reservation(batch, &mut self.pools.large_responses.reservation(), Replaced::Values)
+                    .await
             }
             None => {
                 vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
@@ -72,7 +73,7 @@ impl Service {
         let mut waiting = by_key.into_values();
         let mut next_key = || next_of(waiting.next()?.into_iter());
         let mut running: FuturesUnordered<_> = (0..CONCURRENCY_MAX).map_while(|_| next_key()).collect();
-        let mut slice = Slice::default();
+        let mut slice = TimeSlice::default();
         while let Some((index, result, rest)) = running.next().await {
             running.extend(next_of(rest).or_else(&mut next_key));
             let bytes = result.as_ref().map_or(0, |outcome| value_bytes(outcome.before.as_ref()));
@@ -144,13 +145,13 @@ impl BatchReads<'_> {
     fn add(&mut self, bytes: usize) -> Result<(), ApiError> {
         self.check()?;
         self.bytes += bytes;
-        self.refusal = check_read(self.bytes).and_then(|()| self.reservation.resize(self.bytes)).err();
+        self.refusal = check_reply_size(self.bytes).and_then(|()| self.reservation.resize(self.bytes)).err();
         self.check()
     }
 }
 
 /// Fails if `bytes` of values exceed what one reply may hold.
-pub(in crate::api) fn check_read(bytes: usize) -> Result<(), ApiError> {
+pub(in crate::api) fn check_reply_size(bytes: usize) -> Result<(), ApiError> {
     if bytes <= BATCH_REPLY_BYTES_MAX {
         return Ok(());
     }

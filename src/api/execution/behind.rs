@@ -34,12 +34,12 @@ impl Service {
             return Ok(BehindRead::UseLocalCopy);
         }
         let read = |time_left| self.read_stored_row_by_quorum(&get.at, Some(time_left));
-        let answer = self.while_behind(self.timeout(get.timeout), read).await?;
+        let answer = self.ask_majority_while_behind(self.timeout(get.timeout), read).await?;
         Ok(answer.map_or(BehindRead::UseLocalCopy, BehindRead::FromQuorum))
     }
 
     /// Races the `local` read, which waits for the shard's first copy, against a quorum read.
-    pub(super) async fn read_beside_first_copy<E>(
+    pub(super) async fn race_first_copy_with_quorum_read<E>(
         &self,
         get: &Get,
         local: impl Future<Output = Result<Option<Row>, E>>,
@@ -81,32 +81,36 @@ impl Service {
             }
             // This fails while the shard's file is lost. The loop then tries another quorum read.
             if let Ok(Some(shard)) = self.store().find(&address.shard).await
-                && let Ok(stored) = shard.read_elsewhere(&address.key).await
+                && let Ok(stored) = shard.read_without_blocking(&address.key).await
             {
                 return Ok(stored);
             }
             if deadline.left().is_zero() {
-                return Err(ApiError::Busy(format!("this node's copy of {} cannot be read yet; try again", address.shard)));
+                return Err(ApiError::Busy(format!(
+                    "this node's copy of {} cannot be read yet; try again",
+                    address.shard
+                )));
             }
         }
     }
 
     /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
     fn has_local_write(&self, get: &Get) -> bool {
-        self.store().loaded_shard(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
+        self.store().loaded_shard(&get.at.shard).is_some_and(|shard| shard.has_local_write(&get.at.key))
     }
 
     /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.
-    pub(in crate::api) async fn find_current(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+    pub(in crate::api) async fn open_after_catch_up(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         // A first copy is fetched from a majority anyway.
         if self.replicator.is_behind() && self.replicator.has_copy(shard) {
-            Box::pin(self.while_behind(self.timeout(None), |_| self.catch_up_to_list(shard))).await?;
+            Box::pin(self.ask_majority_while_behind(self.timeout(None), |_| self.catch_up_before_listing(shard)))
+                .await?;
         }
-        self.find(shard).await
+        self.open_or_fetch_shard(shard).await
     }
 
     /// Waits until this node's copy has every write that any node has acknowledged.
-    pub(in crate::api) async fn catch_up_to_list(&self, shard: &ShardId) -> Result<(), ApiError> {
+    pub(in crate::api) async fn catch_up_before_listing(&self, shard: &ShardId) -> Result<(), ApiError> {
         let timeout = self.config().timeout_max;
         let timed_out =
             |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
@@ -115,7 +119,7 @@ impl Service {
 
     /// Sends a `request` to a majority, and retries it until `timeout` has passed. `request` is given the time left. Returns `None` once
     /// the node has caught up, or if no majority answers. If the last try fails as `Busy`, that error is returned instead.
-    pub(super) async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
+    pub(super) async fn ask_majority_while_behind<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         timeout: Duration,
         request: impl Fn(Duration) -> F,

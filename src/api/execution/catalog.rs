@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::service::Service;
-use crate::api::admission::budget::Wanted;
+use crate::api::admission::budget::CancelToken;
 use crate::api::error::ApiError;
 use crate::cluster::status::ShardStatus;
 use crate::store::error::Error as StoreError;
@@ -26,13 +26,13 @@ impl Service {
         is_visible: impl Fn(&ShardId) -> bool + Send + 'static,
     ) -> Result<Vec<Org>, ApiError> {
         let store = Arc::clone(self.store());
-        let filled = move |wanted: &Wanted| {
+        let filled = move |wanted: &CancelToken| {
             let mut orgs = Vec::new();
             for shard in shards_of_clients(&store)? {
                 if wanted.is_still_wanted()
                     && orgs.last() != Some(&shard.org)
                     && is_visible(&shard)
-                    && store.is_filled(&shard)
+                    && store.is_non_empty(&shard)
                 {
                     orgs.push(shard.org);
                 }
@@ -44,15 +44,15 @@ impl Service {
 
     /// The shards of `org` that have a live key on this node, sorted.
     pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        self.filled_shards(Some(org)).await
+        self.non_empty_shards(Some(org)).await
     }
 
     /// The shards of one org, or of all, that have a live key on this node.
-    pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
+    pub(super) async fn non_empty_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
         let (store, only) = (Arc::clone(self.store()), org.clone());
-        let filled = move |wanted: &Wanted| {
+        let filled = move |wanted: &CancelToken| {
             let mut shards = only.map_or_else(|| shards_of_clients(&store), |org| store.shards_of(&org))?;
-            shards.retain(|shard| wanted.is_still_wanted() && store.is_filled(shard));
+            shards.retain(|shard| wanted.is_still_wanted() && store.is_non_empty(shard));
             Ok(shards)
         };
         self.blocking(org.as_ref(), filled).await
@@ -61,9 +61,9 @@ impl Service {
     /// The shards of `org` stored on any node, sorted. Asks a majority if this node is behind or does not hold every shard.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         let ask = |_| async { Ok(self.replicator.shards().await?) };
-        // `others` are the shards that a majority knows of. `while_behind` gives `None` if this node has caught up, or no majority answers.
+        // `others` are the shards that a majority knows of. `ask_majority_while_behind` gives `None` if this node has caught up, or no majority answers.
         let others = match self.replicator.holds_every_shard() {
-            true => self.while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
+            true => self.ask_majority_while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
             false => ask(Duration::MAX).await?,
         };
         let mut shards = self.shards_of(org.clone()).await?;
@@ -82,7 +82,7 @@ impl Service {
         // `in_step` names the connected nodes that held the same rows as this one when they were last compared.
         let (membership, in_step) = (self.cluster_status().membership(), self.cluster_status().in_step());
         let mut statuses = Vec::new();
-        for id in self.filled_shards(org).await?.into_iter().filter(is_visible) {
+        for id in self.non_empty_shards(org).await?.into_iter().filter(is_visible) {
             let (store, shard) = (Arc::clone(self.store()), id.clone());
             let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
             let Some(ShardFigures { stats, scrubbed }) = figures else { continue };

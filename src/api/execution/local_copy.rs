@@ -14,7 +14,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
-use crate::store::{ListQuery, Shard, Walked};
+use crate::store::{KeyPage, ListQuery, Shard};
 use crate::types::{Key, ShardId, ValueType};
 
 /// A script that loads more undeclared keys than this needs the longer timeout of a large transaction.
@@ -52,9 +52,9 @@ impl LocalCopy {
         if buffer.undeclared_count() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_long_timeout {
             return Err(Stop::NeedsLongTimeout);
         }
-        budget.pay(READ_STEPS)?;
+        budget.charge(READ_STEPS)?;
         // A script on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
-        let would_block = caller.service().store().has_to_wait(&self.shard, || vec![key.clone()]);
+        let would_block = caller.service().store().would_block(&self.shard, || vec![key.clone()]);
         if would_block && !budget.allows_long_work() {
             return Err(Stop::BudgetExhausted);
         }
@@ -93,13 +93,13 @@ impl LocalCopy {
         cursor: u64,
         limit: usize,
         buffer: &TransactionBuffer,
-    ) -> Result<Walked, Stop> {
+    ) -> Result<KeyPage, Stop> {
         let shard = self.caught_up()?;
         let mut page = match shard {
             Some(shard) => {
                 shard.scan_keys(only_type, cursor, limit).map_err(|error| ApiError::from_store(error, Written::No))?
             }
-            None => Walked::default(),
+            None => KeyPage::default(),
         };
         let is_wanted_type = |value_type| only_type.is_none_or(|only_type| only_type == value_type);
         // A key that the buffer has written is listed only if it still has a value of the wanted type.

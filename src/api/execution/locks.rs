@@ -17,12 +17,12 @@ use tokio::sync::Notify;
 
 use super::command::{Address, Consistency, Get, Write};
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Holder, Written};
 use crate::api::listening::presence::client_disconnected;
 use crate::clock::nanos;
-use crate::store::feed::{Cut, Watch};
+use crate::store::feed::{Watch, WatchEnd};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Expiry, Key, Value};
 
@@ -78,9 +78,9 @@ impl Caller {
         let waiter = self.lock_queues().join(at);
         // If the wait in the queue times out, the caller goes on regardless, and learns who holds the lock.
         let _queue_guard =
-            self.presence().unless_disconnected(tokio::time::timeout(time_left(), waiter.queue.lock())).await?;
+            self.client_probe().unless_disconnected(tokio::time::timeout(time_left(), waiter.queue.lock())).await?;
         // A client that has disconnected must not get the lock: without the token, nobody could renew or release it.
-        let is_disconnected = || self.presence().is_disconnected();
+        let is_disconnected = || self.client_probe().is_disconnected();
         loop {
             if is_disconnected() {
                 return Err(client_disconnected());
@@ -90,7 +90,7 @@ impl Caller {
             let watch = if time_left().is_zero() {
                 None
             } else {
-                Some(self.subscribe(&at.shard, vec![at.key.to_string()], &notifier)?)
+                Some(self.watch_with_notifier(&at.shard, vec![at.key.to_string()], &notifier)?)
             };
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
@@ -108,7 +108,7 @@ impl Caller {
                 return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref())));
             };
             let waiting = tokio::time::timeout(time_left(), self.wait_until_free(&watch, &at.key, &mut holder_row));
-            match self.presence().unless_disconnected(waiting).await? {
+            match self.client_probe().unless_disconnected(waiting).await? {
                 Ok(result) => result?,
                 Err(_) => return Err(ApiError::LockHeld(self.describe_holder(at, holder_row.as_ref()))),
             }
@@ -128,9 +128,9 @@ impl Caller {
             let changes = match watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
                 Ok(changes) => changes,
                 // The watch has ended, because the node stops.
-                Err(stopping @ Cut::Stopping) => return Err(stopping.into()),
+                Err(stopping @ WatchEnd::Stopping) => return Err(stopping.into()),
                 // Changes were missed, so read the lock itself.
-                Err(Cut::Overrun | Cut::Lost) => return Ok(()),
+                Err(WatchEnd::Overrun | WatchEnd::Lost) => return Ok(()),
             };
             // The watch is by prefix, and other keys may begin with this one.
             for event in changes.events.into_iter().filter(|event| event.key == *key) {
@@ -195,7 +195,7 @@ impl Caller {
     fn lease(&self, at: &Address, ttl: Duration) -> Result<Lease, ApiError> {
         if self.is_time_in_doubt() {
             // No write follows that would check the caller's permission, and a refusal of access takes precedence.
-            self.check(Want::Write(&at.shard))?;
+            self.check(Permission::Write(&at.shard))?;
             let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
             return Err(ApiError::NoQuorum(why.to_owned()));
         }

@@ -94,7 +94,7 @@ impl Peers {
 
     pub(in crate::api) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
         let (membership, me) = (self.handshake.membership(), self.handshake.node());
-        let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.replica()));
+        let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.slot_index()));
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 

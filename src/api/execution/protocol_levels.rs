@@ -47,7 +47,7 @@ impl Service {
 
     /// Asks the cluster whether a large collection may be stored as several rows, its *pages*. A refusal is remembered, and is no error:
     /// a collection then stays a single value for as long as it fits in one.
-    pub(in crate::api) async fn ask_for_pages(&self) -> Result<(), ApiError> {
+    pub(in crate::api) async fn raise_protocol_level_for_pages(&self) -> Result<(), ApiError> {
         match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection in pages, or a contended key,").await {
             Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
             result => result?,

@@ -36,7 +36,8 @@ impl Service {
         let read = self.read_local(&get.at, self.timeout(get.timeout));
         // Without a copy, the local read has to wait for the shard to be fetched, so it is raced against a quorum read.
         let has_copy = self.replicator.has_copy(&get.at.shard);
-        let result = if has_copy { read.await } else { Box::pin(self.read_beside_first_copy(&get, read)).await };
+        let result =
+            if has_copy { read.await } else { Box::pin(self.race_first_copy_with_quorum_read(&get, read)).await };
         match result {
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
@@ -50,18 +51,19 @@ impl Service {
     /// Reads from this node's copy of the shard. Waits up to `timeout` for that copy if it has to be fetched first.
     async fn read_local(&self, at: &Address, timeout: Duration) -> Result<Option<Row>, StoreError> {
         // If this node has a local write of the key, it returns that, even without a copy of the rest of the shard.
-        let has_local_write = || self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
+        let has_local_write =
+            || self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key));
         if !self.replicator.has_copy(&at.shard) && !has_local_write() {
             let fetched = tokio::time::timeout(timeout, self.fetch_copy(&at.shard)).await;
             fetched.map_err(|_| Rejection::no_copy_within(&at.shard, timeout))??;
         }
         let Some(shard) = self.store().find(&at.shard).await? else { return Ok(None) };
-        shard.read_elsewhere(&at.key).await
+        shard.read_without_blocking(&at.key).await
     }
 
     /// A quorum read that first waits for admission. It retries lost rounds until the timeout.
     pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
-        let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        let load_permit = self.load.admit(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         self.read_quorum_admitted(&load_permit, at, load_permit.timeout).await
     }
 
@@ -71,9 +73,9 @@ impl Service {
         at: Address,
         timeout: Option<Duration>,
     ) -> Result<Option<Row>, ApiError> {
-        let load_permit = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        let load_permit = self.load.admit(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         Ok(self
-            .propose_update(at, Update::read(), AckBy::QuorumOrReturn, load_permit.timeout, Written::No)
+            .propose_update(at, Update::read(), AckBy::QuorumUnlessContended, load_permit.timeout, Written::No)
             .await?
             .after)
     }
@@ -106,7 +108,7 @@ impl Service {
     /// `peek_row` for an async task, which must not block. A slow file is read on another thread.
     pub(in crate::api) async fn peek_row_async(&self, shard: &ShardId, key: &Key) -> Option<Row> {
         match self.shard_if_open(shard) {
-            Some(open) => open.read_elsewhere(key).await.ok().flatten(),
+            Some(open) => open.read_without_blocking(key).await.ok().flatten(),
             None => self.peek_row_in_memory(shard, key),
         }
     }

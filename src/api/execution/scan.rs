@@ -6,10 +6,10 @@
 use std::ops::ControlFlow;
 
 use super::service::Service;
-use crate::api::admission::budget::{Budget, Stop, Wanted};
+use crate::api::admission::budget::{Budget, CancelToken, Stop};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
 use crate::api::error::ApiError;
-use crate::store::{ListQuery, Walked};
+use crate::store::{KeyPage, ListQuery};
 use crate::types::{Key, ShardId, ValueType};
 
 impl Service {
@@ -22,11 +22,11 @@ impl Service {
         bytes_max: usize,
         is_match: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        let Some(open_shard) = self.find_consistent(shard).await? else { return Ok(Vec::new()) };
+        let Some(open_shard) = self.open_without_partial_transaction(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
         let timeout = self.config().timeout_max;
-        let (deadline, memory) = (self.deadline(timeout), self.pools.work.memory());
-        let search = move |cancel_token: &Wanted| {
+        let (deadline, memory) = (self.deadline(timeout), self.pools.work.new_reservation());
+        let search = move |cancel_token: &CancelToken| {
             let budget = Budget::until(deadline, cancel_token);
             let mut matches = MatchingKeys::default();
             // Set if the search runs out of time or memory.
@@ -62,15 +62,15 @@ impl Service {
         only_type: Option<ValueType>,
         cursor: u64,
         limit: usize,
-    ) -> Result<Walked, ApiError> {
-        let Some(open_shard) = self.find_current(shard).await? else { return Ok(Walked::default()) };
+    ) -> Result<KeyPage, ApiError> {
+        let Some(open_shard) = self.open_after_catch_up(shard).await? else { return Ok(KeyPage::default()) };
         self.blocking(Some(&shard.org), move |_| open_shard.scan_keys(only_type, cursor, limit)).await
     }
 
     /// A random key of a shard, chosen about uniformly.
     pub(in crate::api) async fn random_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
-        let Some(open_shard) = self.find_current(shard).await? else { return Ok(None) };
-        self.blocking(Some(&shard.org), move |_| open_shard.any_key(rand::random())).await
+        let Some(open_shard) = self.open_after_catch_up(shard).await? else { return Ok(None) };
+        self.blocking(Some(&shard.org), move |_| open_shard.random_key(rand::random())).await
     }
 }
 

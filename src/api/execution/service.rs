@@ -24,7 +24,7 @@ use crate::api::messages::Hub;
 use crate::api::metrics::Metrics;
 use crate::api::quota::state::ShardQuotas;
 use crate::clock::Clock;
-use crate::cluster::status::{Govern, Observe};
+use crate::cluster::status::{ClusterAdmin, StatusSource};
 use crate::memory::MemoryBounds;
 use crate::replication::{LocalReplicator, Replicator};
 use crate::store::Store;
@@ -76,9 +76,9 @@ pub struct Service {
     pub(in crate::api) replicator: Arc<dyn Replicator>,
     store: Arc<Store>,
     /// Reports the cluster's status.
-    status_source: Arc<dyn Observe>,
+    status_source: Arc<dyn StatusSource>,
     /// Changes the cluster's configuration. `None` without a cluster.
-    administrator: Option<Arc<dyn Govern>>,
+    administrator: Option<Arc<dyn ClusterAdmin>>,
     pub(in crate::api) clock: Arc<dyn Clock>,
     /// For each distributed lock, the queue of this node's clients that wait for it.
     pub(in crate::api) lock_queues: KeyLocks,
@@ -112,7 +112,7 @@ pub(in crate::api) struct ServicePermits {
     /// To hold the full list of an org in memory.
     pub(super) org_lists: Arc<Semaphore>,
     /// To keep a temporary copy of a shard on disk, for a backup.
-    pub(super) copies: Arc<Semaphore>,
+    pub(super) backup_copies: Arc<Semaphore>,
 }
 
 impl ServicePermits {
@@ -125,7 +125,7 @@ impl ServicePermits {
             long_computations: pools.permits("long_computations", COMPUTATIONS_MAX),
             wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
-            copies: Arc::new(Semaphore::new(COPIES_MAX)),
+            backup_copies: Arc::new(Semaphore::new(COPIES_MAX)),
         }
     }
 }
@@ -148,8 +148,8 @@ impl Service {
     pub fn new(
         config: ServiceConfig,
         store: Arc<Store>,
-        observe: Arc<dyn Observe>,
-        govern: Option<Arc<dyn Govern>>,
+        observe: Arc<dyn StatusSource>,
+        govern: Option<Arc<dyn ClusterAdmin>>,
     ) -> Arc<Self> {
         let pools = Pools::new(&MemoryBounds { input: config.input_bytes_max, ..*store.memory() });
         let messages = Hub::new(&pools, store.memory());
@@ -252,7 +252,7 @@ impl Service {
     /// The memory limit from which this node's memory budgets are derived, in bytes. `None` if there is no limit.
     #[must_use]
     pub fn memory_max(&self) -> Option<u64> {
-        self.memory().limit
+        self.memory_bounds().limit
     }
 
     /// Updates the gauges that show how much of each pool is in use.
@@ -260,7 +260,7 @@ impl Service {
         self.pools.update_gauges();
     }
 
-    pub(in crate::api) fn memory(&self) -> &MemoryBounds {
+    pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {
         self.store.memory()
     }
 
@@ -269,7 +269,7 @@ impl Service {
     }
 
     /// The way to change the cluster.
-    pub(in crate::api) fn cluster_admin(&self) -> Result<&dyn Govern, ApiError> {
+    pub(in crate::api) fn cluster_admin(&self) -> Result<&dyn ClusterAdmin, ApiError> {
         if self.is_draining() {
             return Err(ApiError::Busy("this node is shutting down; ask another".to_owned()));
         }
@@ -286,7 +286,7 @@ impl Service {
         self.store.feed()
     }
 
-    pub(in crate::api) fn cluster_status(&self) -> &dyn Observe {
+    pub(in crate::api) fn cluster_status(&self) -> &dyn StatusSource {
         &*self.status_source
     }
 

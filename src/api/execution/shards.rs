@@ -7,8 +7,8 @@
 //! | `shard_if_open` | nothing |
 //! | `find_here` | the shard's file to be opened |
 //! | `find` | a first copy from the replicas, if this node has none |
-//! | `find_current` (`behind.rs`) | an attempt to catch up, if this node is behind |
-//! | `find_consistent` | a repair, if the copy holds only part of a transaction |
+//! | `open_after_catch_up` (`behind.rs`) | an attempt to catch up, if this node is behind |
+//! | `open_without_partial_transaction` | a repair, if the copy holds only part of a transaction |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,18 +23,21 @@ use crate::types::ShardId;
 impl Service {
     /// The shard, if it can be read without waiting for it to be opened.
     pub(in crate::api) fn shard_if_open(&self, shard: &ShardId) -> Option<Arc<Shard>> {
-        if self.replicator.has_copy(shard) { self.store().cached(shard) } else { None }
+        if self.replicator.has_copy(shard) { self.store().get_if_open(shard) } else { None }
     }
 
     /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
-    pub(in crate::api) async fn find(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+    pub(in crate::api) async fn open_or_fetch_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         self.find_here(shard).await
     }
 
     /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
-    pub(super) async fn find_consistent(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        let found = self.find_current(shard).await?;
+    pub(super) async fn open_without_partial_transaction(
+        &self,
+        shard: &ShardId,
+    ) -> Result<Option<Arc<Shard>>, ApiError> {
+        let found = self.open_after_catch_up(shard).await?;
         self.store().wait_for_repair(shard, self.timeout(None)).await?;
         Ok(found)
     }
@@ -69,7 +72,7 @@ impl Service {
 
     /// The number of live keys of a shard; 0 if it is not stored here.
     pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let Some(found) = self.find_current(shard).await? else { return Ok(0) };
+        let Some(found) = self.open_after_catch_up(shard).await? else { return Ok(0) };
         Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::command::Consistency;
 use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
@@ -17,11 +17,11 @@ use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::writes;
 use crate::store::transaction::{
     InvalidTransaction, SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX,
-    TRANSACTION_PARTS_MAX, Transacted, Transaction,
+    TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
 use crate::types::{Key, ShardId};
 
@@ -42,7 +42,7 @@ impl Service {
         if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
             return (SMALL_KEYS_MAX, SMALL_BYTES_MAX);
         }
-        (TRANSACTION_KEYS_MAX, self.memory().transaction)
+        (TRANSACTION_KEYS_MAX, self.memory_bounds().transaction)
     }
 
     /// Proposes a transaction over keys of `shard`. A failed condition is an outcome, not an error.
@@ -51,35 +51,35 @@ impl Service {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Result<Transacted, ApiError> {
-        self.transact_with_conflict_policy(shard, transaction, timeout, OnLoss::Retry).await
+    ) -> Result<TransactionOutcome, ApiError> {
+        self.transact_with_conflict_policy(shard, transaction, timeout, OnConflict::Retry).await
     }
 
-    /// Like `transact`. `on_loss` says whether to retry or to return an error if the round keeps losing to other nodes.
+    /// Like `transact`. `on_conflict` says whether to retry or to return an error if the round keeps losing to other nodes.
     pub(in crate::api) async fn transact_with_conflict_policy(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_loss: OnLoss,
-    ) -> Result<Transacted, ApiError> {
+        on_conflict: OnConflict,
+    ) -> Result<TransactionOutcome, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         // The reservation is held until the transaction has ended.
-        let reservation = self.pools.work.memory();
+        let reservation = self.pools.work.new_reservation();
         let mut load_permit = self.admit_and_reserve(demand(shard, &keys, &transaction, timeout), &reservation).await?;
         let timeout = match timeout {
             // The client's timeout, less the wait for admission.
             Some(_) => load_permit.timeout,
             None => self.default_transaction_timeout(keys.len(), load_permit.bytes()),
         };
-        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_loss).await
+        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict).await
     }
 
     /// Waits for the admission of a transaction by its size, and raises `reservation` to the memory that it needs.
     async fn admit_and_reserve(&self, demand: Demand<'_>, reservation: &WorkMemory) -> Result<LoadPermit, ApiError> {
         let deadline = self.deadline(demand.timeout.unwrap_or(self.config().timeout_max));
-        let mut load_permit = self.load.enter(demand).await?;
+        let mut load_permit = self.load.admit(demand).await?;
         match reserve_memory(reservation, load_permit.bytes()) {
             Ok(()) => Ok(load_permit),
             // Wait for the memory, and then for admission again.
@@ -89,7 +89,7 @@ impl Service {
                 Box::pin(reservation.wait(&demand.shard.org, &deadline)).await?;
                 // A client's own timeout is shortened by the wait so far.
                 let timeout = demand.timeout.map(|_| deadline.replication_timeout());
-                self.load.enter(Demand { timeout, ..demand }).await
+                self.load.admit(Demand { timeout, ..demand }).await
             }
             Err(stop) => Err(stop.error("the transaction", deadline.timeout)),
         }
@@ -102,9 +102,9 @@ impl Service {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Duration,
-        on_loss: OnLoss,
-    ) -> Result<Transacted, ApiError> {
-        let max = self.memory().transaction;
+        on_conflict: OnConflict,
+    ) -> Result<TransactionOutcome, ApiError> {
+        let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.
         if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {
             return Err(ApiError::TooLarge(format!(
@@ -127,7 +127,7 @@ impl Service {
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let written_on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
-        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
+        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_conflict);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, written_on_failure, self.replicator.is_durable()))
@@ -139,19 +139,19 @@ impl Service {
 
 impl Caller {
     /// Checks rights, rate and quota for the transaction, then returns the service. Each key counts as one operation.
-    pub(in crate::api) async fn admit_transaction(
+    pub(in crate::api) async fn authorize_transaction(
         &self,
         shard: &ShardId,
         transaction: &Transaction,
     ) -> Result<&Service, ApiError> {
         // Validate first, so that an invalid transaction is not charged to the org.
         check(transaction)?;
-        let permission = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
+        let permission = if transaction.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };
         let key_count = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
         let added_bytes = max_growth(transaction);
         // A transaction that adds bytes is delayed while the shard's writers are throttled.
         if added_bytes.is_some() && self.may(permission) {
-            self.service().wait_for_credit(shard).await;
+            self.service().wait_while_throttled(shard).await;
         }
         self.admit_operations(permission, shard, key_count, added_bytes).await
     }

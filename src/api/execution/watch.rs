@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::list::SnapshotRows;
 use super::service::Service;
 use crate::api::error::{ApiError, Written};
-use crate::store::feed::{Cut, Event, EventId, Watch};
+use crate::store::feed::{Event, EventId, Watch, WatchEnd};
 use crate::store::update::Op;
 use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Key, ShardId, Value};
@@ -97,11 +97,12 @@ impl Service {
             return Ok(Watching { watch, stage: WatchStage::Live });
         }
         // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
-        let began = Arc::new(Mutex::new(watch.begin_now()));
+        let began = Arc::new(Mutex::new(watch.skip_to_latest()));
         let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
         // `open_snapshot` calls the closure at the snapshot's moment, which restarts the watch from there.
-        let mut rest =
-            self.open_snapshot(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
+        let mut rest = self
+            .open_snapshot(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.skip_to_latest())
+            .await?;
         // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
         let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
         Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
@@ -176,13 +177,15 @@ impl Watching {
     }
 }
 
-// A `Cut` is the reason why the change feed has ended a watch.
-impl From<Cut> for ApiError {
-    fn from(cut: Cut) -> Self {
+// A `WatchEnd` is the reason why the change feed has ended a watch.
+impl From<WatchEnd> for ApiError {
+    fn from(cut: WatchEnd) -> Self {
         match cut {
-            Cut::Overrun => Self::SlowClient(format!("{cut}; watch again, and take the snapshot that comes first")),
-            Cut::Lost => Self::Busy(format!("{cut}; watch again, and take the snapshot that comes first")),
-            Cut::Stopping => Self::Busy(format!("{cut}; watch again once it is back, or on another node")),
+            WatchEnd::Overrun => {
+                Self::SlowClient(format!("{cut}; watch again, and take the snapshot that comes first"))
+            }
+            WatchEnd::Lost => Self::Busy(format!("{cut}; watch again, and take the snapshot that comes first")),
+            WatchEnd::Stopping => Self::Busy(format!("{cut}; watch again once it is back, or on another node")),
         }
     }
 }

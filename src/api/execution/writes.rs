@@ -10,7 +10,7 @@ use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service, local_write_needs_quoru
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::error::{ApiError, Written};
 use crate::replication::Proposal;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::writes::{self, AckBy};
 use crate::store::update::{Outcome, Update};
 use crate::types::ShardId;
@@ -37,7 +37,7 @@ impl Service {
             self.check_value_type(&update.change, consistency).await?;
         }
         let load_permit =
-            self.load.enter_with_known_size(demand(&at, &update, consistency, timeout), current_bytes).await?;
+            self.load.admit_with_known_size(demand(&at, &update, consistency, timeout), current_bytes).await?;
         // The write counts as in flight only after the wait, so that a node that shuts down refuses the writes that still wait.
         let _token = self.track_request_unless_draining()?;
         let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
@@ -51,14 +51,15 @@ impl Service {
         at: Address,
         update: Update,
         timeout: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) -> Result<Outcome, ApiError> {
         if update.change.carries_collection() {
             self.check_value_type(&update.change, Consistency::Quorum).await?;
         }
         self.load.readmit_if_larger(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.track_request_unless_draining()?;
-        let ack_by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
+        let ack_by =
+            if on_conflict == OnConflict::ReturnToCaller { AckBy::QuorumUnlessContended } else { AckBy::Quorum };
         self.propose_update(at, update, ack_by, timeout, Written::Unknown).await
     }
 
@@ -90,11 +91,11 @@ impl Service {
 
     /// Delays a write while its shard's [throttle](crate::store::Throttle) has no credit. The wait is bounded, and the write is never
     /// refused.
-    pub(in crate::api) async fn wait_for_credit(&self, shard: &ShardId) {
+    pub(in crate::api) async fn wait_while_throttled(&self, shard: &ShardId) {
         let throttles = self.store().throttles();
         if throttles.is_exhausted(shard) {
             metrics::counter!(crate::telemetry::THROTTLED_WRITES).increment(1);
-            let _ = Box::pin(tokio::time::timeout(2 * self.timeout(None), throttles.credit(shard))).await;
+            let _ = Box::pin(tokio::time::timeout(2 * self.timeout(None), throttles.wait_for_credit(shard))).await;
         }
     }
 }
@@ -106,6 +107,6 @@ pub(super) fn demand<'a>(
     consistency: Consistency,
     timeout: Option<Duration>,
 ) -> Demand<'a> {
-    let (bytes, writes) = (update.change.weight(), update.change.may_write());
+    let (bytes, writes) = (update.change.value_bytes(), update.change.may_write());
     Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }
 }

@@ -43,7 +43,7 @@ use super::format::{Blob, Format, content, with_field_path};
 use super::kv::check_applied;
 use super::request::{self, Options, TtlOptions};
 use super::typed::{self, JsonConverter};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::execution::command::{Batch, BatchOp, Consistency};
@@ -145,7 +145,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     let format = Format::of_body(request.headers())?;
     let answer_format = format.for_response(request.headers());
     // A caller that may not even read the shard is refused outright, not operation by operation.
-    caller.check(Want::Read(&shard))?;
+    caller.check(Permission::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
     // `_input` keeps the body's memory reserved until the request ends.
     let (ops, _input) = body.parse(&caller, &shard.org, move |body, caller| parse(format, body, caller)).await?;
@@ -160,7 +160,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
     // Only a batch without writes is cancelled if its client disconnects.
     let mut results =
-        if is_get.contains(&false) { run.await } else { caller.presence().unless_disconnected(run).await? };
+        if is_get.contains(&false) { run.await } else { caller.client_probe().unless_disconnected(run).await? };
     // Convert the collections that were read to their JSON form.
     JsonConverter::new(&caller, &shard.org).convert_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {

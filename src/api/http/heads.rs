@@ -2,9 +2,9 @@
 //! This module replaces that response with an RFC 9457 problem, so that all errors on the socket have the same form.
 //!
 //! hyper has no hook for this. But whatever it writes while no request is in flight must be its own response. So [`Traffic`] counts the
-//! requests in flight, and [`Tap`], a wrapper around the connection's stream, inspects what is written.
+//! requests in flight, and [`ErrorRewritingStream`], a wrapper around the connection's stream, inspects what is written.
 //!
-//! hyper does not report how much it buffers either. So [`Tap`] also keeps that buffer small, and counts a long head as buffered input.
+//! hyper does not report how much it buffers either. So [`ErrorRewritingStream`] also keeps that buffer small, and counts a long head as buffered input.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -80,7 +80,7 @@ pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
 }
 
 /// A connection's bytes, with hyper's own answers replaced.
-pub(super) struct Tap<'a, S> {
+pub(super) struct ErrorRewritingStream<'a, S> {
     inner: &'a mut S,
     traffic: Arc<Traffic>,
     /// The request count at the last flush, if every response had been written by then. While it equals the current count, no request is in
@@ -99,7 +99,7 @@ pub(super) struct Tap<'a, S> {
     reservation: Reservation,
 }
 
-impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
+impl<'a, S: AsyncWrite + Unpin> ErrorRewritingStream<'a, S> {
     pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, reservation: Reservation) -> Self {
         Self {
             inner,
@@ -173,7 +173,7 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ErrorRewritingStream<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         self.reserve_for_head()?;
@@ -188,7 +188,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorRewritingStream<'_, S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.intercept_hyper_response(buf) {
             return Poll::Ready(Ok(buf.len()));

@@ -16,9 +16,9 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 
-use super::kv::{json, other_method};
+use super::kv::{json, method_not_allowed};
 use super::request;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
@@ -68,7 +68,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
             let Take { ttl, wait } = request::query(&head.uri)?;
             let ttl = ttl_of(ttl.as_deref())?;
             let wait = duration("wait", wait.as_deref(), Duration::ZERO, Duration::ZERO..=WAIT_MAX)?;
-            caller.check(Want::Write(&at.shard))?;
+            caller.check(Permission::Write(&at.shard))?;
             let holder = request::body(&caller, body, HOLDER_BYTES_MAX, "the holder's name").await?;
             Ok(taken(caller.take_lock(&at, Value::from(holder.bytes.clone()), ttl, wait).await?))
         }
@@ -81,7 +81,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
             caller.release_lock(&at, version(&token)?).await?;
             Ok(StatusCode::NO_CONTENT.into_response())
         }
-        ref method => Ok(other_method(method, "a lock", "POST,PUT,DELETE")),
+        ref method => Ok(method_not_allowed(method, "a lock", "POST,PUT,DELETE")),
     }
 }
 

@@ -46,7 +46,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use self::heads::{Tap, Traffic, counted};
+use self::heads::{ErrorRewritingStream, Traffic, counted};
 use super::access::caller::Caller;
 use super::admission::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
@@ -88,7 +88,7 @@ where
 {
     let traffic = Arc::new(Traffic::default());
     // The wrapper replaces hyper's own bare responses to malformed requests with this API's errors (`heads.rs`).
-    let mut tap = Tap::new(stream, Arc::clone(&traffic), caller.input_reservation());
+    let mut tap = ErrorRewritingStream::new(stream, Arc::clone(&traffic), caller.input_reservation());
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.
         request.extensions_mut().insert(Arc::clone(&shared));
@@ -104,7 +104,7 @@ where
         tracing::debug!(%error, "an HTTP connection ended early");
     }
     let Some(refusal) = tap.refusal() else {
-        return if backlog.is_given_up() { HttpEnd::Unread } else { HttpEnd::Done };
+        return if backlog.is_abandoned() { HttpEnd::Unread } else { HttpEnd::Done };
     };
     caller.metrics().http.requests.increment(1);
     caller.metrics().http.count_error(refusal.row().label);
@@ -191,16 +191,16 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
     }
     // The connection's caller, with the token that this request presents.
     let request_caller = caller.with_token(request.headers().get(AUTHORIZATION).and_then(bearer));
-    if request_caller.presence().is_over_tcp() {
+    if request_caller.client_probe().is_over_tcp() {
         // The page is the key browser. A link from any site may lead to it: it holds no data, and changes nothing by itself.
-        if request_caller.serves_key_browser() && page::is_asked_for(&request) {
+        if request_caller.serves_key_browser() && page::matches_request(&request) {
             return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
         }
         if !request_caller.has_known_token()
             && let Err(why) = browsers::check(
                 request.headers(),
                 request_caller.serves_key_browser(),
-                request_caller.presence().is_over_tls(),
+                request_caller.client_probe().is_over_tls(),
             )
         {
             return Ok(why.into_response());
@@ -210,7 +210,11 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
     if !request.method().is_safe() {
         return ROUTER.call(request).await;
     }
-    caller.presence().unless_disconnected(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
+    caller
+        .client_probe()
+        .unless_disconnected(ROUTER.call(request))
+        .await
+        .unwrap_or_else(|left| Ok(left.into_response()))
 }
 
 /// Counts and times every request. While the node drains, asks the client to close the connection, so that the client goes elsewhere before

@@ -190,7 +190,12 @@ pub(super) async fn body(caller: &Caller, mut body: Body, max: usize, what: &str
 }
 
 /// Reads the body chunk by chunk, reserving its memory in `reservation`.
-async fn read_chunks(reservation: &mut Reservation, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
+async fn read_chunks(
+    reservation: &mut Reservation,
+    body: &mut Body,
+    max: usize,
+    what: &str,
+) -> Result<Bytes, ApiError> {
     let too_large = || ApiError::TooLarge(format!("{what} has more than the {max} bytes allowed"));
     let announced = usize::try_from(HttpBody::size_hint(body).lower()).unwrap_or(usize::MAX);
     if announced > max {

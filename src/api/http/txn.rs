@@ -34,17 +34,17 @@ use super::entries::{self, ListEntry as _, Placeholder};
 use super::format::{Blob, Format, content, with_field_path};
 use super::request::{self, Options, TtlOptions};
 use super::typed::{self, JsonConverter};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::api::execution::batch::check_read;
+use crate::api::execution::batch::check_reply_size;
 use crate::api::execution::command::Consistency;
 use crate::api::execution::pages::VersionAssembler;
 use crate::api::resp::Shared;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
-    TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
+    TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
 use crate::store::update::{Change, Condition, Outcome, Verdict};
 use crate::types::{Ballot, Key, Org, Value, ValueType};
@@ -170,7 +170,7 @@ pub(super) async fn handle(
     let format = Format::of_body(request.headers())?;
     let response_format = format.for_response(request.headers());
     // Whether the transaction writes is known only after its body is parsed.
-    caller.check(Want::Read(&shard))?;
+    caller.check(Permission::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
     let parse =
         move |body: &[u8], caller: &Caller| TxnParser { caller, keys: BTreeSet::new() }.transaction(format, body);
@@ -194,7 +194,7 @@ fn get_keys(branch: &[(Key, Change)]) -> Vec<Option<Key>> {
 async fn build_response(
     caller: &Caller,
     org: &Org,
-    transacted: Transacted,
+    transacted: TransactionOutcome,
     get_keys: &[Option<Key>],
     assembler: VersionAssembler<'_>,
     format: Format,
@@ -251,7 +251,7 @@ async fn assemble_collections(
             }
         };
         assembled_bytes += value.as_bytes().len();
-        size_error = check_read(assembled_bytes).and_then(|()| reservation.resize(assembled_bytes)).err();
+        size_error = check_reply_size(assembled_bytes).and_then(|()| reservation.resize(assembled_bytes)).err();
         match &size_error {
             None => row.value = value,
             Some(why) => *result = Err(why.clone()),
@@ -261,7 +261,7 @@ async fn assemble_collections(
 
 /// Splits a finished transaction into the response's envelope and its results. Gets beyond the size limit of a response become errors.
 fn split_results(
-    Transacted { succeeded, outcomes }: Transacted,
+    TransactionOutcome { succeeded, outcomes }: TransactionOutcome,
     is_get: &[bool],
 ) -> (TransactedBody, Vec<Result<Outcome, ApiError>>) {
     let written = outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Written);
@@ -272,7 +272,7 @@ fn split_results(
         let size_check = match &outcome.after {
             Some(row) if is_get => {
                 reply_bytes += row.value.as_bytes().len();
-                check_read(reply_bytes)
+                check_reply_size(reply_bytes)
             }
             _ => Ok(()),
         };
@@ -370,7 +370,7 @@ mod tests {
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
         let is_get = [true, false, true, true, true];
-        let (envelope, results) = split_results(Transacted { succeeded: true, outcomes }, &is_get);
+        let (envelope, results) = split_results(TransactionOutcome { succeeded: true, outcomes }, &is_get);
         let results = result_bodies(results, &is_get, ClockOffset::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
         assert_eq!((envelope.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));

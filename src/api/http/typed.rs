@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 
 use super::request::ECHO_BYTES_MAX;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{SLICE_STEPS, Slice};
+use crate::api::admission::budget::{SLICE_STEPS, TimeSlice};
 use crate::api::admission::pool::{Reservation, attach_reservation};
 use crate::api::error::{ApiError, shortened};
 use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
 use crate::api::execution::pages::ASSEMBLED_BYTES_MAX;
-use crate::collections::{self, Form};
+use crate::collections::{self, RawCollection};
 use crate::store::Item;
 use crate::store::update::Outcome;
 use crate::types::{Org, Value, ValueType};
@@ -36,11 +36,14 @@ const BYTE_STEPS: usize = 16;
 /// The type that a `PUT` names, in its query or in the header that a `GET` answers with.
 pub(super) fn kind_of_put(in_query: Option<ValueType>, headers: &HeaderMap) -> Result<ValueType, ApiError> {
     let Some(header) = headers.get(TYPE) else { return Ok(in_query.unwrap_or_default()) };
-    ValueType::named(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(|| {
-        ApiError::Invalid(
-            "Outrigger-Type: want string, hash, list, set, zset or stream, and no other type in the query".to_owned(),
-        )
-    })
+    ValueType::from_name(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(
+        || {
+            ApiError::Invalid(
+                "Outrigger-Type: want string, hash, list, set, zset or stream, and no other type in the query"
+                    .to_owned(),
+            )
+        },
+    )
 }
 
 /// Parses the bytes that a client sent as a value of type `kind`.
@@ -48,7 +51,7 @@ pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Va
     if kind.is_string() {
         return Ok(Value::parse(sent, bytes_max)?);
     }
-    Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.of_kind(kind))
+    Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.with_type(kind))
 }
 
 /// Parses JSON as a collection that may be larger than one value. Unlike in `parse`, `bytes_max` limits each element, not their sum.
@@ -58,8 +61,8 @@ pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Res
     if json.len() > JSON_EXPANSION_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
         return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {UPLOAD_ADVICE}")));
     }
-    let value = Value::from(flat(kind, json)?).of_kind(kind);
-    let longest = Form::flat(&value).map_or(0, |form| form.longest(kind));
+    let value = Value::from(flat(kind, json)?).with_type(kind);
+    let longest = RawCollection::flat(&value).map_or(0, |form| form.largest_element_bytes(kind));
     if longest > bytes_max {
         return Err(ApiError::TooLarge(format!(
             "an element of the {kind} has {longest} bytes, more than the {bytes_max} allowed by store.value_size_max; split it, or \
@@ -81,7 +84,7 @@ pub(super) struct JsonConverter<'a> {
     caller: &'a Caller,
     org: &'a Org,
     /// Counts the work done on this task, so that it yields after each time slice.
-    slice: Slice,
+    slice: TimeSlice,
     /// The size of all JSON made so far.
     bytes: usize,
     /// The reservation for those bytes. Each converted value holds a reference to it.
@@ -92,14 +95,14 @@ pub(super) struct JsonConverter<'a> {
 
 impl<'a> JsonConverter<'a> {
     pub(super) fn new(caller: &'a Caller, org: &'a Org) -> Self {
-        Self { caller, org, slice: Slice::default(), bytes: 0, reservation: None, refusal: None }
+        Self { caller, org, slice: TimeSlice::default(), bytes: 0, reservation: None, refusal: None }
     }
 
     /// Replaces the bytes of a flat collection by its JSON. Its type and its expiry stay.
     pub(super) async fn convert(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_collection() {
             let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
-            *value = Value::from(json).of_kind(value.value_type()).expiring(value.expires());
+            *value = Value::from(json).with_type(value.value_type()).expiring(value.expires());
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use super::conditions::Conditions;
 use super::kv::{json, write_response};
 use super::request::{self, TtlOptions};
 use super::typed::{self, JSON_EXPANSION_MAX};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::pages::{Destination, Upload};
@@ -70,7 +70,7 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
         return Err(ApiError::Invalid("type=string: want hash, list, set, zset or stream".to_owned()));
     }
     // Check before the body takes up memory.
-    caller.check(Want::Write(&upload.shard))?;
+    caller.check(Permission::Write(&upload.shard))?;
     let element_max = caller.config().value_bytes_max;
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
     // `max` limits the parsed chunk. Its JSON may be several times as long, because of escapes.

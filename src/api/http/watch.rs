@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 use super::kv::ItemBody;
 use super::request;
 use super::typed::JsonConverter;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
@@ -107,7 +107,7 @@ impl EventStream {
     /// Waits for the next events. Returns their chunks, and the state after them unless they end the stream with an error. `None` if the
     /// client has disconnected, or the watch has ended.
     async fn next_chunks(mut self) -> Option<(Vec<WatchChunk>, Option<Self>)> {
-        let Ok(Some(events)) = self.caller.presence().unless_disconnected(self.watching.next()).await else {
+        let Ok(Some(events)) = self.caller.client_probe().unless_disconnected(self.watching.next()).await else {
             return None;
         };
         let events = match events {
@@ -128,7 +128,7 @@ async fn authorize_and_convert(
     caller: &Caller,
     shard: &ShardId,
 ) -> Result<Vec<WatchEvent>, ApiError> {
-    caller.check(Want::Read(shard))?;
+    caller.check(Permission::Read(shard))?;
     let mut converter = JsonConverter::new(caller, &shard.org);
     for event in &mut events {
         if let WatchEvent::Put { value, .. } = event {

@@ -131,7 +131,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     /// Whether more bytes may be queued now.
     fn has_capacity(&self) -> bool {
         // The final error to a stuck client is queued regardless of the limits, and so is a small amount for any client.
-        if self.backlog.is_given_up() || self.backlog.queued() < ALLOWANCE_BYTES {
+        if self.backlog.is_abandoned() || self.backlog.queued() < ALLOWANCE_BYTES {
             return true;
         }
         self.backlog.is_sending() && self.backlog.reached_limit().is_none()

@@ -33,7 +33,7 @@ impl Wake for Relay {
 }
 
 impl Cancellation {
-    pub(in crate::api) fn of(token: CancellationToken) -> Self {
+    pub(in crate::api) fn new(token: CancellationToken) -> Self {
         let relay = Arc::new(Relay { is_due: AtomicBool::new(true), task: AtomicWaker::new() });
         Self { wait: Box::pin(token.cancelled_owned()), relay }
     }
@@ -77,7 +77,7 @@ mod tests {
     #[tokio::test]
     async fn it_wakes_the_task_that_polled_last_and_stays_ready() {
         let token = CancellationToken::new();
-        let mut cancellation = Cancellation::of(token.clone());
+        let mut cancellation = Cancellation::new(token.clone());
         // Poll once with another waker. The spawned task must still be woken, and its second wait must end at once.
         assert_eq!((&mut cancellation).now_or_never(), None);
         let waiting = tokio::spawn(async move {

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
 use super::cancel::Cancellation;
-use super::presence::Presence;
+use super::presence::ClientProbe;
 use super::socket::{ReadHalf, Socket, SocketStream, tcp_reader};
 
 /// A client's connection that can be stopped without leaving the outcome of a request unknown.
@@ -29,16 +29,16 @@ pub(in crate::api) struct GracefulStream {
 impl GracefulStream {
     pub(in crate::api) fn new(stream: SocketStream, stop: CancellationToken) -> Self {
         let (reader, socket) = Socket::split(stream);
-        Self { reader, socket: Arc::new(socket), stop: Cancellation::of(stop) }
+        Self { reader, socket: Arc::new(socket), stop: Cancellation::new(stop) }
     }
 
     /// Replaces the token that stops the stream, unless the stream has stopped already.
     pub(super) fn stop_with(&mut self, stop: CancellationToken) {
-        self.stop = Cancellation::of(stop);
+        self.stop = Cancellation::new(stop);
     }
 
-    pub(in crate::api) fn presence(&self) -> Presence {
-        Presence::of(&self.socket)
+    pub(in crate::api) fn presence(&self) -> ClientProbe {
+        ClientProbe::of(&self.socket)
     }
 
     pub(super) fn note_tls(&self) {

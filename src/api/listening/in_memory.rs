@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::listener::CONNECTIONS_MAX;
-use super::presence::Presence;
+use super::presence::ClientProbe;
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
@@ -27,13 +27,14 @@ impl RespInMemory {
     #[must_use]
     pub fn new(service: Arc<Service>) -> Self {
         let shared = Shared::new(Path::new("memory"), CONNECTIONS_MAX, &service);
-        let replies = WaitingReplies::new(REPLIES_BYTES_MAX, service.pools.replies(REPLIES_TOTAL_BYTES_MAX));
+        let replies =
+            WaitingReplies::new(REPLIES_BYTES_MAX, service.pools.socket_output_buffers(REPLIES_TOTAL_BYTES_MAX));
         Self { service, authorizer: Authorizer::open(), shared, replies }
     }
 
     /// Serves one connection until its input ends.
     pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-        let caller = Caller::new(self.service, self.authorizer, None, Presence::InMemory);
+        let caller = Caller::new(self.service, self.authorizer, None, ClientProbe::InMemory);
         resp::serve(&mut stream, BytesMut::new(), caller, self.shared, self.replies.backlog()).await;
     }
 }

@@ -32,13 +32,13 @@ const TCP_GRACE: Duration = Duration::from_secs(1);
 
 /// A handle to one connection's client. It costs nothing until it is queried, and does not keep the connection open.
 #[derive(Debug, Clone)]
-pub(in crate::api) enum Presence {
+pub(in crate::api) enum ClientProbe {
     Socket(Weak<Socket>),
     /// A client in this process, which never disconnects.
     InMemory,
 }
 
-impl Presence {
+impl ClientProbe {
     pub(in crate::api) fn of(socket: &Arc<Socket>) -> Self {
         Self::Socket(Arc::downgrade(socket))
     }
@@ -67,19 +67,19 @@ impl Presence {
     }
 
     /// True after a half-close or a full close.
-    pub(in crate::api) fn has_ended_input(&self) -> bool {
+    pub(in crate::api) fn has_hung_up(&self) -> bool {
         self.is_disconnected()
             || matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.has_client_ended_input()))
     }
 
     /// Waits until the client is disconnected. For the connection's own task: the socket stays open while this waits.
-    pub(in crate::api) async fn left(&self) {
+    pub(in crate::api) async fn disconnected(&self) {
         self.wait_until(Self::is_disconnected, TCP_GRACE).await;
     }
 
     /// Waits until the client has hung up.
     pub(in crate::api) async fn hung_up(&self) {
-        self.wait_until(Self::has_ended_input, Duration::ZERO).await;
+        self.wait_until(Self::has_hung_up, Duration::ZERO).await;
     }
 
     /// Waits for the end of the input, over TCP for `tcp_grace` more, and then until `condition` holds.
@@ -101,7 +101,7 @@ impl Presence {
         tokio::select! {
             biased;
             done = work => Ok(done),
-            () = self.left() => Err(client_disconnected()),
+            () = self.disconnected() => Err(client_disconnected()),
         }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
             let (server, mut client) = UnixStream::pair().unwrap();
             server.writable().await.unwrap();
             let writer = Arc::new(Socket::split(SocketStream::Unix(server)).1);
-            let probe = Presence::of(&writer);
+            let probe = ClientProbe::of(&writer);
             // Neither unread input nor a full socket is mistaken for a disconnect, or hides one.
             client.write_all(b"unread").await.unwrap();
             while writer.try_write(&[0; 4096]).is_ok() {}

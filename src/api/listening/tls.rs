@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::graceful_stream::{GracefulStream, Incoming};
-use crate::transport::port_identity::{PortIdentity, PortPem};
+use crate::transport::port_identity::{PortTlsContents, PortTlsPaths};
 use crate::transport::tls::Error;
 use crate::{blocking, telemetry};
 
@@ -32,14 +32,14 @@ pub(in crate::api) struct PortTls {
 
 impl PortTls {
     /// Loads the certificate files. While the returned future runs, new connections use the files' latest contents.
-    pub(in crate::api) fn load(files: PortIdentity) -> Result<(Arc<Self>, impl Future<Output = ()>), Error> {
+    pub(in crate::api) fn load(files: PortTlsPaths) -> Result<(Arc<Self>, impl Future<Output = ()>), Error> {
         let pem = files.read()?;
         let this = Arc::new(Self { acceptor: RwLock::new(acceptor(&pem)?) });
         Ok((Arc::clone(&this), this.reload_loop(files, pem)))
     }
 
     /// Rereads the certificate files regularly. If they become invalid, the previous certificate stays in use.
-    async fn reload_loop(self: Arc<Self>, files: PortIdentity, mut used: PortPem) {
+    async fn reload_loop(self: Arc<Self>, files: PortTlsPaths, mut used: PortTlsContents) {
         let (outdated, mut last_error) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
         loop {
             tokio::time::sleep(REREAD_EVERY).await;
@@ -63,7 +63,7 @@ impl PortTls {
     }
 }
 
-fn acceptor(pem: &PortPem) -> Result<TlsAcceptor, Error> {
+fn acceptor(pem: &PortTlsContents) -> Result<TlsAcceptor, Error> {
     let (config, expires) = pem.configure()?;
     if let Some(at) = expires {
         metrics::gauge!(telemetry::PORT_CERTIFICATE_EXPIRY).set(at as f64);

@@ -45,10 +45,13 @@ impl KeyVersion {
     async fn is_visible_in(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
         // `Ok(None)` means that the stored version is not known without waiting for the file. Then the row is read ahead first.
-        let would_block = store.has_to_wait(shard, || vec![key.clone()]);
-        let mut stored = if would_block { Ok(None) } else { store.known(shard, key) };
+        let would_block = store.would_block(shard, || vec![key.clone()]);
+        let mut stored = if would_block { Ok(None) } else { store.committed_row_without_opening(shard, key) };
         if matches!(stored, Ok(None)) {
-            stored = store.read_ahead(shard, vec![key.clone()]).await.and_then(|()| store.known(shard, key));
+            stored = store
+                .read_ahead(shard, vec![key.clone()])
+                .await
+                .and_then(|()| store.committed_row_without_opening(shard, key));
         }
         match stored {
             Ok(Some(stored)) => stored.ballot() >= *version,

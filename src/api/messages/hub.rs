@@ -19,12 +19,12 @@ use parking_lot::{Mutex, RwLock};
 
 use super::causality::RecentCommits;
 use super::duplicates::{DuplicateFilter, MessageId};
-use super::mailbox::{Delivery, Mailbox, Posted, Publication};
+use super::mailbox::{Delivery, Mailbox, Publication, SharedMessage};
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::routes::{MatchingTopics, Routes};
 use super::send_queue::{CommitSource, PeerQueue, RelayItem};
 use super::table::{Topic, TopicEntry, TopicKind};
-use crate::api::admission::budget::{ITEM_STEPS, Slice, copy_steps};
+use crate::api::admission::budget::{ITEM_STEPS, TimeSlice, copy_steps};
 use crate::api::admission::pool::Pool;
 use crate::api::admission::pools::Pools;
 use crate::api::error::ApiError;
@@ -76,7 +76,7 @@ impl Hub {
     }
 
     /// Queues the message for the local subscribers, and for the peers that want it.
-    pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
+    pub(in crate::api) fn publish(&self, message: Publication, slice: &mut TimeSlice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let matches = routes.matching(&message.channel, slice)?;
         let (mut id, mut is_congested) = (self.last_id.lock(), false);
@@ -97,7 +97,7 @@ impl Hub {
     /// Publishes the messages of a transaction or script that has committed. It returns no counts, because the replies were built when the
     /// commands ran.
     pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
-        let mut slice = Slice::default();
+        let mut slice = TimeSlice::default();
         for message in messages {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
                 self.flush().await;
@@ -107,20 +107,20 @@ impl Hub {
     }
 
     /// How many subscribers a message would reach now.
-    pub(in crate::api) fn recipient_count(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
+    pub(in crate::api) fn recipient_count(&self, channel: &Topic, slice: &mut TimeSlice) -> Result<usize, ApiError> {
         let routes = self.routes.read();
         Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.subscriber_count(audience)).sum())
     }
 
     /// Puts the message into the mailbox of each local subscriber in `matches`.
-    fn deliver_locally(&self, message: Publication, matches: &MatchingTopics<'_>, slice: &mut Slice) {
+    fn deliver_locally(&self, message: Publication, matches: &MatchingTopics<'_>, slice: &mut TimeSlice) {
         let deliveries: usize = matches.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
-        let shared = Posted::new(message, deliveries, &self.mailbox_memory);
+        let shared = SharedMessage::new(message, deliveries, &self.mailbox_memory);
         for (topic, audience) in matches {
             for mailbox in &audience.local {
                 let pattern = (topic.kind == TopicKind::Pattern).then(|| topic.name.clone());
-                mailbox.put(Delivery { posted: Arc::clone(&shared), pattern });
+                mailbox.put(Delivery { message: Arc::clone(&shared), pattern });
             }
         }
     }
@@ -130,7 +130,7 @@ impl Hub {
         &self,
         topic: &Topic,
         mailbox: &Arc<Mailbox>,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
     ) -> Result<(), ApiError> {
         let mut routes = self.routes.write();
         let is_new_pattern = topic.kind == TopicKind::Pattern && routes.table.get(topic).is_none();
@@ -146,7 +146,7 @@ impl Hub {
         Ok(())
     }
 
-    pub(in crate::api) fn unsubscribe(&self, topic: &Topic, mailbox: &Arc<Mailbox>, slice: &mut Slice) {
+    pub(in crate::api) fn unsubscribe(&self, topic: &Topic, mailbox: &Arc<Mailbox>, slice: &mut TimeSlice) {
         slice.spend(CHANGE_STEPS + topic.weight());
         self.routes.write().change_local(topic, |local| local.retain(|other| !Arc::ptr_eq(other, mailbox)));
     }
@@ -208,7 +208,7 @@ impl Hub {
         mut visit: impl FnMut(&Routes, TopicEntry<'_, Arc<Mailbox>>),
     ) -> Option<Bound<Topic>> {
         let routes = self.routes.read();
-        let mut entries = routes.table.from(from);
+        let mut entries = routes.table.iter_from(from);
         entries.by_ref().take(TOPICS_PER_PAGE).for_each(|entry| visit(&routes, entry));
         entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
     }
@@ -234,7 +234,7 @@ impl Hub {
     }
 
     /// Processes an item that arrived from `peer` at `now`, on the stream `stream_id`.
-    pub(super) fn on_item(&self, now: Duration, peer: &NodeId, stream_id: u32, item: RelayItem, slice: &mut Slice) {
+    pub(super) fn on_item(&self, now: Duration, peer: &NodeId, stream_id: u32, item: RelayItem, slice: &mut TimeSlice) {
         match item {
             // A message from an older node. It has no id, because nobody forwards it.
             RelayItem::Message(message) => {
@@ -270,7 +270,7 @@ impl Hub {
         stream_id: u32,
         message: Publication,
         id: MessageId,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
     ) {
         let routes = self.routes.read();
         let Ok(matches) = routes.matching(&message.channel, slice) else { return };
@@ -307,7 +307,7 @@ impl Hub {
     }
 
     /// Records a subscriber count that a peer has announced.
-    fn set_remote(&self, peer: &NodeId, source: SubscriberSource, topic: &Topic, count: u32, slice: &mut Slice) {
+    fn set_remote(&self, peer: &NodeId, source: SubscriberSource, topic: &Topic, count: u32, slice: &mut TimeSlice) {
         let mut routes = self.routes.write();
         slice.spend(CHANGE_STEPS + topic.weight() + routes.send_queues.len() * ITEM_STEPS);
         routes.set_remote(peer, source, topic, count);
@@ -317,7 +317,7 @@ impl Hub {
     pub(super) async fn remove_subscribers_of(&self, peer: &NodeId) {
         self.routes.write().stop_sending_every_message_to(peer);
         self.duplicates.lock().end_paths(peer);
-        let (mut next, mut slice) = (Some(Bound::Unbounded), Slice::default());
+        let (mut next, mut slice) = (Some(Bound::Unbounded), TimeSlice::default());
         while let Some(from) = next {
             // Collect one page of the peer's topics under the read lock, then set their counts to zero.
             let mut topics_of_peer = Vec::new();
@@ -352,11 +352,11 @@ mod tests {
         let topic =
             |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, name.into());
         let is_sent = |name| {
-            hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
+            hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut TimeSlice::default()).unwrap();
             !send_queue.take().unwrap().is_empty()
         };
         let subscribe =
-            |name, count| hub.set_remote(&peer, SubscriberSource::Peer, &topic(name), count, &mut Slice::default());
+            |name, count| hub.set_remote(&peer, SubscriberSource::Peer, &topic(name), count, &mut TimeSlice::default());
         for name in ["1", "2", "3", "3"] {
             subscribe(name, 1);
         }

@@ -35,7 +35,7 @@ impl Publication {
 
 /// A message, counted in the node's total until its last subscriber has it.
 #[derive(Debug)]
-pub(super) struct Posted {
+pub(super) struct SharedMessage {
     pub(super) message: Publication,
     total: Arc<Pool>,
     bytes: usize,
@@ -43,11 +43,11 @@ pub(super) struct Posted {
     ahead_bytes_max: usize,
 }
 
-impl Posted {
+impl SharedMessage {
     /// Charges the message to `total`. `deliveries` is the number of subscriptions that receive it.
     pub(super) fn new(message: Publication, deliveries: usize, total: &Arc<Pool>) -> Arc<Self> {
         let bytes = message.weight() + deliveries * size_of::<Delivery>();
-        total.add(bytes);
+        total.force_take(bytes);
         let excess = total.excess().saturating_sub(bytes);
         let ahead_bytes_max = bytes_max(total.max() / SUBSCRIBER_SHARE_DIVISOR, excess);
         Arc::new(Self { message, total: Arc::clone(total), bytes, ahead_bytes_max })
@@ -60,7 +60,7 @@ fn bytes_max(usual: usize, excess: usize) -> usize {
     (usual >> excess.div_ceil(usual).min(16)).max(ALLOWANCE_BYTES)
 }
 
-impl Drop for Posted {
+impl Drop for SharedMessage {
     fn drop(&mut self) {
         self.total.release(self.bytes);
     }
@@ -69,14 +69,14 @@ impl Drop for Posted {
 /// A message for one subscription.
 #[derive(Debug)]
 pub(in crate::api) struct Delivery {
-    pub(super) posted: Arc<Posted>,
+    pub(super) message: Arc<SharedMessage>,
     /// The pattern that matched, or `None` for a subscription to the channel itself.
     pub(in crate::api) pattern: Option<Bytes>,
 }
 
 impl Delivery {
     pub(in crate::api) fn message(&self) -> &Publication {
-        &self.posted.message
+        &self.message.message
     }
 }
 
@@ -101,9 +101,9 @@ impl Mailbox {
         if waiting.exceeded_limit.is_some() {
             return;
         }
-        if waiting.queue.bytes() > delivery.posted.ahead_bytes_max {
+        if waiting.queue.bytes() > delivery.message.ahead_bytes_max {
             metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
-            *waiting = Deliveries { exceeded_limit: Some(delivery.posted.ahead_bytes_max), ..Deliveries::default() };
+            *waiting = Deliveries { exceeded_limit: Some(delivery.message.ahead_bytes_max), ..Deliveries::default() };
         } else {
             waiting.queue.push(delivery.message().weight(), delivery);
         }
@@ -145,7 +145,7 @@ mod tests {
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
         let notified = [1, 1, BATCH_BYTES_MAX, 1].map(|bytes| {
             let message = Publication { channel: channel.clone(), payload: vec![0; bytes].into() };
-            mailbox.put(Delivery { posted: Posted::new(message, 1, &total), pattern: None });
+            mailbox.put(Delivery { message: SharedMessage::new(message, 1, &total), pattern: None });
             mailbox.notifier.notified().now_or_never().is_some()
         });
         assert_eq!(notified, [true, false, true, true]);

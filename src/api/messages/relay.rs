@@ -24,7 +24,7 @@ use super::causality::WAIT_MAX;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
 use super::send_queue::{CommitSource, PeerQueue, RelayItem};
-use crate::api::admission::budget::Slice;
+use crate::api::admission::budget::TimeSlice;
 use crate::api::execution::service::Service;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::NodeId;
@@ -184,7 +184,7 @@ struct PeerListener<'a> {
     held: HeldMessages,
     /// What `held` has asked for, and `run_steps` has yet to do.
     steps: Vec<RelayStep>,
-    slice: Slice,
+    slice: TimeSlice,
     /// The latest mark that was reached, if its confirmation has not begun.
     unconfirmed_mark: Option<u64>,
     is_open: bool,
@@ -197,9 +197,9 @@ impl<'a> PeerListener<'a> {
             service,
             peer,
             stream_id: rand::random_range(1..=u32::MAX),
-            held: HeldMessages::new(service.memory().peer_messages / 4),
+            held: HeldMessages::new(service.memory_bounds().peer_messages / 4),
             steps: Vec::new(),
-            slice: Slice::default(),
+            slice: TimeSlice::default(),
             unconfirmed_mark: None,
             is_open: true,
             end: StreamEnd::default(),

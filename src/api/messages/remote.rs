@@ -63,7 +63,7 @@ impl RemoteTopics {
         }
         // The topic fits now, or has no subscribers left. If it was the peer's last unlisted one, the peer no longer needs every message.
         if self.unlisted.get_mut(peer).is_some_and(|hashes| hashes.remove(&hash) && hashes.is_empty()) {
-            self.clear_unfitted_topics(peer);
+            self.clear_unlisted_topics(peer);
         }
         table.change(topic, |audience| {
             let counts = if source == SubscriberSource::Peer { &mut audience.remote } else { &mut audience.forwarded };
@@ -71,13 +71,13 @@ impl RemoteTopics {
             counts.extend((count > 0).then(|| (peer.clone(), count)));
         });
         match (was_counted, is_counted(table)) {
-            (false, true) => self.pool.add(topic.weight()),
+            (false, true) => self.pool.force_take(topic.weight()),
             (true, false) => self.pool.release(topic.weight()),
             _ => {}
         }
     }
 
-    pub(super) fn clear_unfitted_topics(&mut self, peer: &NodeId) {
+    pub(super) fn clear_unlisted_topics(&mut self, peer: &NodeId) {
         self.unlisted.remove(peer);
     }
 }

@@ -20,7 +20,7 @@ use super::mailbox::Mailbox;
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::send_queue::{PeerQueue, RelayItem};
 use super::table::{Audience, Topic, TopicEntry, TopicTable};
-use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
+use crate::api::admission::budget::{Budget, SLICE_STEPS, TimeSlice};
 use crate::api::error::ApiError;
 use crate::types::NodeId;
 
@@ -73,7 +73,7 @@ impl Routes {
         for (peer, send_queue) in &self.send_queues {
             // A voter's queue has the limit to itself.
             let other_queues = if self.voters.contains(peer) { 0 } else { other_observers };
-            send_queue.set_sibling_count(other_queues);
+            send_queue.share_limit_with(other_queues);
         }
     }
 
@@ -94,7 +94,7 @@ impl Routes {
     pub(super) fn matching(
         &self,
         channel: &Topic,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
     ) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>>>, ApiError> {
         let budget = Budget::of_steps(MATCH_STEPS_MAX);
         let matches = self.table.matching(channel, &budget);
@@ -229,7 +229,7 @@ impl Routes {
 
     /// Ends both reasons for sending every message to a peer: its unlisted topics, and its overflow.
     pub(super) fn stop_sending_every_message_to(&mut self, peer: &NodeId) {
-        self.remote.clear_unfitted_topics(peer);
+        self.remote.clear_unlisted_topics(peer);
         self.overflowing_voters.remove(peer);
         self.announce_overflow();
     }

@@ -142,7 +142,7 @@ impl PeerQueue {
     }
 
     /// Sets how many other queues share the limit with this one. The queues of all observers share one limit.
-    pub(super) fn set_sibling_count(&self, others: usize) {
+    pub(super) fn share_limit_with(&self, others: usize) {
         self.state.lock().sibling_count = others;
     }
 

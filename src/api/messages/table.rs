@@ -88,7 +88,7 @@ impl<C> TopicTable<C> {
         self.topics.get(topic)
     }
 
-    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
+    pub(super) fn iter_from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         self.topics.range((first, Bound::Unbounded))
     }
 
@@ -114,7 +114,7 @@ impl<C> TopicTable<C> {
     /// The patterns that have the stem of this one.
     pub(super) fn with_same_prefix(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         let first = Topic { name: Bytes::new(), ..pattern.clone() };
-        self.from(Bound::Included(&first))
+        self.iter_from(Bound::Included(&first))
             .take_while(move |(topic, _)| topic.stem == first.stem && topic.has_same_scope_and_kind(&first))
     }
 
@@ -133,7 +133,7 @@ impl<C> TopicTable<C> {
             name: Bytes::new(),
         };
         loop {
-            budget.pay(ITEM_STEPS + probe.stem.len())?;
+            budget.charge(ITEM_STEPS + probe.stem.len())?;
             for (pattern, audience) in self.with_same_prefix(&probe) {
                 if let Some(glob) = &audience.glob
                     && glob.matches(&channel.name, budget)?

@@ -122,7 +122,7 @@ impl CacheTask {
                     let has_freed = result.unwrap_or(false);
                     state.back_off_until = if has_freed { None } else { Some(service.monotonic() + BACK_OFF) };
                 }
-                () = throttle.spent() => state.last_active = service.monotonic(),
+                () = throttle.wait_until_spent() => state.last_active = service.monotonic(),
                 () = tokio::time::sleep(MEASURE_EVERY) => {}
             }
         }

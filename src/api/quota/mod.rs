@@ -55,7 +55,7 @@ impl Service {
         let found = self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         if let Some(open) = &found {
             // Ignore a timeout: a size that lacks the latest writes is better than none.
-            let _ = open.applied(Some(timeout)).await;
+            let _ = open.wait_for_applier_async(Some(timeout)).await;
         }
         Ok(found)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::state::LimitUse;
+use super::state::LimitUsage;
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
 use crate::api::execution::service::Service;
@@ -36,7 +36,7 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
         };
         let mut shown = service.quotas.uses.lock();
         // A gauge cannot be removed, so set those of limits that no longer apply to zero.
-        let is_gone = |old: &&LimitUse| !uses.iter().any(|new| (new.kind, &new.pattern) == (old.kind, &old.pattern));
+        let is_gone = |old: &&LimitUsage| !uses.iter().any(|new| (new.kind, &new.pattern) == (old.kind, &old.pattern));
         shown.iter().filter(is_gone).for_each(|old| old.set_gauge(0.0));
         uses.iter().for_each(|new| new.set_gauge(new.ratio()));
         *shown = uses;
@@ -45,13 +45,13 @@ pub(crate) async fn report_use(service: Arc<Service>, authorizer: Arc<Authorizer
 }
 
 /// The use of each limit by the fullest org or shard that it matches. `sizes` has the bytes of every shard.
-fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item = (u64, ShardId)>) -> Vec<LimitUse> {
+fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item = (u64, ShardId)>) -> Vec<LimitUsage> {
     // `by_org` has each org's total bytes, and its largest shard with that shard's bytes.
     let (mut all, mut by_org) = (Vec::new(), BTreeMap::<Org, (u64, (ShardId, u64))>::new());
     for (bytes, shard) in sizes {
         if let Some(ShardLimit { shard: pattern, bytes_max, evict }) = shard_limit_of(shards, &shard) {
             let (kind, largest) = (if *evict { "cache" } else { "shard" }, (shard.clone(), bytes));
-            all.push(LimitUse { kind, pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
+            all.push(LimitUsage { kind, pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
         }
         let (sum, largest) = by_org.entry(shard.org.clone()).or_insert_with(|| (0, (shard.clone(), bytes)));
         *sum += bytes;
@@ -61,7 +61,7 @@ fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item =
     }
     for (org, (bytes, largest)) in by_org {
         if let Some(OrgLimit { org: pattern, bytes_max: Some(bytes_max), .. }) = limit_of(orgs, &org) {
-            all.push(LimitUse { kind: "org", pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
+            all.push(LimitUsage { kind: "org", pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
         }
     }
     // Keep only the fullest of each limit.
@@ -81,7 +81,7 @@ mod tests {
         let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true }];
         let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];
         let sizes = sizes.map(|(org, name, mebibytes)| (mebibytes << 20, ShardId::parse(org, name).unwrap()));
-        let lines: Vec<_> = uses_of(&orgs, &shards, sizes.into_iter()).iter().map(LimitUse::status_line).collect();
+        let lines: Vec<_> = uses_of(&orgs, &shards, sizes.into_iter()).iter().map(LimitUsage::status_line).collect();
         let org = "org b uses 92.0 MiB of 100.0 MiB (92 %); its largest shard is b/jobs, with 90.0 MiB";
         assert_eq!(lines, ["cache a/cache uses 8.0 MiB of 10.0 MiB (80 %)", org]);
     }

@@ -20,7 +20,7 @@ pub(crate) struct ShardQuotas {
     /// The *caches* (shards that evict keys at their limit) that currently have a task to keep them within that limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
     /// How much of each limit is used, as `report.rs` last measured it.
-    pub(super) uses: Mutex<Vec<LimitUse>>,
+    pub(super) uses: Mutex<Vec<LimitUsage>>,
 }
 
 /// A shard's limit in bytes, and what happens at it: writes are refused, or keys are evicted.
@@ -61,7 +61,7 @@ impl ShardQuotas {
 
 /// How much of one limit is used, by the fullest org or shard that it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LimitUse {
+pub(super) struct LimitUsage {
     /// `org`, `shard` or `cache`.
     pub(super) kind: &'static str,
     /// The limit's pattern, as written in the configuration.
@@ -72,7 +72,7 @@ pub(super) struct LimitUse {
     pub(super) largest: (ShardId, u64),
 }
 
-impl LimitUse {
+impl LimitUsage {
     pub(super) fn ratio(&self) -> f64 {
         self.bytes as f64 / self.bytes_max.max(1) as f64
     }
@@ -95,6 +95,6 @@ impl LimitUse {
 impl ShardQuotas {
     /// The lines for `status`: one for each limit whose shard `is_visible` accepts.
     pub(in crate::api) fn status_lines(&self, is_visible: impl Fn(&ShardId) -> bool) -> Vec<String> {
-        self.uses.lock().iter().filter(|used| is_visible(&used.largest.0)).map(LimitUse::status_line).collect()
+        self.uses.lock().iter().filter(|used| is_visible(&used.largest.0)).map(LimitUsage::status_line).collect()
     }
 }

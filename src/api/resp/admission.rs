@@ -172,9 +172,13 @@ mod tests {
     /// number of queued commands, and whether the transaction has failed.
     fn outcomes(admission: &mut MultiAndLogin, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
-        let tell = |command: &&str| match admission.admit(OwnedArgs::of(command.as_bytes()).unwrap().args(), limits) {
+        let tell = |command: &&str| match admission
+            .admit(OwnedArgs::parse_inline(command.as_bytes()).unwrap().args(), limits)
+        {
             Ok((_, Request::Immediate(Immediate::Constant(answer)))) => {
-                String::from_utf8_lossy(&CommandResponse::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
+                String::from_utf8_lossy(&CommandResponse::new(Version::Resp2, answer).encoded_reply[1..])
+                    .trim()
+                    .to_lowercase()
             }
             Ok((_, Request::Exclusive(Exclusive::Exec(queue)))) => {
                 format!("{} {}", queue.commands.len(), queue.is_aborted)

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::key_encoding::key_of;
+use super::key_encoding::encode_key;
 use super::parse::parse_i64;
 use crate::api::error::ApiError;
 use crate::clock::ClockOffset;
@@ -117,7 +117,7 @@ impl Limits<'_> {
     }
 
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Refusal> {
-        Ok(key_of(bytes, self.key_bytes_max).map_err(ApiError::from)?)
+        Ok(encode_key(bytes, self.key_bytes_max).map_err(ApiError::from)?)
     }
 
     pub(super) fn keys<'a>(&self, words: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Key>, Refusal> {

@@ -15,7 +15,7 @@ use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
 use super::workspace::Workspace;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
@@ -100,10 +100,10 @@ impl AtomicGroup {
                 AtomicItem::Publish(publish) => {
                     let steps_spent =
                         publish.clone().publish_after_commit(workspace.buffer, workspace.keyspace, caller, reply)?;
-                    workspace.budget.pay(steps_spent)?;
+                    workspace.budget.charge(steps_spent)?;
                 }
                 AtomicItem::ReadyReply(answer) => {
-                    workspace.budget.pay(copy_steps(answer.len()))?;
+                    workspace.budget.charge(copy_steps(answer.len()))?;
                     reply.encoded(answer);
                 }
             }
@@ -157,7 +157,7 @@ impl Context {
     /// any.
     pub(super) fn find_script(&self, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         // Asks for no particular right, so only an unauthenticated client fails.
-        self.caller.check(Want::Anything)?;
+        self.caller.check(Permission::Anything)?;
         self.shared.scripts.resolve(&self.keyspace.shard.org, call)
     }
 }

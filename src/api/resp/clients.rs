@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::session::Session;
 use super::tracking::{Invalidations, Tracking};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 
 /// Redis' types of clients.
@@ -60,7 +60,7 @@ pub(super) struct Client {
     /// The client's address and the node's, if the connection is over TCP.
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
-    /// A copy of the connection's settings and activity, which the connection updates with `publish_session` and `publish_activity`.
+    /// A copy of the connection's settings and activity, which the connection updates with `update_session` and `update_activity`.
     published: Mutex<(Session, Activity)>,
     /// The state of `CLIENT TRACKING` (client-side caching), if it is on.
     pub(super) tracking: Mutex<Option<Tracking>>,
@@ -81,13 +81,13 @@ pub(super) struct Activity {
     pub(super) input_bytes_free: usize,
     pub(super) in_flight_bytes: usize,
     pub(super) output_bytes: usize,
-    pub(super) held_replies: usize,
-    pub(super) held_bytes: usize,
+    pub(super) queued_replies: usize,
+    pub(super) queued_bytes: usize,
 }
 
 impl Clients {
     /// An empty registry, for the Unix socket at `path`.
-    pub(super) fn at(path: &str) -> Self {
+    pub(super) fn new(path: &str) -> Self {
         Self { unix_address: format!("{path}:0"), table: Mutex::default() }
     }
 
@@ -109,7 +109,7 @@ impl Clients {
     }
 
     /// How many connections were ever registered.
-    pub(super) fn entered(&self) -> i64 {
+    pub(super) fn total_registered(&self) -> i64 {
         self.table.lock().last_id
     }
 
@@ -121,7 +121,7 @@ impl Clients {
     /// The connection with this id, if `me` may see it.
     pub(super) fn visible(&self, id: i64, me: &Client, caller: &Caller) -> Option<Arc<Client>> {
         let found = self.table.lock().clients.get(&id).cloned();
-        found.filter(|client| id == me.id || caller.may(Want::Read(&client.session().keyspace.base_shard())))
+        found.filter(|client| id == me.id || caller.may(Permission::Read(&client.session().keyspace.base_shard())))
     }
 
     /// The client's end of its connection, and the node's.
@@ -153,14 +153,14 @@ impl Clients {
         caller: &Caller,
         is_blocked: impl Fn(i64) -> bool,
     ) -> String {
-        let found = self.find(filter, me, |session| caller.may(Want::Read(&session.keyspace.base_shard())));
+        let found = self.find(filter, me, |session| caller.may(Permission::Read(&session.keyspace.base_shard())));
         found.iter().map(|client| self.line(client, is_blocked(client.id), caller.monotonic())).collect()
     }
 
     /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
     /// not killed here: it has to close itself.
     pub(super) fn kill(&self, filter: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
-        let found = self.find(filter, me, |session| caller.may(Want::Write(&session.keyspace.base_shard())));
+        let found = self.find(filter, me, |session| caller.may(Permission::Write(&session.keyspace.base_shard())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())
@@ -188,7 +188,7 @@ impl Clients {
         let multi = if activity.is_in_multi { 0 } else { -1 };
         let Activity { channels, patterns, shard_channels, input_bytes, input_bytes_free, in_flight_bytes, .. } =
             activity;
-        let Activity { output_bytes, held_replies, held_bytes, .. } = activity;
+        let Activity { output_bytes, queued_replies: held_replies, queued_bytes: held_bytes, .. } = activity;
         let total = input_bytes + input_bytes_free + in_flight_bytes + output_bytes + held_bytes;
         format!(
             "id={id} addr={address} laddr={local_address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
@@ -199,7 +199,7 @@ impl Clients {
             id = client.id,
             db = session.keyspace.database(),
             name = String::from_utf8_lossy(&session.name),
-            command = session.command,
+            command = session.last_command,
             user = session.user(),
             proto = session.proto(),
             library = String::from_utf8_lossy(&session.library_name),
@@ -215,14 +215,14 @@ impl Client {
     }
 
     /// Makes the connection's changed settings visible to other connections.
-    pub(super) fn publish_session(&self, session: &Session) {
+    pub(super) fn update_session(&self, session: &Session) {
         self.published.lock().0 = session.clone();
     }
 
     /// Makes the connection's last command and its activity visible to other connections.
-    pub(super) fn publish_activity(&self, command: &'static str, activity: Activity) {
+    pub(super) fn update_activity(&self, command: &'static str, activity: Activity) {
         let mut published = self.published.lock();
-        published.0.command = command;
+        published.0.last_command = command;
         published.1 = activity;
     }
 

@@ -38,13 +38,13 @@ use super::request::Request;
 use super::sequence::Sequence;
 use super::session::Session;
 use super::shard_counts::CountGuard;
-use super::slow_log::CommandHead;
+use super::slow_log::CommandPrefix;
 use super::spans;
-use super::statistics::CommandTallies;
+use super::statistics::CommandCounters;
 use super::watched::SharedWatched;
 use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::Backlog;
-use crate::api::admission::budget::Slice;
+use crate::api::admission::budget::TimeSlice;
 use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFlight};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
@@ -74,7 +74,7 @@ pub(super) enum Order {
 }
 
 /// The result of an asynchronous command that has finished.
-pub(super) struct Finished {
+pub(super) struct FinishedCommand {
     /// The position of its reply in the order of replies.
     pub(super) reply_index: u64,
     pub(super) order: Order,
@@ -82,7 +82,7 @@ pub(super) struct Finished {
     pub(super) class: Class,
     pub(super) started: Duration,
     pub(super) name: &'static str,
-    pub(super) slow_log_args: CommandHead,
+    pub(super) slow_log_args: CommandPrefix,
     pub(super) response: CommandResponse,
 }
 
@@ -92,7 +92,7 @@ pub(in crate::api) enum Ended {
     /// Both sides are done, or the client is gone.
     Done,
     /// The input was not RESP, or the client sent too much without reading its replies. Unread input may remain.
-    Unread,
+    Aborted,
     /// Another connection killed this one with `CLIENT KILL`.
     Killed,
 }
@@ -127,7 +127,7 @@ pub(super) struct Connection {
     pub(super) backlog: Arc<Backlog>,
 
     // ---- Commands in flight, and their order ----
-    pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
+    pub(super) running: FuturesUnordered<BoxFuture<'static, FinishedCommand>>,
     /// Counts the commands in `running` and their sizes, against the limits of the connection and of its org.
     pub(super) in_flight: ConnectionInFlight,
     /// The keys that have a command of this connection in flight.
@@ -140,7 +140,7 @@ pub(super) struct Connection {
 
     // ---- CPU time and memory ----
     /// Counts the work done since the connection last yielded to other tasks.
-    pub(super) slice: Slice,
+    pub(super) time_slice: TimeSlice,
     /// The memory that is reserved for `input` and the commands in flight.
     pub(super) input_memory: Reservation,
     /// The memory that is reserved for the largest reply, until the client has read all replies.
@@ -162,20 +162,20 @@ pub(super) struct Connection {
     // ---- The command that was read last ----
     last_command_at: Duration,
     /// The parsed command and its size in the input, while it has to wait for earlier commands.
-    pub(super) held_back: Option<(Request, usize)>,
+    pub(super) waiting_request: Option<(Request, usize)>,
     /// The command's trace span, until the command is answered or its future takes the span over.
     pub(super) span: Option<TraceSpan>,
     /// The command's arguments, if it may have to be forwarded to another node.
     pub(super) raw_args: Option<Arc<OwnedArgs>>,
     /// The command's first arguments, in case it turns out to be slow.
-    pub(super) head: CommandHead,
+    pub(super) slow_log_args: CommandPrefix,
 }
 
 /// Whether a command could be started.
-pub(super) enum Begun {
-    Yes,
+pub(super) enum StartResult {
+    Started,
     /// The command has to wait for others, and is the first to start once they have ended.
-    NotYet(Request),
+    Deferred(Request),
 }
 
 impl Connection {
@@ -185,7 +185,7 @@ impl Connection {
         let bulk_bytes_max = value_bytes_max.max(key_bytes_max);
         let parser = Parser::new(bulk_bytes_max, COMMAND_BYTES_MAX.max(2 * bulk_bytes_max));
         let now = caller.monotonic();
-        let client = shared.clients.register(now, caller.presence().addresses());
+        let client = shared.clients.register(now, caller.client_probe().addresses());
         let input_memory = caller.input_reservation();
         Self {
             caller,
@@ -198,7 +198,7 @@ impl Connection {
             value_bytes_max,
             parser,
             input: ReadBuffer::new(input.into()),
-            slice: Slice::default(),
+            time_slice: TimeSlice::default(),
             replies: Replies::default(),
             backlog,
             running: FuturesUnordered::new(),
@@ -216,13 +216,13 @@ impl Connection {
             sequence: Sequence::default(),
             worker: None,
             is_loading: false,
-            held_back: None,
+            waiting_request: None,
             needs_input: false,
             input_ended: false,
             has_protocol_error: false,
             span: None,
             raw_args: None,
-            head: CommandHead::default(),
+            slow_log_args: CommandPrefix::default(),
         }
     }
 
@@ -236,7 +236,7 @@ impl Connection {
     }
 
     /// Updates this connection's entry in the table of clients. If a command `has_begun`, the connection's idle time starts over.
-    pub(super) fn publish_activity(&mut self, has_begun: bool) {
+    pub(super) fn update_client_entry(&mut self, has_begun: bool) {
         if has_begun {
             self.last_command_at = self.caller.monotonic();
         }
@@ -252,79 +252,83 @@ impl Connection {
             input_bytes_free: self.input.capacity() - self.input.len(),
             in_flight_bytes: self.in_flight.input_bytes,
             output_bytes: self.replies.output.len(),
-            held_replies,
-            held_bytes,
+            queued_replies: held_replies,
+            queued_bytes: held_bytes,
         };
-        self.client.publish_activity(self.session.command, activity);
+        self.client.update_activity(self.session.last_command, activity);
     }
 
     /// True if no more commands will be answered, and all replies have been handed to the stream.
     pub(super) fn is_finished(&self) -> bool {
-        let is_input_done = self.session.ended || self.has_protocol_error || (self.input_ended && self.needs_input);
-        is_input_done && self.held_back.is_none() && self.running.is_empty() && self.replies.output.is_empty()
+        let is_input_done =
+            self.session.is_closing || self.has_protocol_error || (self.input_ended && self.needs_input);
+        is_input_done && self.waiting_request.is_none() && self.running.is_empty() && self.replies.output.is_empty()
     }
 
     /// True if no further command may start for now.
-    pub(super) fn is_full(&self) -> bool {
-        self.in_flight.is_full(|| self.caller.is_congested(&self.session.keyspace.shard.org)) || self.is_output_full()
+    pub(super) fn must_pause_commands(&self) -> bool {
+        self.in_flight.is_full(|| self.caller.is_congested(&self.session.keyspace.shard.org))
+            || self.must_pause_replies()
     }
 
     /// True if no more replies should be produced for now: too many wait for the client, or the time slice is used up.
-    pub(super) fn is_output_full(&self) -> bool {
-        self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.reached_limit().is_some()
+    pub(super) fn must_pause_replies(&self) -> bool {
+        self.replies.bytes() >= OUTPUT_BYTES_MAX
+            || self.time_slice.is_overdrawn()
+            || self.backlog.reached_limit().is_some()
     }
 
     /// Counts the buffered replies in the backlog, and releases the memory that was reserved for replies which the client has read.
-    pub(super) fn count_replies(&mut self) {
+    pub(super) fn update_reply_accounting(&mut self) {
         let is_all_sent = || self.replies.bytes() + self.backlog.queued() == 0;
         self.reply_memory.take_if(|_| is_all_sent());
         self.backlog.hold(self.replies.bytes());
         // The replies of the sequence keep their own reservations only while the output is paused.
-        if !self.sequence.unread_reservations.is_empty() && !self.is_output_full() {
+        if !self.sequence.unread_reservations.is_empty() && !self.must_pause_replies() {
             self.sequence.unread_reservations.clear();
         }
     }
 
     /// Why the connection ended. Valid once it is finished.
     pub(super) fn ended(&self) -> Ended {
-        if self.has_protocol_error || self.backlog.is_given_up() { Ended::Unread } else { Ended::Done }
+        if self.has_protocol_error || self.backlog.is_abandoned() { Ended::Aborted } else { Ended::Done }
     }
 
     /// Gives up on a client that keeps sending without reading. This error is its last reply, in place of all commands not yet started.
-    pub(super) fn give_up(&mut self, why: &ApiError) {
+    pub(super) fn close_with_error(&mut self, why: &ApiError) {
         self.fail(why);
-        self.held_back = None;
-        self.session.ended = true;
+        self.waiting_request = None;
+        self.session.is_closing = true;
     }
 
     /// Starts every buffered command that may start, and reserves memory for the remaining input.
     pub(super) fn dispatch(&mut self) {
         let is_large = self.parser.args().len() >= ARGS_MANY
             || self.input.len() >= LARGE_COMMAND_BYTES
-            || self.held_back.as_ref().is_some_and(|(_, bytes)| *bytes >= LARGE_COMMAND_BYTES);
+            || self.waiting_request.as_ref().is_some_and(|(_, bytes)| *bytes >= LARGE_COMMAND_BYTES);
         if is_large {
-            crate::blocking::in_place(|| self.begin_all());
+            crate::blocking::in_place(|| self.start_buffered_commands());
         } else {
-            self.begin_all();
+            self.start_buffered_commands();
         }
-        if self.held_back.is_none() {
+        if self.waiting_request.is_none() {
             (self.span, self.raw_args) = (None, None);
         }
         self.fit_input_to_memory();
     }
 
     /// Starts commands until one has to wait, the input is used up, or the connection is full.
-    pub(super) fn begin_all(&mut self) {
-        while !self.is_full() {
-            let (request, bytes) = match self.held_back.take() {
+    pub(super) fn start_buffered_commands(&mut self) {
+        while !self.must_pause_commands() {
+            let (request, bytes) = match self.waiting_request.take() {
                 Some(held_back) => held_back,
                 None => match self.next_request() {
                     Some(next) => next,
                     None => return,
                 },
             };
-            if let Begun::NotYet(request) = self.begin(request, bytes) {
-                self.held_back = Some((request, bytes));
+            if let StartResult::Deferred(request) = self.begin(request, bytes) {
+                self.waiting_request = Some((request, bytes));
                 return;
             }
         }
@@ -350,8 +354,8 @@ impl Connection {
     }
 
     /// The statistics of the command that was read last.
-    pub(super) fn tallies(&self) -> &CommandTallies {
-        self.shared.statistics.of(self.session.command)
+    pub(super) fn command_counters(&self) -> &CommandCounters {
+        self.shared.statistics.counters_of(self.session.last_command)
     }
 
     /// Answers a command that waits for nothing.
@@ -359,7 +363,7 @@ impl Connection {
         let mut has_failed = false;
         self.replies.write(self.session.version, |reply| has_failed = reply.write_and_is_error(write));
         if has_failed {
-            self.tallies().failed.add(1);
+            self.command_counters().failed.add(1);
         }
     }
 
@@ -372,7 +376,7 @@ impl Connection {
 
     /// Replies with an error line, and counts the command as failed.
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
-        self.tallies().failed.add(1);
+        self.command_counters().failed.add(1);
         self.write_error_line(refusal);
     }
 

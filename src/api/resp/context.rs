@@ -40,7 +40,7 @@ pub(super) struct Context {
 /// A finished reply.
 #[derive(Default)]
 pub(super) struct CommandResponse {
-    pub(super) out: BytesMut,
+    pub(super) encoded_reply: BytesMut,
     /// The error's label, if the reply is an error.
     pub(super) error: Option<&'static str>,
     /// The reply's share of the memory budget for replies, if the reply may be large.
@@ -60,11 +60,11 @@ impl CommandResponse {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, version);
         write(&mut reply);
-        Self { error: reply.error_label(), out, ..Self::default() }
+        Self { error: reply.error_label(), encoded_reply: out, ..Self::default() }
     }
 
     /// Like `new`, for a computation that may stop. Its partial reply is then dropped.
-    pub(super) fn unless_stopped(
+    pub(super) fn try_new(
         version: Version,
         write: impl FnOnce(&mut Reply<'_>) -> Result<(), Stop>,
     ) -> Result<Self, Stop> {

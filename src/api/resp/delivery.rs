@@ -5,7 +5,7 @@
 //! When too many replies are unread, or its time slice is used up, a connection stops writing (`must_pause_replies`). It then starts no
 //! command either, and neither does it while too many are in flight (`must_pause_commands` covers both).
 
-use super::connection::{Begun, Connection, OUTPUT_BYTES_MAX};
+use super::connection::{Connection, OUTPUT_BYTES_MAX, StartResult};
 use super::pubsub::{Publish, SubscriptionChange, Subscriptions};
 use super::reply::Version;
 use super::request::Request;
@@ -18,18 +18,18 @@ impl Connection {
     }
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest is returned as `Deferred`.
-    pub(super) fn pubsub(&mut self, mut change: SubscriptionChange) -> Begun {
+    pub(super) fn change_subscriptions(&mut self, mut change: SubscriptionChange) -> StartResult {
         // Messages that arrived before an unsubscribe are delivered before it is confirmed.
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.count_messages_due_before(&mut change);
         }
         while self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.has_messages_due()) {
-            if self.is_full() {
-                return Begun::NotYet(Request::SubscriptionChange(change));
+            if self.must_pause_commands() {
+                return StartResult::Deferred(Request::SubscriptionChange(change));
             }
             self.deliver_chunk();
         }
-        let Self { caller, session, slice, .. } = self;
+        let Self { caller, session, time_slice: slice, .. } = self;
         let subscriptions = self.subscriptions.get_or_insert_with(|| {
             let reservation = caller.service().pools.subscriptions.reservation_for(&session.keyspace.shard.org);
             Box::new(Subscriptions::new(caller.messages(), reservation))
@@ -45,15 +45,15 @@ impl Connection {
         match outcome {
             Err(refusal) => self.refuse(&refusal),
             Ok(()) if change.is_finished() => {}
-            Ok(()) => return Begun::NotYet(Request::SubscriptionChange(change)),
+            Ok(()) => return StartResult::Deferred(Request::SubscriptionChange(change)),
         }
-        Begun::Yes
+        StartResult::Started
     }
 
     /// `PUBLISH`: checks access, queues the message, and replies with the number of subscribers.
     pub(super) fn publish(&mut self, publish: Publish) {
         let message = publish.authorize(&self.session.keyspace, &self.caller);
-        match message.and_then(|message| self.caller.messages().publish(message, &mut self.slice)) {
+        match message.and_then(|message| self.caller.messages().publish(message, &mut self.time_slice)) {
             Ok(published) => {
                 self.waits_for_peers |= published.is_congested;
                 self.answer(|reply| reply.count(published.subscribers));
@@ -68,7 +68,7 @@ impl Connection {
         if self.session.is_tracking {
             self.client.tracking.lock().iter().for_each(Tracking::flush_changes);
         }
-        if self.takes_invalidations()
+        if self.has_space_for_invalidations()
             && let Some(pending) = self.client.invalidations.take()
         {
             let version = self.session.version;
@@ -80,28 +80,29 @@ impl Connection {
             }
         }
         while self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.is_notified)
-            && !self.is_output_full()
-            && !self.session.ended
+            && !self.must_pause_replies()
+            && !self.session.is_closing
         {
             self.deliver_chunk();
         }
     }
 
     /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
-    pub(super) fn takes_invalidations(&self) -> bool {
+    pub(super) fn has_space_for_invalidations(&self) -> bool {
         let has_too_many_unread_replies = self.backlog.reached_limit().is_some();
-        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && !has_too_many_unread_replies && !self.session.ended
+        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && !has_too_many_unread_replies && !self.session.is_closing
     }
 
     /// Writes one chunk of the subscriptions' messages.
     fn deliver_chunk(&mut self) {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut result = Ok(());
-        self.replies
-            .write(self.session.version, |reply| result = subscriptions.deliver(&self.caller, &mut self.slice, reply));
+        self.replies.write(self.session.version, |reply| {
+            result = subscriptions.deliver(&self.caller, &mut self.time_slice, reply)
+        });
         if let Err(error) = result {
             // Redis also disconnects a subscriber whose buffer overflows. Here the client gets an error first.
-            self.give_up(&error);
+            self.close_with_error(&error);
             self.subscriptions = None;
         }
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::admission::MultiAndLogin;
 use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
-use super::connection::{Begun, Connection, Order};
+use super::connection::{Connection, Order, StartResult};
 use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
@@ -21,10 +21,10 @@ use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
 use super::sequence::{SequenceTag, can_overtake_sequence, fits_sequence};
-use super::views::Needs;
+use super::views::ReplyNeeds;
 use super::wait::BlockingPop;
 use super::watched::Watched;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::RESTORING_MESSAGE;
 use crate::api::admission::budget::LARGE_ITEM_STEPS;
 use crate::api::admission::connection_in_flight::CommandCost;
@@ -37,21 +37,21 @@ const LONG_COMMAND_BYTES: usize = 256 * 1024;
 
 impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
-    pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
+    pub(super) fn begin(&mut self, request: Request, bytes: usize) -> StartResult {
         let is_sequenced = fits_sequence(&request, bytes) && self.allows_sequence();
         if self.is_blocked_by_exclusive_or_sequence(&request, is_sequenced) {
-            return Begun::NotYet(request);
+            return StartResult::Deferred(request);
         }
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         if needs_data && self.refuses_as_loading() {
             self.answer_while_loading(request);
-            return Begun::Yes;
+            return StartResult::Started;
         }
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
                 Ok(address) if self.is_key_busy(&address) && !self.is_edit_after_edits(&address, &single_key_op) => {
-                    return Begun::NotYet(Request::OnKey(address.key, single_key_op));
+                    return StartResult::Deferred(Request::OnKey(address.key, single_key_op));
                 }
                 Ok(address) => self.begin_on_key(address, single_key_op, bytes),
                 Err(error) => self.fail(&error),
@@ -61,13 +61,13 @@ impl Connection {
             Request::Exclusive(_) | Request::SubscriptionChange(_) | Request::Publish(_)
                 if !self.running.is_empty() && !self.extends_sequence(is_sequenced) =>
             {
-                return Begun::NotYet(request);
+                return StartResult::Deferred(request);
             }
-            Request::SubscriptionChange(change) => return self.pubsub(change),
+            Request::SubscriptionChange(change) => return self.change_subscriptions(change),
             Request::Publish(publish) => self.publish(publish),
             Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
         }
-        Begun::Yes
+        StartResult::Started
     }
 
     /// Whether the request has to wait for a running exclusive command, or for the sequence. `is_sequenced`: it belongs in the sequence.
@@ -94,7 +94,7 @@ impl Connection {
         // An exclusive request waits while other commands are running. Its keys are recorded when it is tried again.
         if self.running.is_empty() || matches!(request, Request::OnKey(..)) {
             let Self { session, caller, shared, client, .. } = self;
-            let command_number = session.commands;
+            let command_number = session.command_count;
             HandlerContext { session, caller, shared, client }.track(request, command_number);
         }
     }
@@ -142,16 +142,18 @@ impl Connection {
     fn begin_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
         match single_key_op {
             SingleKeyOp::Read(read_command) => self.begin_read(address, read_command, bytes),
-            SingleKeyOp::Write(..) if self.must_go_through_executor(&address) => self.begin_edit(address, single_key_op, bytes),
+            SingleKeyOp::Write(..) if self.must_go_through_executor(&address) => {
+                self.begin_edit(address, single_key_op, bytes)
+            }
             // A write whose reply needs the previous value, such as `GETSET`.
-            SingleKeyOp::Write(update, outcome_reply) if outcome_reply.needs == Needs::ValueBefore => {
+            SingleKeyOp::Write(update, outcome_reply) if outcome_reply.needs == ReplyNeeds::ValueBefore => {
                 let cost = self.cost_with_reply(&address, bytes);
-                let job = self.context().exchange(address.clone(), update, outcome_reply);
+                let job = self.context().write_returning_old(address.clone(), update, outcome_reply);
                 self.start(Order::Key(address), Class::Write, cost, job);
             }
             SingleKeyOp::Write(update, outcome_reply) => {
                 let stored_bytes = self.caller.value_bytes(&address);
-                let job = self.context().write(address.clone(), stored_bytes, update, outcome_reply);
+                let job = self.context().propose_write(address.clone(), stored_bytes, update, outcome_reply);
                 self.start(Order::Key(address), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
             }
             SingleKeyOp::Edit { .. } => self.begin_edit(address, single_key_op, bytes),
@@ -171,7 +173,8 @@ impl Connection {
         // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
         let is_first = *queued == 1;
         let stored_bytes = if is_first { self.caller.value_bytes(&address) } else { Some(0) };
-        let cost = CommandCost::of_row(bytes, stored_bytes, None).at_least(single_key_op.growth().min(self.value_bytes_max));
+        let cost =
+            CommandCost::of_row(bytes, stored_bytes, None).at_least(single_key_op.growth().min(self.value_bytes_max));
         let job = self.context().edit(address.clone(), stored_bytes.filter(|_| is_first), single_key_op);
         self.start(Order::Key(address), Class::Write, cost, job);
     }
@@ -186,7 +189,7 @@ impl Connection {
                 Err(error) => self.fail(&error),
             },
             Immediate::Ping(text) if self.is_subscribed() => self.answer(|reply| {
-                reply.push(2);
+                reply.push_header(2);
                 reply.bulk(b"pong");
                 reply.bulk(&text.unwrap_or_default());
             }),
@@ -215,24 +218,24 @@ impl Connection {
     /// Runs a handler. The connection's entry in `CLIENT LIST` is updated before the handler runs, and again with what it changed.
     fn run_handler(&mut self, handler: impl FnOnce(&mut HandlerContext<'_>, &mut Reply<'_>)) {
         let has_begun = true;
-        self.publish_activity(has_begun);
+        self.update_client_entry(has_begun);
         let Self { session, caller, shared, client, replies, .. } = self;
-        let (command, mut has_failed) = (session.command, false);
+        let (command, mut has_failed) = (session.last_command, false);
         replies.write(session.version, |reply| {
             has_failed = reply
                 .write_and_is_error(|reply| handler(&mut HandlerContext { session, caller, shared, client }, reply));
         });
         if has_failed {
-            shared.statistics.of(command).failed.add(1);
+            shared.statistics.counters_of(command).failed.add(1);
         }
-        client.publish_session(session);
+        client.update_session(session);
     }
 
     /// Switches to another database. Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would
     /// run in the previous database.
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
-        self.client.publish_session(&self.session);
+        self.client.update_session(&self.session);
         self.reapply_tracking();
         Ok(())
     }
@@ -242,7 +245,7 @@ impl Connection {
     fn reapply_tracking(&mut self) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
             let result = tracking.reapply_options(&self.shared.trackers, &self.caller, &self.session.keyspace);
-            self.session.ended |= result.is_err();
+            self.session.is_closing |= result.is_err();
         }
     }
 
@@ -266,7 +269,7 @@ impl Connection {
 
     /// Starts an exclusive command, which joins the sequence if `is_sequenced`.
     fn begin_exclusive(&mut self, exclusive: Exclusive, bytes: usize, is_sequenced: bool) {
-        self.slice.spend(LARGE_ITEM_STEPS);
+        self.time_slice.spend(LARGE_ITEM_STEPS);
         let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
         match exclusive {
             Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, sequence),
@@ -303,7 +306,7 @@ impl Connection {
             MultiKeyOp::Blocking(pop) => {
                 self.count_as_worker(&pop);
                 // Over TCP, only reading on to the end of the input shows that a blocked client has left.
-                self.reads_ahead = self.caller.presence().is_over_tcp();
+                self.reads_ahead = self.caller.client_probe().is_over_tcp();
                 let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
                 self.start(Order::Exclusive, class, bytes, context.pop(pop, self.session.id));
             }
@@ -315,7 +318,9 @@ impl Connection {
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
-            MultiKeyOp::Query(keys, program) => self.start_cancellable(Class::Read, bytes, context.query(keys, program)),
+            MultiKeyOp::Query(keys, program) => {
+                self.start_cancellable(Class::Read, bytes, context.query(keys, program))
+            }
             MultiKeyOp::ReadEach(keys, reply_kind) => {
                 self.start_cancellable(Class::Read, bytes, context.read_each(keys, reply_kind))
             }
@@ -333,7 +338,9 @@ impl Connection {
         let Some(Ok(shard)) = pop.wait.keys.first().map(|key| self.session.keyspace.shard_of(key.as_str())) else {
             return;
         };
-        if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard) && self.caller.may(Want::Write(&shard)) {
+        if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard)
+            && self.caller.may(Permission::Write(&shard))
+        {
             self.worker = Some(self.shared.workers.add(shard.into_owned()));
         }
     }
@@ -346,7 +353,7 @@ impl Connection {
             return self.start(order, Class::Write, bytes, job);
         }
         // A read-only script is cancelled if its client leaves. It goes through the executor like any script, and is counted like one.
-        let presence = self.caller.presence().clone();
+        let presence = self.caller.client_probe().clone();
         self.start(order, Class::Write, bytes, async move { presence.unless_disconnected(job).await? });
     }
 
@@ -357,7 +364,7 @@ impl Connection {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
         let (order, bytes, session) = (order_of(sequence.as_deref()), bytes + queue.bytes, self.session.clone());
-        self.slice.spend(queue.bytes);
+        self.time_slice.spend(queue.bytes);
         let job = without_stalling_others(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }
@@ -370,7 +377,7 @@ impl Connection {
         bytes: usize,
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
-        let (presence, job) = (self.caller.presence().clone(), Box::pin(job));
+        let (presence, job) = (self.caller.client_probe().clone(), Box::pin(job));
         self.start(Order::Exclusive, class, bytes, async move { presence.unless_disconnected(job).await? });
     }
 }

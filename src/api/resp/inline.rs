@@ -20,7 +20,7 @@ pub(super) struct OwnedArgs {
 
 impl OwnedArgs {
     /// Splits a line into words. `None` if a quote is not closed, or if the closing quote is directly followed by more text.
-    pub(super) fn of(line: &[u8]) -> Option<Self> {
+    pub(super) fn parse_inline(line: &[u8]) -> Option<Self> {
         let mut words = Self::default();
         let mut rest = skip_blanks(line);
         while !rest.is_empty() {
@@ -163,7 +163,7 @@ mod tests {
             (br#"it's"#, None),
         ];
         for (line, expected) in cases {
-            let words = OwnedArgs::of(line);
+            let words = OwnedArgs::parse_inline(line);
             let words = words.as_ref().map(|words| words.args().from(0).collect::<Vec<_>>());
             assert_eq!(words.as_deref(), expected, "{}", line.escape_ascii());
         }

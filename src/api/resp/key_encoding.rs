@@ -23,7 +23,7 @@ const MARK: char = '\u{fdd0}';
 const EMPTY: &str = "\u{fdd0}empty";
 
 /// The key that is stored for `bytes`. The encoded key may have up to `max` bytes.
-pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
+pub(super) fn encode_key(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     match Key::parse_bytes(bytes, max) {
         // Valid text that looks like an escaped key.
         Ok(key) if unescape(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
@@ -33,8 +33,8 @@ pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     }
 }
 
-/// Undoes [`key_of`].
-pub(super) fn bytes_of(key: &Key) -> Cow<'_, [u8]> {
+/// Undoes [`encode_key`].
+pub(super) fn decode_key(key: &Key) -> Cow<'_, [u8]> {
     let text = key.as_str();
     let Some(unescaped) = unescape(text) else { return text.as_bytes().into() };
     match text.strip_suffix(MARK) {
@@ -45,7 +45,7 @@ pub(super) fn bytes_of(key: &Key) -> Cow<'_, [u8]> {
 }
 
 /// The common prefix of the stored keys of all Redis keys that begin with `literal`.
-pub(super) fn prefix_of(literal: &[u8]) -> &str {
+pub(super) fn encoded_prefix(literal: &[u8]) -> &str {
     literal.utf8_chunks().next().and_then(|chunk| chunk.valid().split(['\0', MARK]).next()).unwrap_or_default()
 }
 
@@ -86,7 +86,7 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
         bytes.push(u8::from_str_radix(digits, 16).ok()?);
         bytes.extend(plain.as_bytes());
     }
-    // It counts as escaped only if `key_of` would have produced exactly this text from these bytes.
+    // It counts as escaped only if `encode_key` would have produced exactly this text from these bytes.
     let is_text = !bytes.contains(&0) && str::from_utf8(&bytes).is_ok();
     (!is_text && escape(&bytes) == text).then_some(bytes)
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     /// Tries every sequence of up to five fragments that are special to the encoding. Each must survive a round trip, in both directions,
-    /// and `prefix_of` must hold for each of its prefixes.
+    /// and `encoded_prefix` must hold for each of its prefixes.
     #[test]
     fn keys_and_bytes_are_one_to_one() {
         let fragments: [&[u8]; 10] =
@@ -105,11 +105,11 @@ mod tests {
         for _ in 0..5 {
             all = all.iter().flat_map(|head| fragments.map(|fragment| [head, fragment].concat())).collect();
             for bytes in &all {
-                let key = key_of(bytes, 100).unwrap();
-                assert_eq!(*bytes_of(&key), **bytes);
-                assert!((0..=bytes.len()).all(|end| key.as_str().starts_with(prefix_of(&bytes[..end]))));
+                let key = encode_key(bytes, 100).unwrap();
+                assert_eq!(*decode_key(&key), **bytes);
+                assert!((0..=bytes.len()).all(|end| key.as_str().starts_with(encoded_prefix(&bytes[..end]))));
                 if let Ok(stored) = Key::parse_bytes(bytes, 100) {
-                    assert_eq!(key_of(&bytes_of(&stored), 100).unwrap(), stored);
+                    assert_eq!(encode_key(&decode_key(&stored), 100).unwrap(), stored);
                     assert!(stored == key || stored.as_str().contains(MARK));
                 }
             }

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::args::{DATABASES, Refusal};
-use super::key_encoding::prefix_of;
+use super::key_encoding::encoded_prefix;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, parse_org};
 use crate::store::{CANONICAL_KINDS, ns_from_key};
@@ -103,8 +103,8 @@ impl Keyspace {
 
     /// The shard and the prefix of the keys that match a pattern. `literal` is the pattern's part before any wildcard, and the prefix is as
     /// much of it as is valid text. A pattern that spells out `kind/namespace/` may refer to another namespace than the connection's.
-    pub(super) fn of_pattern(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {
-        let valid = prefix_of(literal);
+    pub(super) fn shard_and_prefix(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {
+        let valid = encoded_prefix(literal);
         let names_one = valid.splitn(3, '/').count() == 3;
         let shard = if names_one { self.shard_of(valid)?.into_owned() } else { self.shard.clone() };
         Ok((shard, valid.to_owned()))
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn patterns_look_where_their_keys_live() {
         let place = |user: &str, literal: &[u8]| {
-            let (shard, prefix) = of(user).of_pattern(literal).unwrap();
+            let (shard, prefix) = of(user).shard_and_prefix(literal).unwrap();
             (shard.to_string(), prefix)
         };
         let at = |shard: &str, prefix: &str| (shard.to_owned(), prefix.to_owned());

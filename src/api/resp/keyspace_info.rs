@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::error::ApiError;
 use crate::api::resp::context::Context;
 use crate::store::KeyCounts;
@@ -56,12 +56,13 @@ fn line(database: u8, KeyCounts { keys, expiring, mean_ttl }: KeyCounts) -> Opti
 /// The lines for a client that asks for this section by name. Charged as one operation.
 pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError> {
     let (selected, mut lines) = (context.keyspace.shard.clone(), Vec::new());
-    context.caller.check(Want::Read(&selected))?;
+    context.caller.check(Permission::Read(&selected))?;
     context.caller.prepay(&selected, 1)?;
     let (caller, service) = (&context.caller, context.caller.service());
-    for keyspace in context.keyspace.databases().into_iter().filter(|keyspace| caller.may(Want::Read(&keyspace.shard)))
+    for keyspace in
+        context.keyspace.databases().into_iter().filter(|keyspace| caller.may(Permission::Read(&keyspace.shard)))
     {
-        let Some(found) = service.find_current(&keyspace.shard).await? else { continue };
+        let Some(found) = service.open_after_catch_up(&keyspace.shard).await? else { continue };
         let counts = service.blocking(Some(&selected.org), move |_| found.key_counts()).await?;
         lines.extend(line(keyspace.database(), counts));
     }
@@ -75,7 +76,7 @@ pub(super) async fn best_effort(context: &Context) -> Vec<String> {
     let (deadline, mut lines) = (caller.deadline(BEST_EFFORT_TIMEOUT), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
-        if caller.may(Want::Read(shard)) && service.replicator.has_or_is_fetching_copy(shard) {
+        if caller.may(Permission::Read(shard)) && service.replicator.has_or_is_fetching_copy(shard) {
             let counted = tokio::time::timeout(deadline.left(), cached_or_count(context, shard)).await;
             // Asking for time zero returns the cached count even if it is out of date.
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));

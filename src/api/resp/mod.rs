@@ -121,7 +121,7 @@ impl Shared {
         let shared = Arc::new(Self {
             connections: AtomicUsize::new(0),
             connections_max,
-            clients: Clients::at(&path),
+            clients: Clients::new(&path),
             path,
             port: AtomicU16::new(0),
             started,
@@ -130,24 +130,24 @@ impl Shared {
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeyCountCache::default(),
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
-            scripts: Scripts::new(service.memory().script_cache),
+            scripts: Scripts::new(service.memory_bounds().script_cache),
             trackers: Trackers::default(),
             executor: Executor::default(),
             workers: Arc::default(),
         });
-        executor::serve_origins(&shared, service);
+        executor::accept_forwarded_commands(&shared, service);
         shared
     }
 
     /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.
     pub(super) fn withhold_jobs(&self) -> bool {
-        self.executor.blocked.pause_pops();
+        self.executor.blocked_clients.pause_pops();
         self.workers.has_any()
     }
 
     /// Ends the connections of clients that are blocked, or block later, without an answer.
     pub(super) fn dismiss_blocked(&self) {
-        self.executor.blocked.end_all_waits();
+        self.executor.blocked_clients.end_all_waits();
     }
 }
 

@@ -17,7 +17,7 @@ use super::operation::SingleKeyOp;
 use super::parse::Step;
 use super::request::{Exclusive, Request};
 use super::spans;
-use super::views::Needs;
+use super::views::ReplyNeeds;
 use crate::api::admission::budget::ITEM_STEPS;
 use crate::api::error::ApiError;
 use crate::types::Key;
@@ -35,11 +35,11 @@ impl Connection {
     pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
         let is_subscribed = self.is_subscribed();
         (self.span, self.raw_args) = (None, None);
-        while !self.session.ended && !self.has_protocol_error && !self.is_full() {
+        while !self.session.is_closing && !self.has_protocol_error && !self.must_pause_commands() {
             let (bytes, inline_args) = match self.parser.next(&self.input) {
                 Ok(Step::Command(bytes)) => (bytes, None),
                 Ok(Step::Inline(bytes)) => {
-                    let Some(inline_args) = self.input.get(..bytes).and_then(OwnedArgs::of) else {
+                    let Some(inline_args) = self.input.get(..bytes).and_then(OwnedArgs::parse_inline) else {
                         self.end_with_protocol_error("ERR Protocol error: unbalanced quotes in request");
                         return None;
                     };
@@ -89,7 +89,7 @@ impl Connection {
             None => Args::new(&self.input, self.parser.args()),
         };
         if args.len() == 0 {
-            self.slice.spend(ITEM_STEPS);
+            self.time_slice.spend(ITEM_STEPS);
             self.consume(bytes);
             return None;
         }
@@ -108,19 +108,19 @@ impl Connection {
         if size <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request)) {
             self.raw_args = Some(Arc::new(OwnedArgs::copy(args)));
         }
-        self.head.set(args);
+        self.slow_log_args.set(args);
         if parsed.is_err()
             && let Ok(spec) = spec_named(args)
         {
-            self.shared.statistics.of(spec.name).rejected.add(1);
+            self.shared.statistics.counters_of(spec.name).rejected.add(1);
         }
-        self.slice.spend(parse_steps(&parsed, bytes));
+        self.time_slice.spend(parse_steps(&parsed, bytes));
         self.consume(bytes);
-        self.session.commands += 1;
+        self.session.command_count += 1;
         match parsed {
             Ok((spec, request)) => {
-                self.session.command = spec.name;
-                self.tallies().calls.add(1);
+                self.session.last_command = spec.name;
+                self.command_counters().calls.add(1);
                 self.span = spans::begin(&self.caller, spec.name);
                 let size = size.max(request.value_bytes());
                 Some((request, size))
@@ -137,7 +137,7 @@ impl Connection {
         let why = self.discard_reason.take().unwrap_or_else(|| self.too_large_error());
         self.consume(bytes);
         self.multi_and_login.abort_multi();
-        self.session.commands += 1;
+        self.session.command_count += 1;
         self.write_error_line(&why.into());
     }
 
@@ -149,7 +149,7 @@ impl Connection {
                 Request::OnKey(_, SingleKeyOp::Write(_, outcome_reply)) => {
                     // A plain write goes through the executor only if it has to check the old value's type, as `GETSET` does, or if its
                     // key is hot.
-                    outcome_reply.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
+                    outcome_reply.needs == ReplyNeeds::ValueBefore || self.shared.executor.has_hot_keys(service)
                 }
                 // Read-modify-write commands, scripts, and commands on several keys.
                 Request::OnKey(_, SingleKeyOp::Edit { .. })
@@ -201,7 +201,7 @@ impl Connection {
             self.parser.skip();
             self.discard_reason = Some(busy);
             // Parses on, which drops the buffered part of the command from the input.
-            self.begin_all();
+            self.start_buffered_commands();
             // Releases the memory that the command had reserved.
             let _ = self.reserve_memory();
         }
@@ -221,8 +221,9 @@ impl Connection {
     /// Reserves memory for the size that the input buffer is about to have, filled or not, minus the size of one read.
     fn reserve_memory(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_capacity_wanted().saturating_sub(READ_BYTES).max(self.input.len());
-        let waiting_request_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let parsed_command_bytes = waiting_request_bytes + self.in_flight.input_bytes + self.multi_and_login.queued_bytes();
+        let waiting_request_bytes = self.waiting_request.as_ref().map_or(0, |(_, bytes)| *bytes);
+        let parsed_command_bytes =
+            waiting_request_bytes + self.in_flight.input_bytes + self.multi_and_login.queued_bytes();
         self.input_memory.resize(input_bytes + self.parser.args_capacity_bytes() + parsed_command_bytes)
     }
 }

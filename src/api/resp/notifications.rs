@@ -24,19 +24,19 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::args::{Refusal, database};
-use super::key_encoding::{bytes_of, key_of};
+use super::key_encoding::{decode_key, encode_key};
 use super::keyspace::Keyspace;
 use super::reply::Reply;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::glob::{self, Glob};
 use crate::api::messages::TopicKind;
-use crate::store::feed::{Event, Taken, Watch};
+use crate::store::feed::{Event, EventBatch, Watch};
 use crate::store::update::Op;
-use crate::types::{Causes, ShardId};
+use crate::types::{KeyspaceEvents, ShardId};
 
 /// The most channels and patterns of one connection that can match keyspace notifications.
 const SUBSCRIPTIONS_MAX: usize = 256;
@@ -135,8 +135,10 @@ impl Notifications {
             return Ok(());
         }
         // Add the subscriptions, and keep what they replace, to roll back if the store refuses the watches.
-        let before: Vec<_> =
-            added.into_iter().map(|(name, subscription)| (name.clone(), self.subscriptions_mut(kind).insert(name, subscription))).collect();
+        let before: Vec<_> = added
+            .into_iter()
+            .map(|(name, subscription)| (name.clone(), self.subscriptions_mut(kind).insert(name, subscription)))
+            .collect();
         let Err(why) = self.sync_watches(caller, notifier) else { return Ok(()) };
         for (name, subscription) in before {
             match subscription {
@@ -180,7 +182,7 @@ impl Notifications {
             match self.watches.get(&location) {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
-                    let watch = caller.subscribe(&location.shard, prefixes, notifier)?;
+                    let watch = caller.watch_with_notifier(&location.shard, prefixes, notifier)?;
                     self.watches.insert(location, watch);
                 }
             }
@@ -193,7 +195,7 @@ impl Notifications {
     pub(super) fn deliver(
         &mut self,
         caller: &Caller,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
         reply: &mut Reply<'_>,
     ) -> Result<bool, ApiError> {
         let has_more = !self.pending.is_empty() || self.fill_pending(caller, slice)?;
@@ -209,18 +211,20 @@ impl Notifications {
     }
 
     /// Takes a chunk of changes from each watch. Returns true if a watch has more.
-    fn fill_pending(&mut self, caller: &Caller, slice: &mut Slice) -> Result<bool, ApiError> {
+    fn fill_pending(&mut self, caller: &Caller, slice: &mut TimeSlice) -> Result<bool, ApiError> {
         let mut has_more = false;
         // A change makes two notifications, by key and by event. Each may go to its channel and to every pattern.
         let events_max = (CHUNK_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
         for (location, watch) in &self.watches {
             // The token may have been revoked in the meantime.
-            caller.check_permission(Want::Read(&location.shard))?;
-            let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
+            caller.check_permission(Permission::Read(&location.shard))?;
+            let EventBatch { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
             for event in &events {
-                self.pending.extend(event_names(event).into_iter().flat_map(|event_name| notifications_of(location, event, event_name)));
+                self.pending.extend(
+                    event_names(event).into_iter().flat_map(|event_name| notifications_of(location, event, event_name)),
+                );
             }
         }
         Ok(has_more)
@@ -230,18 +234,22 @@ impl Notifications {
     fn write_notification(
         &self,
         notification: &Notification,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
         reply: &mut Reply<'_>,
     ) -> Result<Option<Bytes>, ApiError> {
         let (name, message) = (&*notification.channel, &*notification.message);
         slice.spend(ITEM_STEPS + name.len());
-        if notification.last_tried_pattern.is_none() && self.channels.get(name).is_some_and(|subscription| subscription.location == notification.location) {
-            reply.push(3);
+        if notification.last_tried_pattern.is_none()
+            && self.channels.get(name).is_some_and(|subscription| subscription.location == notification.location)
+        {
+            reply.push_header(3);
             [b"message", name, message].iter().for_each(|part| reply.bulk(part));
         }
         let from = notification.last_tried_pattern.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        for (pattern, subscription) in
-            self.patterns.range((from, Bound::Unbounded)).filter(|(_, subscription)| subscription.location == notification.location)
+        for (pattern, subscription) in self
+            .patterns
+            .range((from, Bound::Unbounded))
+            .filter(|(_, subscription)| subscription.location == notification.location)
         {
             let budget = Budget::of_steps(MATCH_STEPS_MAX);
             let too_costly = |_| {
@@ -250,7 +258,7 @@ impl Notifications {
                 ))
             };
             if subscription.glob.matches(name, &budget).map_err(too_costly)? {
-                reply.push(4);
+                reply.push_header(4);
                 [b"pmessage", &**pattern, name, message].iter().for_each(|part| reply.bulk(part));
             }
             slice.spend(MATCH_STEPS_MAX - budget.steps_left());
@@ -264,10 +272,10 @@ impl Notifications {
 
 /// The Redis event names under which a change is reported.
 fn event_names(event: &Event) -> Vec<&'static str> {
-    // A value's `causes` are the event names that its commands recorded. `UNANNOUNCED` stands for a change without a Redis event.
+    // A value's `keyspace_events` are the event names that its commands recorded. `NO_EVENT` stands for a change without a Redis event.
     match &event.op {
-        Op::Put(value) if value.causes().names().next().is_some() => {
-            value.causes().names().filter(|name| *name != Causes::UNANNOUNCED).collect()
+        Op::Put(value) if value.keyspace_events().names().next().is_some() => {
+            value.keyspace_events().names().filter(|name| *name != KeyspaceEvents::NO_EVENT).collect()
         }
         // Not `set`, because listeners react to that with `GET`.
         Op::Put(value) if value.is_collection() => vec!["restore"],
@@ -279,7 +287,7 @@ fn event_names(event: &Event) -> Vec<&'static str> {
 
 /// The two notifications of a change: one on the channel of its key, and one on the channel of the event `event_name`.
 fn notifications_of(location: &ShardAndDatabase, event: &Event, event_name: &str) -> [Notification; 2] {
-    let key = &*bytes_of(&event.key);
+    let key = &*decode_key(&event.key);
     let notification = |family: &str, channel_suffix: &[u8], message: &[u8]| Notification {
         location: location.clone(),
         channel: [channel_prefix(family, location.database).as_bytes(), channel_suffix].concat(),
@@ -318,18 +326,23 @@ fn parse_subscription(kind: TopicKind, name: &[u8], keyspace: &Keyspace) -> Resu
     // The name is in `__keyspace@N__:`, so it gives a key, or a prefix of keys, and only those are watched.
     if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
         if kind == TopicKind::Channel {
-            let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
+            let key = encode_key(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
             let shard = keyspace.shard_of(key.as_str())?.into_owned();
             return Ok(Some(new_subscription(shard, key.as_str())));
         }
-        let (shard, prefix) = keyspace.of_pattern(key)?;
+        let (shard, prefix) = keyspace.shard_and_prefix(key)?;
         return Ok(Some(new_subscription(shard, &prefix)));
     }
     // Otherwise all keys of the shard are watched, if the name can match an event's channel or, as `__key*` does, any key's channel.
     let can_match = |channel: &str| {
-        if kind == TopicKind::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
+        if kind == TopicKind::Pattern {
+            channel.as_bytes().starts_with(&literal)
+        } else {
+            literal == channel.as_bytes()
+        }
     };
-    let is_event = STRING_EVENTS.iter().chain(Causes::NAMES).any(|event| can_match(&format!("{by_event}{event}")));
+    let is_event =
+        STRING_EVENTS.iter().chain(KeyspaceEvents::NAMES).any(|event| can_match(&format!("{by_event}{event}")));
     let may_be_keyspace = kind == TopicKind::Pattern && by_key.as_bytes().starts_with(&literal);
     Ok((is_event || may_be_keyspace).then(|| new_subscription(keyspace.shard.clone(), "")))
 }

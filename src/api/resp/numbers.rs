@@ -7,7 +7,7 @@ use rustc_apfloat::{Float as _, Round};
 const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
 
 /// The shortest digits that identify the number uniquely, as Redis 7.2 writes them.
-pub(super) fn shortest(number: f64) -> String {
+pub(super) fn format_shortest(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
         // Formatting an `i64` is much faster, but would lose the sign of -0.
         return if number == 0.0 { number.to_string() } else { (number as i64).to_string() };
@@ -22,7 +22,7 @@ pub(super) fn shortest(number: f64) -> String {
 }
 
 /// At most `precision` digits, as C's `%g` writes them.
-pub(super) fn rounded(number: f64, precision: usize) -> String {
+pub(super) fn format_rounded(number: f64, precision: usize) -> String {
     fn trimmed(digits: &str) -> &str {
         if digits.contains('.') { digits.trim_end_matches('0').trim_end_matches('.') } else { digits }
     }
@@ -120,7 +120,7 @@ mod tests {
             (1.0 / 3.0, "0.3333333333333333"),
             (f64::INFINITY, "inf"),
         ] {
-            assert_eq!(shortest(number), text);
+            assert_eq!(format_shortest(number), text);
         }
     }
 }

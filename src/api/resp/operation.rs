@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use super::invalid_arguments::InvalidArguments;
 use super::reply::{Reply, check_reply_bytes};
-use super::views::{Needs, OutcomeReply, View, string_or_nil};
+use super::views::{OutcomeReply, ReadCommand, ReplyNeeds, string_or_nil};
 use super::wait::BlockingPop;
-use super::workspace::{Program, Workspace};
+use super::workspace::{CommandFn, Workspace};
 use crate::api::access::limits::INTEGER_BYTES_MAX;
 use crate::api::admission::budget::{ITEM_STEPS, Stop, copy_steps};
 use crate::api::admission::work_memory::MemoryUse;
@@ -28,21 +28,24 @@ pub(super) enum Operation {
 
 /// A command on one key. It runs concurrently with commands on other keys.
 pub(super) enum SingleKeyOp {
-    Read(Box<dyn View>),
+    Read(Box<dyn ReadCommand>),
     /// An update that is evaluated within a single Paxos round, and how its outcome becomes the reply.
     Write(Update, &'static OutcomeReply),
     /// Any other change, done as a read-modify-write. It makes the value longer by at most `growth` bytes. If that is 0, it is allowed
     /// even for an org that is at its quota.
-    Edit { growth: usize, program: Program },
+    Edit {
+        growth: usize,
+        program: CommandFn,
+    },
 }
 
 /// A command on several keys. Two kinds that may name only one are here too, because they also run exclusively on their connection:
 /// blocking commands, and commands with invalid arguments.
 pub(super) enum MultiKeyOp {
     /// Reads and writes its keys atomically.
-    Atomic(Vec<Key>, Program),
+    Atomic(Vec<Key>, CommandFn),
     /// Only reads. Outside a transaction, it has the same consistency as the connection's other reads.
-    Query(Vec<Key>, Program),
+    Query(Vec<Key>, CommandFn),
     /// Reads each key separately, as `MGET` and `EXISTS` do.
     ReadEach(Vec<Key>, MultiReadReply),
     /// Answers how many of the keys had a value.
@@ -71,7 +74,7 @@ impl Operation {
     pub(super) fn keys(&self) -> Vec<&Key> {
         match self {
             Self::SingleKey(key, _) | Self::MultiKey(MultiKeyOp::InvalidArguments(key, _)) => vec![key],
-            Self::MultiKey(MultiKeyOp::Blocking(pop)) => pop.wait.keys.iter().chain(&pop.wait.target).collect(),
+            Self::MultiKey(MultiKeyOp::Blocking(pop)) => pop.wait.keys.iter().chain(&pop.wait.destination).collect(),
             Self::MultiKey(MultiKeyOp::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
             Self::MultiKey(
                 MultiKeyOp::Atomic(keys, _)
@@ -96,14 +99,16 @@ impl Operation {
 
     /// Runs the operation and writes its reply.
     pub(super) fn apply(&self, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        workspace.budget.pay(ITEM_STEPS)?;
+        workspace.budget.charge(ITEM_STEPS)?;
         workspace.buffer.check_size()?;
         workspace.reserve_memory(MemoryUse::Rows, workspace.buffer.bytes())?;
-        workspace.buffer.set_only_removes_or_moves(self.may_write_at_quota());
+        workspace.buffer.set_removing_or_moving(self.may_write_at_quota());
         match self {
-            Self::SingleKey(key, single_key_op) => workspace.run_command(|workspace| single_key_op.apply(key, workspace, reply)),
+            Self::SingleKey(key, single_key_op) => {
+                workspace.run_command(|workspace| single_key_op.apply(key, workspace, reply))
+            }
             Self::MultiKey(multi_key_op) => {
-                workspace.budget.pay(self.keys().len() * ITEM_STEPS)?;
+                workspace.budget.charge(self.keys().len() * ITEM_STEPS)?;
                 workspace.run_command(|workspace| multi_key_op.apply(workspace, reply))
             }
         }
@@ -116,7 +121,7 @@ impl SingleKeyOp {
         match self {
             Self::Read(_) => 0,
             Self::Write(update, _) if matches!(update.change, Change::Add(_)) => INTEGER_BYTES_MAX,
-            Self::Write(update, _) => update.change.weight(),
+            Self::Write(update, _) => update.change.value_bytes(),
             Self::Edit { growth, .. } => *growth,
         }
     }
@@ -126,21 +131,23 @@ impl SingleKeyOp {
         let length = workspace.buffer.peek(key).len();
         match self {
             Self::Read(read_command) => {
-                workspace.budget.pay(copy_steps(length) + read_command.steps(length))?;
+                workspace.budget.charge(copy_steps(length) + read_command.steps(length))?;
                 match (workspace.buffer.get(key), read_command.as_paged()) {
-                    (Some(head), Some(read_command)) if head.is_paged() => read_command.answer_paged(&head, workspace, reply)?,
+                    (Some(head), Some(read_command)) if head.is_paged() => {
+                        read_command.answer_paged(&head, workspace, reply)?
+                    }
                     (value, _) => read_command.answer(value.as_ref(), reply),
                 }
             }
             Self::Write(update, outcome_reply) => {
-                workspace.budget.pay(copy_steps(length + update.change.weight()))?;
-                if outcome_reply.needs == Needs::ValueBefore
+                workspace.budget.charge(copy_steps(length + update.change.value_bytes()))?;
+                if outcome_reply.needs == ReplyNeeds::ValueBefore
                     && reply.wrong_type_if_collection(workspace.buffer.get(key).as_ref())
                 {
                     return Ok(());
                 }
                 // A blind write, such as a plain `SET`, counts as a read of the key only if its reply needs more than the verdict.
-                let needs_outcome = outcome_reply.needs != Needs::Condition;
+                let needs_outcome = outcome_reply.needs != ReplyNeeds::VerdictOnly;
                 outcome_reply.write(&workspace.buffer.update(key, update, needs_outcome), reply);
             }
             Self::Edit { program, .. } => program(workspace, reply)?,
@@ -158,7 +165,7 @@ impl MultiKeyOp {
                 let bytes = keys.iter().map(|key| buffer.peek(key).len()).sum();
                 check_reply_bytes(bytes)?;
                 workspace.resources.memory.reserve(MemoryUse::Reply, reply.bytes() + bytes)?;
-                workspace.budget.pay(copy_steps(bytes))?;
+                workspace.budget.charge(copy_steps(bytes))?;
                 reply.array(keys.len());
                 keys.iter().for_each(|key| string_or_nil(buffer.get(key).as_ref(), reply));
             }
@@ -179,7 +186,7 @@ impl MultiKeyOp {
                 pairs.iter().for_each(|(key, value)| buffer.put(key, Some(value.clone())));
                 reply.ok();
             }
-            Self::InvalidArguments(key, invalid) => invalid.answer(buffer.get(key).as_ref(), reply),
+            Self::InvalidArguments(key, invalid) => invalid.write_reply(buffer.get(key).as_ref(), reply),
             // In a transaction or a script, a blocking pop does not wait, whether or not it has found an element.
             Self::Blocking(pop) => (pop.program)(workspace, reply).map(drop)?,
         }

@@ -1,4 +1,4 @@
-//! How a command opens and saves a collection. A collection is stored in one of two *forms* (`Form`):
+//! How a command opens and saves a collection. A collection is stored in one of two *forms* (`RawCollection`):
 //!
 //! - *flat*: one value.
 //! - *paged*: a head under the collection's key, and a tree of further rows, the *pages*.
@@ -13,7 +13,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::collections::paged::PageSource;
-use crate::collections::{Form, Malformed};
+use crate::collections::{Malformed, RawCollection};
 use crate::types::{InvalidInput, Value, ValueType};
 
 /// This many bytes can be copied within the usual timeout of a command.
@@ -23,8 +23,8 @@ const FLATTEN_STEPS_PER_BYTE: usize = 8;
 
 impl Workspace<'_> {
     /// Opens a collection from the value of its key. A paged one gets a reader for its pages.
-    pub(super) fn decode_collection(&self, value: &Value) -> Result<Form, Malformed> {
-        Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
+    pub(super) fn decode_collection(&self, value: &Value) -> Result<RawCollection, Malformed> {
+        RawCollection::open(value, || self.page_reader() as Rc<dyn PageSource>)
     }
 
     /// The value to store under the collection's key. The collection's pages are written when the command ends.
@@ -32,7 +32,12 @@ impl Workspace<'_> {
     /// Several commands of a batch may change the same collection, and all their changes go to the replicas as one write. A paged
     /// collection counts its writes, to decide when the changes that its head has buffered move into the pages. So that a batch counts
     /// only once, `is_first_change` is true only for the first of its commands.
-    pub(super) fn encode_collection(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
+    pub(super) fn encode_collection(
+        &self,
+        form: &RawCollection,
+        kind: ValueType,
+        is_first_change: bool,
+    ) -> Result<Value, Stop> {
         let (value, changed_pages) = self.resources.encode_for_write(form, kind, is_first_change, self.budget)?;
         if let Some(changed_pages) = changed_pages {
             // The page reader also collects the pages that the command writes.
@@ -42,7 +47,7 @@ impl Workspace<'_> {
     }
 
     /// Fails if an element is too long, as one from a script or a dump can be.
-    pub(super) fn check_element(&self, bytes: usize) -> Result<(), ApiError> {
+    pub(super) fn check_element_size(&self, bytes: usize) -> Result<(), ApiError> {
         let max = self.buffer.value_bytes_max();
         if bytes > max { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
     }
@@ -53,9 +58,9 @@ impl Workspace<'_> {
     }
 
     /// The whole collection in the flat form, which may take at most `bytes_max` bytes.
-    pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
+    pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<RawCollection, Stop> {
         let form = self.decode_collection(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
-        let total_bytes = form.weight();
+        let total_bytes = form.approximate_bytes();
         if total_bytes > SHORT_TIMEOUT_BYTES_MAX {
             self.require_long_timeout()?;
         }
@@ -63,7 +68,7 @@ impl Workspace<'_> {
         let bytes_max = bytes_max.min(transaction_bytes_max);
         // Two copies: the flat form, and the dump or the new pages made from it.
         self.reserve_memory(MemoryUse::Copies, 2 * total_bytes.min(bytes_max))?;
-        self.budget.pay(FLATTEN_STEPS_PER_BYTE * total_bytes)?;
+        self.budget.charge(FLATTEN_STEPS_PER_BYTE * total_bytes)?;
         let too_large = || {
             ApiError::TooLarge(format!(
                 "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once ([node] memory_max): read it in ranges or by a scan",

@@ -21,9 +21,9 @@ use super::args::Refusal;
 use super::keyspace::Keyspace;
 use super::notifications::Notifications;
 use super::reply::Reply;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
+use crate::api::admission::budget::{ITEM_STEPS, Stop, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
@@ -96,7 +96,7 @@ impl Publish {
     /// The message, if the caller may publish it. Its scope is the shard of the user's database 0, whichever database is selected.
     pub(super) fn authorize(self, keyspace: &Keyspace, caller: &Caller) -> Result<Publication, ApiError> {
         let scope = keyspace.base_shard();
-        caller.check_permission(Want::Write(&scope))?;
+        caller.check_permission(Permission::Write(&scope))?;
         caller.charge_request(&scope.org)?;
         Ok(Publication { channel: Topic::new(scope, self.kind, self.channel), payload: self.payload })
     }
@@ -110,7 +110,7 @@ impl Publish {
         caller: &Caller,
         reply: &mut Reply<'_>,
     ) -> Result<usize, Stop> {
-        let (message, mut slice) = (self.authorize(keyspace, caller)?, Slice::default());
+        let (message, mut slice) = (self.authorize(keyspace, caller)?, TimeSlice::default());
         let receivers = caller.messages().recipient_count(&message.channel, &mut slice)?;
         reply.count(receivers);
         buffer.publish(message)?;
@@ -199,7 +199,7 @@ impl Subscriptions {
         change: &mut SubscriptionChange,
         keyspace: &Keyspace,
         caller: &Caller,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
         let kind = change.kind;
@@ -222,7 +222,7 @@ impl Subscriptions {
         change: &mut SubscriptionChange,
         scope: &ShardId,
         caller: &Caller,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
         reply: &mut Reply<'_>,
     ) -> Result<(), ApiError> {
         let kind = change.kind;
@@ -257,22 +257,26 @@ impl Subscriptions {
     /// separately from channels and patterns.
     fn confirm(&self, change: &SubscriptionChange, name: Option<&[u8]>, reply: &mut Reply<'_>) {
         let shard_channel_count = self.count(TopicKind::ShardChannel);
-        reply.push(3);
+        reply.push_header(3);
         reply.bulk(change.confirmation_name());
         reply.bulk_or_nil(name);
-        reply.count(if change.kind == TopicKind::ShardChannel { shard_channel_count } else { self.len() - shard_channel_count });
+        reply.count(if change.kind == TopicKind::ShardChannel {
+            shard_channel_count
+        } else {
+            self.len() - shard_channel_count
+        });
     }
 
-    fn add(&mut self, topic: Topic, caller: &Caller, slice: &mut Slice) -> Result<(), ApiError> {
+    fn add(&mut self, topic: Topic, caller: &Caller, slice: &mut TimeSlice) -> Result<(), ApiError> {
         if self.scope(topic.kind, &topic.name) == Some(&topic.scope) {
             return Ok(());
         }
         // After a login to a whole org, a subscription can name a key in another namespace than `topic.scope`. The caller may have the
         // right to read only that other namespace. Then it gets only keyspace notifications, and is not registered with the hub.
         let is_notifications_only =
-            !caller.may(Want::Read(&topic.scope)) && self.notifications.has(topic.kind, &topic.name);
+            !caller.may(Permission::Read(&topic.scope)) && self.notifications.has(topic.kind, &topic.name);
         if !is_notifications_only {
-            caller.check_permission(Want::Read(&topic.scope))?;
+            caller.check_permission(Permission::Read(&topic.scope))?;
         }
         // The connection may have subscribed to the same name in another scope. The new subscription replaces that one.
         self.remove(topic.kind, &topic.name, slice);
@@ -290,7 +294,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    fn remove(&mut self, kind: TopicKind, name: &Bytes, slice: &mut Slice) {
+    fn remove(&mut self, kind: TopicKind, name: &Bytes, slice: &mut TimeSlice) {
         if let Some(scope) = self.scopes.get_mut(&kind).and_then(|names| names.remove(name)) {
             let topic = Topic::new(scope, kind, name.clone());
             self.hub.unsubscribe(&topic, &self.mailbox, slice);
@@ -302,7 +306,7 @@ impl Subscriptions {
     pub(super) fn deliver(
         &mut self,
         caller: &Caller,
-        slice: &mut Slice,
+        slice: &mut TimeSlice,
         reply: &mut Reply<'_>,
     ) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
@@ -323,7 +327,7 @@ impl Subscriptions {
                     continue;
                 }
                 // The token may have been revoked in the meantime.
-                caller.check_permission(Want::Read(&channel.scope))?;
+                caller.check_permission(Permission::Read(&channel.scope))?;
                 last_authorized = Some((kind, name, &channel.scope));
             }
             let parts: &[&[u8]] = match kind {
@@ -331,7 +335,7 @@ impl Subscriptions {
                 TopicKind::Pattern => &[b"pmessage", name, &channel.name, payload],
                 TopicKind::ShardChannel => &[b"smessage", name, payload],
             };
-            reply.push(parts.len());
+            reply.push_header(parts.len());
             parts.iter().for_each(|part| reply.bulk(part));
         }
         self.is_notified = self.notifications.deliver(caller, slice, reply)? || has_more;
@@ -342,7 +346,7 @@ impl Subscriptions {
 impl Drop for Subscriptions {
     /// Unsubscribes from everything. What does not fit into one time slice is left to a spawned task.
     fn drop(&mut self) {
-        let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), Slice::default());
+        let (hub, mailbox, mut slice) = (Arc::clone(&self.hub), Arc::clone(&self.mailbox), TimeSlice::default());
         let topics_of_kind = |(kind, names): (TopicKind, BTreeMap<_, _>)| {
             names.into_iter().map(move |(name, scope)| Topic::new(scope, kind, name))
         };

@@ -12,7 +12,7 @@
 use super::connection::{Connection, Order};
 use super::operation::SingleKeyOp;
 use super::request::Request;
-use super::views::{View, needs_pages};
+use super::views::{ReadCommand, needs_pages};
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::{ApiError, Written};
@@ -25,7 +25,7 @@ use crate::types::{Key, ShardId, Value};
 /// A read, and the size of its command in bytes. The `read_command` computes the reply from the key's value.
 struct PendingRead {
     key: Key,
-    read_command: Box<dyn View>,
+    read_command: Box<dyn ReadCommand>,
     bytes: usize,
 }
 
@@ -41,7 +41,12 @@ enum Deferred {
 
 impl Connection {
     /// Answers a read from the local copy if it can, and otherwise starts a job for it. `bytes` is the size of its command.
-    pub(super) fn begin_read(&mut self, Address { shard, key }: Address, read_command: Box<dyn View>, bytes: usize) {
+    pub(super) fn begin_read(
+        &mut self,
+        Address { shard, key }: Address,
+        read_command: Box<dyn ReadCommand>,
+        bytes: usize,
+    ) {
         let mut unanswered = Some(PendingRead { key, read_command, bytes });
         if self.session.read_consistency == Consistency::Local
             && let Err(error) = self.answer_run_locally(&shard, &mut unanswered)
@@ -51,7 +56,8 @@ impl Connection {
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
         if let Some(PendingRead { key, read_command, bytes }) = unanswered {
             let address = Address { shard, key };
-            let (cost, job) = (self.cost_with_reply(&address, bytes), self.context().read(address.clone(), read_command));
+            let (cost, job) =
+                (self.cost_with_reply(&address, bytes), self.context().read(address.clone(), read_command));
             self.start(Order::Key(address), Class::Read, cost, job);
         }
     }
@@ -60,11 +66,11 @@ impl Connection {
     /// that has to wait, if any.
     fn answer_run_locally(&mut self, shard: &ShardId, unanswered: &mut Option<PendingRead>) -> Result<(), ApiError> {
         let Some(local_copy) = self.caller.shard_if_readable_now(shard)? else { return Ok(()) };
-        let (started, command) = (self.caller.monotonic(), self.session.command);
-        let result = local_copy.reading(|reader| self.answer_run(reader, shard, unanswered)).flatten();
+        let (started, command) = (self.caller.monotonic(), self.session.last_command);
+        let result = local_copy.with_reads(|reader| self.answer_run(reader, shard, unanswered)).flatten();
         let took = self.caller.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
-        self.shared.statistics.of(command).record_duration(took);
+        self.shared.statistics.counters_of(command).record_duration(took);
         match result {
             // The read stays unanswered. Its job settles the key's undecided vote, or reopens the file.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
@@ -87,7 +93,7 @@ impl Connection {
                 self.start_job(Address { shard: shard.clone(), key }, read_command, deferred);
             }
             // Only the reads that went to the file are charged.
-            self.slice.spend(reader.take_file_reads() * READ_STEPS);
+            self.time_slice.spend(reader.take_file_reads() * READ_STEPS);
             *unanswered = self.next_read_of_run(shard);
         }
         Ok(())
@@ -109,7 +115,7 @@ impl Connection {
             let deferred = self.answer_from_value(shard, value, &*read.read_command);
             // Count a hit or a miss. A read that has to wait for memory is repeated, and counted then.
             if !matches!(deferred, Some(Deferred::NoMemory(_))) {
-                self.shared.statistics.note_lookup(value.is_some());
+                self.shared.statistics.record_lookup(value.is_some());
             }
             deferred
         })
@@ -125,29 +131,31 @@ impl Connection {
                 Some(PendingRead { key, read_command, bytes })
             }
             other => {
-                self.held_back = other;
+                self.waiting_request = other;
                 None
             }
         }
     }
 
     /// Writes the reply to a read whose key has this value. If that is not possible at once, returns the reason instead.
-    fn answer_from_value(&mut self, shard: &ShardId, value: Option<&Value>, read_command: &dyn View) -> Option<Deferred> {
+    fn answer_from_value(
+        &mut self,
+        shard: &ShardId,
+        value: Option<&Value>,
+        read_command: &dyn ReadCommand,
+    ) -> Option<Deferred> {
         if needs_pages(read_command, value) {
             return value.cloned().map(Deferred::Paged);
         }
         let length = value.map_or(0, |value| value.as_bytes().len());
         let steps = read_command.steps(length);
-        self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
+        self.time_slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
             return Some(Deferred::Expensive(value.clone()));
         }
         // A small reply needs no reservation in the memory pool for replies.
-        let unreserved_bytes_max = self.caller.service().pools.answers.allowance();
-        if length > unreserved_bytes_max
-            && read_command.sends_value()
-            && !self.try_reserve_reply(shard, length)
-        {
+        let unreserved_bytes_max = self.caller.service().pools.large_responses.allowance();
+        if length > unreserved_bytes_max && read_command.sends_value() && !self.try_reserve_reply(shard, length) {
             return Some(Deferred::NoMemory(length));
         }
         self.answer(|reply| read_command.answer(value, reply));
@@ -155,16 +163,26 @@ impl Connection {
     }
 
     /// Starts an asynchronous job for a read that could not be answered at once.
-    fn start_job(&mut self, address: Address, read_command: Box<dyn View>, deferred: Deferred) {
+    fn start_job(&mut self, address: Address, read_command: Box<dyn ReadCommand>, deferred: Deferred) {
         let context = self.context();
         match deferred {
             Deferred::Expensive(value) => {
-                self.start(Order::Key(address), Class::Read, value.as_bytes().len(), context.view_large(value, read_command));
+                self.start(
+                    Order::Key(address),
+                    Class::Read,
+                    value.as_bytes().len(),
+                    context.reply_from_large_value(value, read_command),
+                );
             }
             Deferred::Paged(head) => {
                 let reply_bytes = read_command.as_paged().map_or(0, |paged| paged.reply_bytes(&head));
                 let cost = CommandCost::from(head.as_bytes().len()).at_least(reply_bytes);
-                self.start(Order::Key(address.clone()), Class::Read, cost, context.view_paged(address, head, read_command));
+                self.start(
+                    Order::Key(address.clone()),
+                    Class::Read,
+                    cost,
+                    context.reply_from_pages(address, head, read_command),
+                );
             }
             Deferred::NoMemory(length) => {
                 self.start(Order::Key(address.clone()), Class::Read, length, context.read(address, read_command));

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use bytes::{BufMut, BytesMut};
 
 use super::args::{Refusal, wrong_type};
-use super::numbers::shortest;
+use super::numbers::format_shortest;
 use crate::api::error::ApiError;
 use crate::types::Value;
 
@@ -246,7 +246,7 @@ impl<'a> Reply<'a> {
     }
 
     pub(super) fn double(&mut self, number: f64) {
-        self.line_of(LineReply::Double, shortest(number).as_bytes());
+        self.line_of(LineReply::Double, format_shortest(number).as_bytes());
     }
 
     /// The head of a list of pairs: one flat array in RESP2, an array of two-element arrays in RESP3. Call [`Reply::pair`] before each.
@@ -280,7 +280,7 @@ impl<'a> Reply<'a> {
     }
 
     /// The head of a message that answers no command; its `length` elements follow. An array in RESP2.
-    pub(super) fn push(&mut self, length: usize) {
+    pub(super) fn push_header(&mut self, length: usize) {
         match self.version {
             Version::Resp2 => self.length(b'*', length),
             Version::Resp3 => self.length(b'>', length),

@@ -10,14 +10,14 @@ use super::args::Refusal;
 use super::clients::Client;
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
-use super::invalid_arguments::{InvalidArguments, KeyException};
+use super::invalid_arguments::{InvalidArguments, KeyStateOverride};
 use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::pubsub::{Publish, SubscriptionChange};
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
-use super::views::{OutcomeReply, View};
+use super::views::{OutcomeReply, ReadCommand};
 use super::wait::{BlockingPop, Wait};
 use super::workspace::Workspace;
 use crate::api::access::caller::Caller;
@@ -103,11 +103,11 @@ impl HandlerContext<'_> {
 impl Request {
     /// A read of one key. `answer` gets the value, and must do no more work than it takes to copy it.
     pub(super) fn read(key: Key, answer: impl Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync + 'static) -> Self {
-        Self::view(key, answer)
+        Self::costly_read(key, answer)
     }
 
-    /// Like `read`, for a reply that may cost more. A [`View`] computes the reply from the value, and estimates that cost.
-    pub(super) fn view(key: Key, read_command: impl View + 'static) -> Self {
+    /// Like `read`, for a reply that may cost more. A [`ReadCommand`] computes the reply from the value, and estimates that cost.
+    pub(super) fn costly_read(key: Key, read_command: impl ReadCommand + 'static) -> Self {
         Self::OnKey(key, SingleKeyOp::Read(Box::new(read_command)))
     }
 
@@ -157,19 +157,19 @@ impl Request {
     pub(super) fn error_if_key_exists(key: Key, refusal: Refusal, reply_if_absent: Option<i64>) -> Self {
         MultiKeyOp::InvalidArguments(
             key,
-            InvalidArguments { refusal, exception: KeyException::IfAbsent(reply_if_absent) },
+            InvalidArguments { refusal, exception: KeyStateOverride::IfAbsent(reply_if_absent) },
         )
         .into()
     }
 
     /// A `RESTORE` with invalid arguments that Redis reports only if the key has no value. Otherwise the reply is `BUSYKEY`.
     pub(super) fn error_if_key_absent(key: Key, refusal: Refusal) -> Self {
-        MultiKeyOp::InvalidArguments(key, InvalidArguments { refusal, exception: KeyException::IfPresent }).into()
+        MultiKeyOp::InvalidArguments(key, InvalidArguments { refusal, exception: KeyStateOverride::IfPresent }).into()
     }
 
     /// The length of the value that a single-key write carries. For `RESTORE`, that can be more than the client sent.
     pub(super) fn value_bytes(&self) -> usize {
-        if let Self::OnKey(_, SingleKeyOp::Write(update, _)) = self { update.change.weight() } else { 0 }
+        if let Self::OnKey(_, SingleKeyOp::Write(update, _)) = self { update.change.value_bytes() } else { 0 }
     }
 }
 

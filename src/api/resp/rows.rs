@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::workers::retry_in_outage;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency, Get, Write};
@@ -15,14 +15,19 @@ use crate::types::ShardId;
 impl Context {
     pub(super) async fn get_at(&self, address: Address) -> Result<Option<Row>, ApiError> {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
-        self.with_retry(wait, address, |address, timeout| self.shared.get(&self.caller, Get { at: address, consistency, timeout })).await
+        self.with_retry(wait, address, |address, timeout| {
+            self.shared.get(&self.caller, Get { at: address, consistency, timeout })
+        })
+        .await
     }
 
     /// Like `get_at`, and also reserves the memory for a reply that contains the value.
-    pub(super) async fn get_to_send(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
+    pub(super) async fn get_with_reservation(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
-        self.with_retry(wait, address, |address, timeout| self.shared.get_to_send(&self.caller, Get { at: address, consistency, timeout }))
-            .await
+        self.with_retry(wait, address, |address, timeout| {
+            self.shared.get_to_send(&self.caller, Get { at: address, consistency, timeout })
+        })
+        .await
     }
 
     /// Called before listing keys. With quorum reads, this node's copy first catches up with every write that any node has
@@ -31,10 +36,10 @@ impl Context {
         if self.caller.read_consistency(shard, self.read_consistency) == Consistency::Local {
             return Ok(());
         }
-        self.caller.check(Want::Read(shard))?;
+        self.caller.check(Permission::Read(shard))?;
         // Charge the org's rate limit for one operation now. The listing that follows is not charged again.
         self.caller.prepay(shard, 1)?;
-        self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_to_list(shard)).await
+        self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_before_listing(shard)).await
     }
 
     /// Applies an update to one row. `stored_bytes` is the size of the key's value, if it is known.
@@ -59,7 +64,9 @@ impl Context {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.write_consistency);
         // A hot key is written through the executor. The condition makes the verdict say whether there was a value.
         let update = || Update { condition: Condition::Present, change: Change::Del };
-        let write = |address, timeout| self.shared.write(&self.caller, Write { at: address, update: update(), consistency, timeout });
+        let write = |address, timeout| {
+            self.shared.write(&self.caller, Write { at: address, update: update(), consistency, timeout })
+        };
         Ok(Box::pin(self.with_retry(wait, address, write)).await?.verdict == Verdict::Written)
     }
 
@@ -73,7 +80,7 @@ impl Context {
         let Some(wait) = wait else { return attempt(request, None).await };
         let retry = |timeout| attempt(request.clone(), Some(timeout));
         // Boxed, so that the futures of commands that never retry stay small.
-        Box::pin(retry_in_outage(self.caller.service(), self.caller.presence(), wait, retry)).await
+        Box::pin(retry_in_outage(self.caller.service(), self.caller.client_probe(), wait, retry)).await
     }
 
     fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {

@@ -15,9 +15,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::stream::StreamExt;
 
-use super::connection::{Connection, Ended, Finished, Order};
+use super::connection::{Connection, Ended, FinishedCommand, Order};
 use super::context::CommandResponse;
-use super::slow_log::{SLOW_FROM, SlowCommand};
+use super::slow_log::{SLOW_LOG_THRESHOLD, SlowCommand};
 use super::spans;
 use crate::api::admission::budget::{READ_STEPS, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
@@ -55,16 +55,16 @@ impl Connection {
             Order::Exclusive => self.is_exclusive_running = true,
         }
         let (started, version) = (self.caller.monotonic(), self.session.version);
-        let (name, slow_log_args) = (self.session.command, self.head.clone());
+        let (name, slow_log_args) = (self.session.last_command, self.slow_log_args.clone());
         let finished = job.map(move |result| {
             let response = result.unwrap_or_else(|why| CommandResponse::new(version, |reply| reply.failure(&why)));
-            Finished { reply_index, order, cost, class, started, name, slow_log_args, response }
+            FinishedCommand { reply_index, order, cost, class, started, name, slow_log_args, response }
         });
         self.running.push(spans::around(self.span.take(), finished.boxed(), |finished| finished.response.error));
     }
 
     /// Puts the reply of a finished command in its position, and outputs the replies that are now in order.
-    pub(super) fn finish(&mut self, finished: Finished) {
+    pub(super) fn finish(&mut self, finished: FinishedCommand) {
         let took = self.caller.monotonic().saturating_sub(finished.started);
         self.record_statistics(&finished, took);
         if let Some(database) = finished.response.selected_database {
@@ -73,12 +73,12 @@ impl Connection {
         }
         if finished.response.closes_connection {
             // No later command runs, not even one that is already parsed.
-            self.held_back = None;
-            self.session.ended = true;
+            self.waiting_request = None;
+            self.session.is_closing = true;
         }
         match &finished.order {
             Order::Key(key) => self.release_key(key),
-            Order::Sequence => self.sequence.remove(finished.response.out.len(), finished.started + took),
+            Order::Sequence => self.sequence.remove(finished.response.encoded_reply.len(), finished.started + took),
             Order::Exclusive => {
                 self.is_exclusive_running = false;
                 // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.
@@ -87,29 +87,29 @@ impl Connection {
         }
         self.in_flight.remove(finished.cost, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
-        self.slice.spend(READ_STEPS + copy_steps(finished.response.out.len().max(finished.cost.bytes)));
+        self.time_slice.spend(READ_STEPS + copy_steps(finished.response.encoded_reply.len().max(finished.cost.bytes)));
         // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But the size of a
         // sequence's replies was only estimated when its commands started. So while the output is paused, each keeps its reservation.
         if let Some(reservation) = finished.response.reservation {
-            if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.is_output_full() {
+            if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.must_pause_replies() {
                 self.sequence.unread_reservations.push(reservation);
             } else {
                 self.keep_reply_memory(reservation);
             }
         }
-        self.replies.fill(finished.reply_index, finished.response.out);
+        self.replies.fill(finished.reply_index, finished.response.encoded_reply);
     }
 
-    fn record_statistics(&self, finished: &Finished, took: Duration) {
-        let counters = self.shared.statistics.of(finished.name);
+    fn record_statistics(&self, finished: &FinishedCommand, took: Duration) {
+        let counters = self.shared.statistics.counters_of(finished.name);
         if !finished.response.has_blocked {
             self.metrics().seconds(finished.class).record(took);
             counters.record_duration(took);
-            if took >= SLOW_FROM {
+            if took >= SLOW_LOG_THRESHOLD {
                 self.log_as_slow(finished, took);
             }
         }
-        if finished.response.out.starts_with(b"-") {
+        if finished.response.encoded_reply.starts_with(b"-") {
             counters.failed.add(1);
         }
         if let Some(label) = finished.response.error {
@@ -117,7 +117,7 @@ impl Connection {
         }
     }
 
-    fn log_as_slow(&self, finished: &Finished, took: Duration) {
+    fn log_as_slow(&self, finished: &FinishedCommand, took: Duration) {
         let (shard, words_max) = match (&finished.order, self.session.keyspace.single_shard()) {
             (Order::Key(key), _) => (&key.shard, usize::MAX),
             (_, Some(shard)) => (shard, usize::MAX),

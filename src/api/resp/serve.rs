@@ -46,7 +46,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Ended {
     shared.statistics.input_bytes.add(input.len());
     let connection = Connection::new(caller, shared, input, Arc::clone(&backlog));
-    let killed = Cancellation::of(connection.client.killed().clone());
+    let killed = Cancellation::new(connection.client.killed().clone());
     // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
     killed.unless_cancelled(pin!(run_loop(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
@@ -63,18 +63,18 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     // Set while the backlog is at its limit. Resolves once the client has read enough, or fails if the client is stuck.
     let mut backlog_drained: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     loop {
-        let commands_before = connection.session.commands;
+        let commands_before = connection.session.command_count;
         let has_more_work = dispatch_and_deliver(&mut connection).await;
-        let begun = connection.session.commands - commands_before;
+        let begun = connection.session.command_count - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
         }
-        connection.count_replies();
-        connection.publish_activity(begun > 0);
+        connection.update_reply_accounting();
+        connection.update_client_entry(begun > 0);
         if connection.is_finished() {
             break;
         }
-        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_given_up() {
+        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_abandoned() {
             backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
         }
         // The timer of an unauthenticated client keeps running, whatever the client sends.
@@ -86,10 +86,10 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         // Each command that has only partly arrived gets its own timeout.
         if !connection.has_partial_command() {
             partial_command_timer.set(None);
-        } else if partial_command_timer.is_none() || connection.session.commands != commands_before {
+        } else if partial_command_timer.is_none() || connection.session.command_count != commands_before {
             partial_command_timer.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
         }
-        let (may_read, takes_invalidations) = (connection.may_read(), connection.takes_invalidations());
+        let (may_read, takes_invalidations) = (connection.may_read(), connection.has_space_for_invalidations());
         tokio::select! {
             biased;
             Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
@@ -99,7 +99,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             written = send_replies(&mut writer, &mut connection.replies.output, backlog),
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
                 let Ok(bytes) = written else { return connection.finish_writes().await };
-                connection.slice.spend(copy_steps(bytes));
+                connection.time_slice.spend(copy_steps(bytes));
                 connection.shared.statistics.output_bytes.add(bytes);
                 connection.shrink_output();
             }
@@ -115,7 +115,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             drained = or_never(backlog_drained.as_mut()) => {
                 backlog_drained = None;
                 if let Err(why) = drained {
-                    connection.give_up(&why);
+                    connection.close_with_error(&why);
                 }
             }
             // Invalidations or messages have arrived. The next iteration delivers them.
@@ -123,7 +123,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(login_timer.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
-                connection.session.ended = true;
+                connection.session.is_closing = true;
                 login_timer.set(None);
             }
             () = or_never(partial_command_timer.as_mut().as_pin_mut()) => {
@@ -146,9 +146,9 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
     let mut has_more_work = false;
     for work in [Connection::dispatch, Connection::deliver] {
         work(connection);
-        has_more_work |= connection.slice.is_overdrawn();
+        has_more_work |= connection.time_slice.is_overdrawn();
         // Charges nothing more, and yields if the slice is used up.
-        connection.slice.spend_and_yield(0).await;
+        connection.time_slice.spend_and_yield(0).await;
     }
     // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
     if std::mem::take(&mut connection.waits_for_peers) {

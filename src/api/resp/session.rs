@@ -22,13 +22,13 @@ pub(super) struct Session {
     pub(super) library_name: Bytes,
     pub(super) library_version: Bytes,
     /// The name of the last command.
-    pub(super) command: &'static str,
+    pub(super) last_command: &'static str,
     /// Commands read so far.
-    pub(super) commands: u64,
+    pub(super) command_count: u64,
     /// `CLIENT TRACKING` is on.
     pub(super) is_tracking: bool,
     /// True after `QUIT`: any input after it is ignored.
-    pub(super) ended: bool,
+    pub(super) is_closing: bool,
 }
 
 impl Session {
@@ -42,10 +42,10 @@ impl Session {
             name: Bytes::new(),
             library_name: Bytes::new(),
             library_version: Bytes::new(),
-            command: "NULL",
-            commands: 0,
+            last_command: "NULL",
+            command_count: 0,
             is_tracking: false,
-            ended: false,
+            is_closing: false,
         }
     }
 
@@ -53,8 +53,14 @@ impl Session {
     pub(super) fn reset(&mut self) {
         let library_name = std::mem::take(&mut self.library_name);
         let library_version = std::mem::take(&mut self.library_version);
-        let (commands, command) = (self.commands, self.command);
-        *self = Self { commands, command, library_name, library_version, ..Self::new(self.id) };
+        let (commands, command) = (self.command_count, self.last_command);
+        *self = Self {
+            command_count: commands,
+            last_command: command,
+            library_name,
+            library_version,
+            ..Self::new(self.id)
+        };
     }
 
     pub(super) fn proto(&self) -> i64 {

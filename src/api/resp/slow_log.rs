@@ -9,7 +9,7 @@ use super::args::Args;
 use crate::types::ShardId;
 
 /// Redis' defaults: the duration from which a command is slow, and the length of the log.
-pub(super) const SLOW_FROM: Duration = Duration::from_millis(10);
+pub(super) const SLOW_LOG_THRESHOLD: Duration = Duration::from_millis(10);
 pub(super) const ENTRIES_MAX: usize = 128;
 
 /// How much of a command is kept: the number of words (its name and arguments), the bytes of each, and the bytes of all together.
@@ -19,7 +19,7 @@ const HEAD_BYTES_MAX: usize = 192;
 
 /// The start of a command. It is recorded for every command, so it must not allocate.
 #[derive(Debug, Clone)]
-pub(super) struct CommandHead {
+pub(super) struct CommandPrefix {
     /// The kept bytes of the first words, back to back.
     bytes: [u8; HEAD_BYTES_MAX],
     /// The full length of each of the first words.
@@ -28,13 +28,13 @@ pub(super) struct CommandHead {
     count: usize,
 }
 
-impl Default for CommandHead {
+impl Default for CommandPrefix {
     fn default() -> Self {
         Self { bytes: [0; HEAD_BYTES_MAX], lengths: [0; WORDS_MAX], count: 0 }
     }
 }
 
-impl CommandHead {
+impl CommandPrefix {
     pub(super) fn set(&mut self, args: Args<'_>) {
         self.count = args.len();
         let mut free = &mut self.bytes[..];
@@ -105,15 +105,15 @@ mod tests {
 
     #[test]
     fn a_head_says_what_it_leaves_out() {
-        let (long, mut head) = ("x".repeat(100), CommandHead::default());
-        let shown = |head: &CommandHead, words_max| head.words(words_max).join(&b' ').escape_ascii().to_string();
-        head.set(OwnedArgs::of(format!("MSET a {long} b {long} c 3 d 4 e 5\r\n").as_bytes()).unwrap().args());
+        let (long, mut head) = ("x".repeat(100), CommandPrefix::default());
+        let shown = |head: &CommandPrefix, words_max| head.words(words_max).join(&b' ').escape_ascii().to_string();
+        head.set(OwnedArgs::parse_inline(format!("MSET a {long} b {long} c 3 d 4 e 5\r\n").as_bytes()).unwrap().args());
         // The first value is cut at 96 bytes, and the second at 90, where the 192 bytes in all are used up. Nothing is kept of the three
         // words after it, and the last three are beyond the limit of 8 words.
         let (first, second, none) = (&long[..96], &long[..90], "... (1 more bytes)");
         let all = format!("MSET a {first}... (4 more bytes) b {second}... (10 more bytes) {none} {none} {none}");
         assert_eq!(shown(&head, usize::MAX), format!("{all} ... (3 more arguments)"));
-        head.set(OwnedArgs::of(b"GET k\r\n").unwrap().args());
+        head.set(OwnedArgs::parse_inline(b"GET k\r\n").unwrap().args());
         assert_eq!([shown(&head, 9), shown(&head, 1)], ["GET k", "GET ... (1 more arguments)"]);
     }
 }

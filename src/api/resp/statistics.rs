@@ -21,7 +21,7 @@ impl Counter {
 
 /// The counters of one command.
 #[derive(Debug, Default)]
-pub(super) struct CommandTallies {
+pub(super) struct CommandCounters {
     pub(super) calls: Counter,
     nanos: Counter,
     /// Commands that were refused because of their arguments, before they started.
@@ -29,7 +29,7 @@ pub(super) struct CommandTallies {
     pub(super) failed: Counter,
 }
 
-impl CommandTallies {
+impl CommandCounters {
     pub(super) fn record_duration(&self, time: Duration) {
         self.nanos.add(usize::try_from(time.as_nanos()).unwrap_or(0));
     }
@@ -37,9 +37,9 @@ impl CommandTallies {
 
 #[derive(Debug)]
 pub(super) struct Statistics {
-    by_command: KeyMap<&'static str, CommandTallies>,
+    by_command: KeyMap<&'static str, CommandCounters>,
     /// For a connection that has sent no command yet.
-    unknown_command: CommandTallies,
+    unknown_command: CommandCounters,
     pub(super) hits: Counter,
     pub(super) misses: Counter,
     pub(super) input_bytes: Counter,
@@ -49,23 +49,23 @@ pub(super) struct Statistics {
 impl Statistics {
     pub(super) fn new() -> Self {
         let [hits, misses, input_bytes, output_bytes] = Default::default();
-        let by_command = specs().map(|spec| (spec.name, CommandTallies::default())).collect();
-        Self { by_command, unknown_command: CommandTallies::default(), hits, misses, input_bytes, output_bytes }
+        let by_command = specs().map(|spec| (spec.name, CommandCounters::default())).collect();
+        Self { by_command, unknown_command: CommandCounters::default(), hits, misses, input_bytes, output_bytes }
     }
 
     /// The counters of the command with this name. Any unknown name gets `unknown_command`, which `INFO` does not show.
-    pub(super) fn of(&self, command: &str) -> &CommandTallies {
+    pub(super) fn counters_of(&self, command: &str) -> &CommandCounters {
         self.by_command.get(command).unwrap_or(&self.unknown_command)
     }
 
     /// Counts a key lookup of a reading command as a hit or a miss.
-    pub(super) fn note_lookup(&self, is_found: bool) {
+    pub(super) fn record_lookup(&self, is_found: bool) {
         (if is_found { &self.hits } else { &self.misses }).add(1);
     }
 
     /// The lines of `commandstats`.
     pub(super) fn command_lines(&self) -> Vec<String> {
-        let line = |(name, tallies): (&&str, &CommandTallies)| {
+        let line = |(name, tallies): (&&str, &CommandCounters)| {
             let [calls, nanos, rejected, failed] =
                 [&tallies.calls, &tallies.nanos, &tallies.rejected, &tallies.failed].map(Counter::get);
             let (micros, each) = (nanos / 1_000, nanos as f64 / 1_000.0 / calls.max(1) as f64);

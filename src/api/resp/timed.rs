@@ -38,7 +38,7 @@ pub(super) fn parse_item<E: From<Refusal>>(
     };
     let raw_args = Arc::clone(raw_args);
     let reparse = move |workspace: &Workspace<'_>| {
-        workspace.budget.pay(steps)?;
+        workspace.budget.charge(steps)?;
         let clock = || (workspace.buffer.time(), workspace.buffer.clock_offset());
         Ok(match parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
             Ok((_, Request::OnKey(key, single_key_op))) => Some(Operation::SingleKey(key, single_key_op)),

@@ -77,15 +77,16 @@ impl Context {
         // For the replies that are produced here.
         let mut reply_memory = self.caller.reply_reservation(&self.keyspace.shard.org);
         // The position of the `MULTI` among the connection's commands. Client-side caching tracks the transaction's keys under that number.
-        let multi_number = handler_context.session.commands.saturating_sub(queue.commands.len() as u64 + 1);
+        let multi_number = handler_context.session.command_count.saturating_sub(queue.commands.len() as u64 + 1);
         for args in queue.commands.into_iter().map(Arc::new) {
             let into_item = |request: Request| {
                 value_bytes += request.value_bytes();
                 handler_context.track(&request, multi_number);
                 self.item_of(request, handler_context)
             };
-            let item = parse_item(&args, &self.caller, into_item)
-                .unwrap_or_else(|refusal| AtomicItem::ReadyReply(self.answer(|reply| reply.refusal(&refusal)).out));
+            let item = parse_item(&args, &self.caller, into_item).unwrap_or_else(|refusal| {
+                AtomicItem::ReadyReply(self.answer(|reply| reply.refusal(&refusal)).encoded_reply)
+            });
             match &item {
                 AtomicItem::ReadyReply(out) => reply_bytes += out.len(),
                 _ => parsed.check_same_database(&handler_context.session.keyspace)?,
@@ -109,7 +110,9 @@ impl Context {
     /// Converts one queued command. A command that uses no keys is answered right here.
     fn item_of(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<AtomicItem, Refusal> {
         let response = match request {
-            Request::OnKey(key, single_key_op) => return Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op))),
+            Request::OnKey(key, single_key_op) => {
+                return Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op)));
+            }
             Request::Exclusive(Exclusive::Keys(multi_key_op)) => return Ok(multi_key_op.into()),
             Request::Exclusive(Exclusive::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
@@ -129,6 +132,6 @@ impl Context {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));
             }
         };
-        Ok(AtomicItem::ReadyReply(response.out))
+        Ok(AtomicItem::ReadyReply(response.encoded_reply))
     }
 }

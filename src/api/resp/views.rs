@@ -1,7 +1,7 @@
 //! How a command on one key computes its reply. Pure.
 //!
-//! - A [`View`] computes the reply to a read from the key's value.
-//! - A [`PagedView`] does so for a large collection, whose key holds only a *head*. Its elements are in further rows, the *pages*.
+//! - A [`ReadCommand`] computes the reply to a read from the key's value.
+//! - A [`PagedReadCommand`] does so for a large collection, whose key holds only a *head*. Its elements are in further rows, the *pages*.
 //! - An [`OutcomeReply`] computes the reply to a write from the outcome of its update.
 
 use super::args::Refusal;
@@ -12,7 +12,7 @@ use crate::store::update::{Outcome, Verdict};
 use crate::types::Value;
 
 /// Computes a reply from one value. An implementation without fields needs no allocation.
-pub(super) trait View: Send + Sync {
+pub(super) trait ReadCommand: Send + Sync {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>);
 
     /// The CPU cost of the reply, in steps of about a nanosecond, for a value of this length. Copying the value is not included.
@@ -21,7 +21,7 @@ pub(super) trait View: Send + Sync {
     }
 
     /// How to reply for a paged collection, if its head alone is not enough for the reply.
-    fn as_paged(&self) -> Option<&dyn PagedView> {
+    fn as_paged(&self) -> Option<&dyn PagedReadCommand> {
         None
     }
 
@@ -31,7 +31,7 @@ pub(super) trait View: Send + Sync {
     }
 }
 
-pub(super) trait PagedView {
+pub(super) trait PagedReadCommand {
     /// An estimate of the reply's maximum length.
     fn reply_bytes(&self, head: &Value) -> usize;
 
@@ -39,11 +39,11 @@ pub(super) trait PagedView {
 }
 
 /// Whether the reply needs the collection's pages, and not only its head.
-pub(super) fn needs_pages(read_command: &dyn View, value: Option<&Value>) -> bool {
+pub(super) fn needs_pages(read_command: &dyn ReadCommand, value: Option<&Value>) -> bool {
     value.is_some_and(Value::is_paged) && read_command.as_paged().is_some()
 }
 
-impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
+impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> ReadCommand for F {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
         self(value, reply);
     }
@@ -52,7 +52,7 @@ impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
 /// The reply of `GET`: the string, or nil.
 pub(super) struct WholeValue;
 
-impl View for WholeValue {
+impl ReadCommand for WholeValue {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
         if !reply.wrong_type_if_collection(value) {
             reply.bulk_or_nil(value.map(Value::as_bytes));
@@ -71,15 +71,15 @@ pub(super) fn string_or_nil(value: Option<&Value>, reply: &mut Reply<'_>) {
 
 /// Computes the reply from the outcome of an update.
 pub(super) struct OutcomeReply {
-    pub(super) needs: Needs,
+    pub(super) needs: ReplyNeeds,
     write: fn(&Outcome, &mut Reply<'_>),
 }
 
 /// How much an [`OutcomeReply`] needs to know about the row before the update.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Needs {
+pub(super) enum ReplyNeeds {
     /// Only whether the update's condition held.
-    Condition,
+    VerdictOnly,
     /// The whole outcome, with the rows before and after.
     Outcome,
     /// The previous string. The update must not change a collection.
@@ -89,11 +89,13 @@ pub(super) enum Needs {
 impl OutcomeReply {
     /// `OK`, or nil if the condition did not hold.
     pub(super) const OK_OR_NIL: &Self = &Self {
-        needs: Needs::Condition,
+        needs: ReplyNeeds::VerdictOnly,
         write: |outcome, reply| if outcome.verdict == Verdict::ConditionFailed { reply.nil() } else { reply.ok() },
     };
-    pub(super) const BEFORE: &Self =
-        &Self { needs: Needs::ValueBefore, write: |outcome, reply| WholeValue.answer(value_before(outcome), reply) };
+    pub(super) const BEFORE: &Self = &Self {
+        needs: ReplyNeeds::ValueBefore,
+        write: |outcome, reply| WholeValue.answer(value_before(outcome), reply),
+    };
     /// Like `OK_OR_NIL`, but `WRONGTYPE` for a collection. For an update whose condition compares strings.
     pub(super) const OK_IF_COMPARED: &Self = &Self::of(|outcome, reply| {
         if !reply.wrong_type_if_collection(value_before(outcome)) {
@@ -105,7 +107,7 @@ impl OutcomeReply {
 
     /// A reply that `write` computes from the whole outcome.
     pub(super) const fn of(write: fn(&Outcome, &mut Reply<'_>)) -> Self {
-        Self { needs: Needs::Outcome, write }
+        Self { needs: ReplyNeeds::Outcome, write }
     }
 
     pub(super) fn write(&self, outcome: &Outcome, reply: &mut Reply<'_>) {

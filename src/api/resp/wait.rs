@@ -5,7 +5,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::workspace::Program;
+use super::workspace::CommandFn;
 use crate::collections::stream::StreamId;
 use crate::types::{Key, ValueType};
 
@@ -15,9 +15,9 @@ pub(super) struct Wait {
     pub(super) keys: Vec<Key>,
     pub(super) awaited: Awaited,
     /// The key to which the command moves the element.
-    pub(super) target: Option<Key>,
-    /// The Redis command that puts a popped element back if its client has left. `None` if there is a `target`.
-    pub(super) put_back: Option<&'static str>,
+    pub(super) destination: Option<Key>,
+    /// The Redis command that puts a popped element back if its client has left. `None` if there is a `destination`.
+    pub(super) give_back_command: Option<&'static str>,
     /// `None` means no timeout.
     pub(super) timeout: Option<Duration>,
 }
@@ -37,7 +37,7 @@ impl Awaited {
         matches!(self, Self::Element(wanted) if *wanted == kind)
     }
 
-    pub(super) fn is_of_streams(&self) -> bool {
+    pub(super) fn is_stream_wait(&self) -> bool {
         !matches!(self, Self::Element(_))
     }
 
@@ -51,5 +51,5 @@ impl Awaited {
 pub(super) struct BlockingPop {
     pub(super) wait: Wait,
     /// The non-blocking form of the command. Returns false if it has found nothing.
-    pub(super) program: Program<bool>,
+    pub(super) program: CommandFn<bool>,
 }

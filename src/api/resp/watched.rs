@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::context::{CommandResponse, Context};
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{ITEM_STEPS, Slice};
+use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
@@ -26,7 +26,7 @@ const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 pub(super) struct Watched {
     pub(super) keys: HashMap<Address, RowVersion>,
     /// The error that makes it unknown whether a key has changed.
-    pub(super) failed: Option<ApiError>,
+    pub(super) error: Option<ApiError>,
     /// The memory that the keys take.
     bytes: usize,
     /// Reserves those bytes, from the same memory budget as buffered input.
@@ -55,7 +55,7 @@ impl Context {
         is_pipelined: bool,
     ) -> Result<CommandResponse, ApiError> {
         // The client may already have sent its transaction. After a failed `WATCH`, that must not run as if nothing had changed.
-        let fail_next_exec = |why: &ApiError| watched.lock().failed = Some(why.clone());
+        let fail_next_exec = |why: &ApiError| watched.lock().error = Some(why.clone());
         let new_keys = match self.not_yet_watched(keys, &watched).await {
             Ok(new_keys) => new_keys,
             Err(why) => {
@@ -74,7 +74,7 @@ impl Context {
 
     /// The keys that are not watched yet. Fails if they would exceed the limit on watched keys.
     async fn not_yet_watched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
-        let (mut new_keys, mut slice) = (HashSet::new(), Slice::default());
+        let (mut new_keys, mut slice) = (HashSet::new(), TimeSlice::default());
         for key in keys {
             slice.spend_and_yield(ITEM_STEPS).await;
             let (address, watched) = (self.keyspace.address(key)?, watched.lock());
@@ -98,7 +98,7 @@ impl Context {
             Ok::<_, ApiError>((address, row.map(|row| row.upd), value_bytes))
         };
         let (mut lookups, mut slice) =
-            (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
+            (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), TimeSlice::default());
         while let Some((address, version, value_bytes)) = lookups.try_next().await? {
             watched.lock().add(address, version, &self.caller)?;
             slice.spend_and_yield(LOOKUP_STEPS + value_bytes).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Shared;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
-use crate::api::listening::presence::{Presence, client_disconnected};
+use crate::api::listening::presence::{ClientProbe, client_disconnected};
 use crate::types::ShardId;
 
 /// The longest that a command waits for a majority. It is shorter than the time for which other commands may queue for the same keys.
@@ -33,7 +33,7 @@ pub(super) fn is_outage(why: &ApiError) -> bool {
 /// There is no retry for a client that has left, because the client may have sent the command again.
 pub(super) async fn retry_in_outage<T, F: Future<Output = Result<T, ApiError>>>(
     service: &Service,
-    presence: &Presence,
+    presence: &ClientProbe,
     wait: Duration,
     attempt: impl Fn(Duration) -> F,
 ) -> Result<T, ApiError> {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use super::key_encoding::key_of;
+use super::key_encoding::encode_key;
 use super::keyspace::{Keyspace, several_shards_error};
 use super::reply::Reply;
 use crate::api::admission::budget::{Budget, Stop, copy_steps};
@@ -26,7 +26,7 @@ use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value};
 
 /// The implementation of a command. It may run many times, and charges long work to its budget before doing it. An error of the command
 /// alone, such as `WRONGTYPE`, is written to the reply, and is no [`Stop`].
-pub(super) type Program<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
+pub(super) type CommandFn<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
 
 /// Loads the row of an *undeclared* key into the transaction buffer. That is a key which is not among the command's key arguments, such as
 /// one that `SORT ... BY` derives from its pattern.
@@ -41,9 +41,9 @@ pub(super) struct Workspace<'a> {
     /// Provides the pages of large collections, and accounts for the command's memory.
     pub(super) resources: &'a Arc<RequestResources>,
     /// The one of its keys from which a blocking pop is to take an element. `None` for other commands, and inside a transaction.
-    pub(super) source: Option<&'a Key>,
+    pub(super) blocking_pop_key: Option<&'a Key>,
     /// The page reader of the current command, created when the command first opens a paged collection.
-    pages: OnceCell<Rc<PageReader>>,
+    page_reader: OnceCell<Rc<PageReader>>,
 }
 
 impl<'a> Workspace<'a> {
@@ -60,8 +60,8 @@ impl<'a> Workspace<'a> {
             keyspace,
             resources,
             undeclared_keys,
-            source: None,
-            pages: OnceCell::new(),
+            blocking_pop_key: None,
+            page_reader: OnceCell::new(),
         }
     }
 
@@ -69,7 +69,9 @@ impl<'a> Workspace<'a> {
     pub(super) fn run_command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         let result = run(self);
         // Without a reader, the command has opened no paged collection.
-        let Some(written_pages) = self.pages.take().map(|reader| reader.finish(self.budget)) else { return result };
+        let Some(written_pages) = self.page_reader.take().map(|reader| reader.finish(self.budget)) else {
+            return result;
+        };
         match written_pages {
             Ok(written_pages) => {
                 let output = result?;
@@ -94,14 +96,14 @@ impl<'a> Workspace<'a> {
     /// The reader through which the current command reads pages. It also collects the pages that the command writes.
     pub(super) fn page_reader(&self) -> Rc<PageReader> {
         Rc::clone(
-            self.pages
+            self.page_reader
                 .get_or_init(|| PageReader::new(self.resources, self.buffer.written_pages().clone(), self.budget)),
         )
     }
 
     /// The value of an undeclared key. A name that is not a valid key has no value.
     pub(super) fn load_undeclared(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
-        let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
+        let Ok(key) = encode_key(name, KEY_BYTES_LIMIT) else { return Ok(None) };
         if !self.buffer.is_loaded(&key) {
             let key_shard = self.keyspace.shard_of(key.as_str())?;
             let (_, fetch) =
@@ -128,12 +130,12 @@ impl<'a> Workspace<'a> {
             reply.failure(&why);
             return Ok(());
         }
-        self.budget.pay(copy_steps(length))?;
+        self.budget.charge(copy_steps(length))?;
         let mut bytes = BytesMut::with_capacity(length);
         bytes.extend_from_slice(before.as_bytes());
         bytes.resize(length, 0);
         change(&mut bytes, reply);
-        self.buffer.replace(key, Value::from(bytes.freeze()));
+        self.buffer.put_keeping_expiry(key, Value::from(bytes.freeze()));
         Ok(())
     }
 

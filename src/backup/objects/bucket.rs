@@ -37,7 +37,7 @@ pub(super) struct CloudBucket {
 impl CloudBucket {
     pub(super) async fn put(&self, name: &str, object: Bytes) -> Result<(), BackupError> {
         let written = self.store.put(&self.path(name)?, object.into()).await;
-        written.map(drop).map_err(|error| self.explain("write", name, &error))
+        written.map(drop).map_err(|error| self.to_backup_error("write", name, &error))
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
@@ -45,7 +45,7 @@ impl CloudBucket {
         match async { self.store.get(&path).await?.bytes().await }.await {
             Ok(object) => Ok(Some(object.into())),
             Err(error) if is_no_object(&error) => Ok(None),
-            Err(error) => Err(match self.explain("read", name, &error) {
+            Err(error) => Err(match self.to_backup_error("read", name, &error) {
                 BackupError::Failed(why) if is_withheld(&error) => BackupError::Withheld(why),
                 explained => explained,
             }),
@@ -54,7 +54,7 @@ impl CloudBucket {
 
     pub(super) async fn delete(&self, name: &str) -> Result<(), BackupError> {
         match self.store.delete(&self.path(name)?).await {
-            Err(error) if !is_no_object(&error) => Err(self.explain("delete", name, &error)),
+            Err(error) if !is_no_object(&error) => Err(self.to_backup_error("delete", name, &error)),
             _ => Ok(()),
         }
     }
@@ -73,7 +73,7 @@ impl CloudBucket {
         options.extensions.insert(ListMarker);
         let prefix = format!("{}{folder}", self.prefix);
         let listed = self.store.list_paginated(Some(prefix.as_str()).filter(|all| !all.is_empty()), options).await;
-        let page = listed.map_err(|error| self.explain("list", folder, &error))?.result.extensions.remove();
+        let page = listed.map_err(|error| self.to_backup_error("list", folder, &error))?.result.extensions.remove();
         // A repeated token would loop forever, and a name outside the prefix shows that the server ignored the query.
         let fits = |page: &ObjectPage| {
             (page.next.is_none() || page.next != from)
@@ -92,7 +92,7 @@ impl CloudBucket {
     }
 
     /// Turns the library's error into ours: decides whether a retry can help, and adds advice. `doing` is the verb for the message.
-    fn explain(&self, doing: &str, name: &str, error: &object_store::Error) -> BackupError {
+    fn to_backup_error(&self, doing: &str, name: &str, error: &object_store::Error) -> BackupError {
         let object = format!("{}/{name}", self.location);
         if let Some(unreachable) = cause::<HostUnreachable>(error) {
             return BackupError::Unreachable(unreachable.to_string());

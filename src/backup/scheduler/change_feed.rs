@@ -98,7 +98,10 @@ impl BackupFeed {
 
     /// Whether the store has a newer record of the key. A row that repair fetched from a peer may be committed after a newer write.
     fn is_superseded(&self, frame: &Frame) -> bool {
-        let stored = self.store.upgrade().and_then(|store| store.known(&frame.shard, &frame.key).ok()?);
+        let stored = self
+            .store
+            .upgrade()
+            .and_then(|store| store.committed_row_without_opening(&frame.shard, &frame.key).ok()?);
         stored.is_some_and(|stored| stored.ballot() > frame.ballot)
     }
 

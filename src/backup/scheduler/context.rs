@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::Service;
-use crate::backup::ancestry::Maker;
+use crate::backup::ancestry::BackupTemplate;
 use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::location::BackupConfig;
 use crate::backup::repository::Repository;
-use crate::cluster::status::Observe;
+use crate::cluster::status::StatusSource;
 use crate::replication::QuorumReplicator;
 use crate::store::{OWN_DIRECTORY, Store};
 
@@ -41,7 +41,7 @@ pub(crate) struct SchedulerContext {
     pub(crate) replicator: Arc<QuorumReplicator>,
     pub(crate) service: Arc<Service>,
     /// Reads the cluster's status.
-    pub(crate) observe: Arc<dyn Observe>,
+    pub(crate) status_source: Arc<dyn StatusSource>,
     /// Where the scheduler reports its own state.
     pub(crate) health: Arc<BackupHealth>,
 }
@@ -67,8 +67,8 @@ impl SchedulerContext {
     }
 
     /// Describes this cluster for a new backup of all shards.
-    pub(super) fn describe_cluster(&self) -> Maker {
-        Maker::of(self.observe.cluster(), None)
+    pub(super) fn describe_cluster(&self) -> BackupTemplate {
+        BackupTemplate::for_cluster(self.status_source.cluster(), None)
     }
 
     /// Runs `work`. Returns `None` if this node has no majority, or loses it before `work` ends.

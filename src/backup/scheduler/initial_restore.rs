@@ -27,7 +27,7 @@ use crate::backup::format::{BackupId, show_date};
 use crate::backup::objects::StoreRetries;
 use crate::backup::point::RestorePoint;
 use crate::backup::repository::Repository;
-use crate::backup::staging::Staged;
+use crate::backup::staging::StagedRows;
 use crate::backup::tree::SavedTree;
 use crate::collections;
 use crate::replication::QuorumReplicator;
@@ -157,7 +157,7 @@ async fn run_plan(
     let history_and_date = |point: &RestorePoint| {
         // `recorded_plan` finds this backup again only by a date at which it had ended, even if its last write is earlier.
         let backup_end_date = point.name.ended;
-        (point.name.history, point.reach().max(backup_end_date))
+        (point.name.history, point.restorable_until().max(backup_end_date))
     };
     {
         let mut record = lease.record.lock();
@@ -171,7 +171,7 @@ async fn run_plan(
     let history = repository.successor_history_id(context.date()).await?;
     let mut record = lease.record.lock();
     // Future manifests list these disks, which marks this cluster as the successor of the restored one.
-    record.restored_from_disks = plan.disks();
+    record.restored_from_disks = plan.source_cluster_disks();
     // `open_history` in `mod.rs` then continues the running time of the restored history.
     record.running_time = RUNNING_TIME_UNKNOWN;
     record.history = Some(history);
@@ -197,7 +197,7 @@ async fn download_and_write(
         (record.restored_percent, record.failure) = (percent, retry_reason);
     };
     let work = async {
-        let staged = Arc::new(Staged::read(repository, plan, &context.scratch_dir(), &downloaded_percent).await?);
+        let staged = Arc::new(StagedRows::read(repository, plan, &context.scratch_dir(), &downloaded_percent).await?);
         rows.store(staged.shards.iter().map(|(_, keys)| keys).sum(), Ordering::Relaxed);
         for (shard, _) in &staged.shards {
             write_shard(context, &staged, shard, &written).await?;
@@ -214,14 +214,14 @@ async fn download_and_write(
 /// Writes a shard's rows from the downloaded (*staged*) backup, a batch at a time, and counts them in `written`.
 async fn write_shard(
     context: &SchedulerContext,
-    staged: &Arc<Staged>,
+    staged: &Arc<StagedRows>,
     shard: &ShardId,
     written: &AtomicU64,
 ) -> Result<(), BackupError> {
     let mut after = None;
     loop {
         let (reader, shard_id) = (Arc::clone(staged), shard.clone());
-        let batch = run_blocking(move || reader.page(&shard_id, after.as_ref())).await?;
+        let batch = run_blocking(move || reader.rows_after(&shard_id, after.as_ref())).await?;
         let Some((last, _)) = batch.last() else { return Ok(()) };
         after = Some(last.clone());
         let rows = batch.len() as u64;
@@ -285,7 +285,7 @@ async fn write_row(context: &SchedulerContext, shard: &ShardId, key: Key, value:
 /// Restores a paged collection. If its pages are damaged it is skipped, because a retry would fail in the same way.
 async fn write_paged_collection(
     context: &SchedulerContext,
-    staged: &Staged,
+    staged: &StagedRows,
     shard: &ShardId,
     key: Key,
     head: Value,
@@ -295,7 +295,7 @@ async fn write_paged_collection(
     let tree_handle = tree.clone();
     // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
     // `chunk_at(0)` returns the first chunk of elements, and where the next one starts, if there is one.
-    if let Ok((all_elements, None)) = run_blocking(move || tree_handle.portion(0)).await
+    if let Ok((all_elements, None)) = run_blocking(move || tree_handle.chunk_at(0)).await
         && all_elements.as_bytes().len() <= service.config().value_bytes_max
     {
         return write_row(context, shard, key, all_elements.expiring(expires)).await;
@@ -330,7 +330,7 @@ async fn send_chunks(context: &SchedulerContext, upload: &Upload, tree: &SavedTr
     let (mut next, mut length) = (Some(0), 0);
     while let Some(start) = next {
         let tree = tree.clone();
-        let (chunk, next_start) = run_blocking(move || tree.portion(start)).await?;
+        let (chunk, next_start) = run_blocking(move || tree.chunk_at(start)).await?;
         let added = with_retry(context, || context.service.add_chunk(upload, length, &chunk)).await;
         (next, length) = (next_start, added.map_err(|why| restore_error(&upload.shard, &why))?);
     }

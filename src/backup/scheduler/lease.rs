@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::context::{SchedulerContext, millis};
-use crate::backup::ancestry::Maker;
+use crate::backup::ancestry::BackupTemplate;
 use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::BackupId;
 use crate::clock::Clock;
@@ -68,13 +68,13 @@ pub(super) struct LeaseRecord {
     pub(super) restored_from_disks: Vec<u64>,
     /// The date of the last backup.
     #[serde(rename = "backed_up")]
-    pub(super) backed_up: i64,
+    pub(super) last_backup_date: i64,
     /// The date up to which changes are shipped.
     #[serde(rename = "shipped")]
-    pub(super) shipped: i64,
+    pub(super) shipped_until_date: i64,
     /// The date of the last verification.
     #[serde(rename = "verified")]
-    pub(super) verified: i64,
+    pub(super) last_verification_date: i64,
     /// The id of the history's last backup.
     #[serde(rename = "run")]
     pub(super) last_backup_id: Option<BackupId>,
@@ -103,11 +103,11 @@ impl LeaseRecord {
     }
 
     /// The template for the cluster's scheduled backups: what their manifests say about the cluster, and which history they continue.
-    pub(super) fn backup_template(&self, context: &SchedulerContext) -> Maker {
+    pub(super) fn backup_template(&self, context: &SchedulerContext) -> BackupTemplate {
         let mut template = context.describe_cluster();
         template.history = self.history;
         template.manifest.restored_from_disks.clone_from(&self.restored_from_disks);
-        template.manifest.keep = Some(millis(context.config.keep));
+        template.manifest.keep_ms = Some(millis(context.config.keep));
         template
     }
 

@@ -37,7 +37,7 @@ pub(crate) use self::initial_restore::give_up_initial_restore;
 use self::lease::{BackupLease, InitialRestore, LEASE, LeaseError, LeaseRecord, RENEW_EVERY, RUNNING_TIME_UNKNOWN};
 use self::stop::CopyAtLastMajority;
 use self::term::Term;
-use super::ancestry::{BackupKind, Maker};
+use super::ancestry::{BackupKind, BackupTemplate};
 use super::error::BackupError;
 use super::format::BackupId;
 use super::repository::Repository;
@@ -176,7 +176,7 @@ impl SchedulerState {
     /// The latest lease record that this node knows, once it has resigned.
     async fn latest_record(&self) -> Result<LeaseRecord, BackupError> {
         let (stored, _) = LeaseRecord::read(&self.context.store).await?;
-        let me = self.context.observe.cluster().node.to_string();
+        let me = self.context.status_source.cluster().node.to_string();
         if stored.holder.as_ref().is_none_or(|(holder, _)| *holder != me) {
             return Ok(stored);
         }
@@ -204,7 +204,8 @@ async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
         let status = context.replicator.status();
         if status.no_quorum.is_none() {
             let has_all_rows = status.ready().is_ok() && context.replicator.holds_every_shard();
-            *state.own_copy.lock() = if has_all_rows { CopyAtLastMajority::Complete } else { CopyAtLastMajority::Incomplete };
+            *state.own_copy.lock() =
+                if has_all_rows { CopyAtLastMajority::Complete } else { CopyAtLastMajority::Incomplete };
         }
         match LeaseRecord::read(&context.store).await {
             Ok((record, _)) => publish_status(context, &record, may_be_new),
@@ -216,10 +217,10 @@ async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
 /// Publishes the lease record's state: sets the metrics and the status notes, and whether clients are admitted.
 fn publish_status(context: &SchedulerContext, record: &LeaseRecord, may_be_new: bool) {
     // The lease record's dates are in milliseconds, and the gauges' in seconds.
-    gauge!(telemetry::BACKUP_LAST).set(record.backed_up as f64 / 1000.0);
-    gauge!(telemetry::BACKUP_SHIPPED).set(record.shipped as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_LAST).set(record.last_backup_date as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_SHIPPED).set(record.shipped_until_date as f64 / 1000.0);
     gauge!(telemetry::BACKUP_INTERVAL).set(context.config.every.as_secs_f64());
-    gauge!(telemetry::BACKUP_VERIFIED).set(record.verified as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_VERIFIED).set(record.last_verification_date as f64 / 1000.0);
     gauge!(telemetry::BACKUP_VERIFY_INTERVAL).set(context.config.verify_every.as_secs_f64());
     let failures = [
         ("backups", &record.failure),
@@ -251,7 +252,7 @@ async fn contend_for_lease(state: &SchedulerState) {
     while let Some(lease) = resign.run_until_cancelled(take_lease(context, stopping)).await {
         tracing::info!(to = %context.config.to, "this node makes the cluster's backups");
         gauge!(telemetry::BACKUP_HOLDER).set(1.0);
-        let previous_backup_date = lease.record.lock().backed_up;
+        let previous_backup_date = lease.record.lock().last_backup_date;
         let ended = tokio::select! {
             ended = Box::pin(work_as_holder(state, &lease)) => ended,
             why = keep_renewing(&lease) => Err(BackupError::failed(why)),
@@ -264,7 +265,11 @@ async fn contend_for_lease(state: &SchedulerState) {
         *state.last_record.lock() = Some(lease.record.lock().clone());
         context.while_majority_lasts(lease.release()).await;
         // Back off further if no backup was made. A stopping node waits only the minimum, as it may need the lease to ship.
-        pause = if lease.record.lock().backed_up == previous_backup_date { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
+        pause = if lease.record.lock().last_backup_date == previous_backup_date {
+            (pause * 2).min(PAUSE_MAX)
+        } else {
+            PAUSE_MIN
+        };
         resign.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
         stopping.run_until_cancelled(tokio::time::sleep(pause - PAUSE_MIN)).await;
     }
@@ -273,7 +278,7 @@ async fn contend_for_lease(state: &SchedulerState) {
 /// Waits until the lease is free and this node is a ready voter, and takes it.
 async fn take_lease(context: &SchedulerContext, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
-    let me = context.observe.cluster().node.to_string();
+    let me = context.status_source.cluster().node.to_string();
     // The lease record's last version, and when it was first seen.
     let (mut seen_version, mut seen_since) = (None, context.monotonic());
     loop {
@@ -293,7 +298,7 @@ async fn take_lease(context: &SchedulerContext, stopping: &CancellationToken) ->
         let must_take_over = context.config.restore_if_new
             && !record.holder_restores_if_new
             && record.initial_restore == InitialRestore::Undecided;
-        let is_voter = || context.observe.cluster().nodes.iter().any(|node| node.me && node.role == Role::Voter);
+        let is_voter = || context.status_source.cluster().nodes.iter().any(|node| node.me && node.role == Role::Voter);
         if is_ready && (is_free || must_take_over) && is_voter() {
             let lease = BackupLease::new(context, me.clone(), record, version);
             match lease.save().await {
@@ -327,7 +332,8 @@ async fn work_as_holder(state: &SchedulerState, lease: &BackupLease) -> Result<(
     let (repository, template, history) = prepared?;
     let template = Mutex::new(template);
     while !resign.is_cancelled() {
-        let is_all_shipped = Term::begin(context, &repository, lease, change_feed, &template, history).run(resign).await?;
+        let is_all_shipped =
+            Term::begin(context, &repository, lease, change_feed, &template, history).run(resign).await?;
         state.has_shipped_all.store(is_all_shipped && resign.is_cancelled(), Ordering::Relaxed);
     }
     Ok(())
@@ -338,7 +344,7 @@ async fn work_as_holder(state: &SchedulerState, lease: &BackupLease) -> Result<(
 async fn open_history(
     context: &SchedulerContext,
     lease: &BackupLease,
-) -> Result<(Arc<Repository>, Maker, BackupId), BackupError> {
+) -> Result<(Arc<Repository>, BackupTemplate, BackupId), BackupError> {
     let repository = context.open_repository().await?;
     let previous_record = lease.record.lock().clone();
     // Do this even if the history is known: a node without the encryption key must find out before it ships a change.

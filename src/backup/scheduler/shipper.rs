@@ -109,7 +109,7 @@ impl<'a> Shipper<'a> {
         let queue = SliceQueue {
             slices: Vec::new(),
             bytes: 0,
-            next_segment: SegmentId { term, number: 0 },
+            next_segment: SegmentId { log_id: term, number: 0 },
             last_cut_at: now,
             last_slice_at: now,
             held_back: Vec::new(),
@@ -217,7 +217,7 @@ impl<'a> Shipper<'a> {
         // The date is read after the changes were taken, and rounded up: a restore must never include changes from after its target time.
         let slice_end = (self.date() + 1).max(queue.last_slice_at + 1);
         let behind = queue.shards_behind(slice_end);
-        queue.slices.push(ChangeSlice { after_ms: slice_start, until_ms: slice_end, shards, behind });
+        queue.slices.push(ChangeSlice { after_ms: slice_start, until_ms: slice_end, shards, lagging_shards: behind });
         queue.last_slice_at = slice_end;
         queue.bytes += bytes;
     }
@@ -275,7 +275,7 @@ impl<'a> Shipper<'a> {
     fn report_progress(&self) {
         let queue = self.queue.lock();
         if queue.has_backup {
-            self.lease.record.lock().shipped = queue.shipped_until;
+            self.lease.record.lock().shipped_until_date = queue.shipped_until;
         }
     }
 }

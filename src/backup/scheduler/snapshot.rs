@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::change_feed::BackupFeed;
 use super::context::SchedulerContext;
 use crate::api::command::Consistency;
-use crate::backup::ancestry::Maker;
+use crate::backup::ancestry::BackupTemplate;
 use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::format::SavedRow;
 use crate::backup::packer::ChunkPacker;
@@ -35,7 +35,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Saves the shards of one backup. `run` is that backup in progress, which builds on the previous one, its *parent*.
 pub(super) struct ShardSaver<'a> {
-    pub(super) run: BackupRun,
+    pub(super) backup: BackupRun,
     pub(super) shards: Vec<ShardId>,
     context: &'a SchedulerContext,
     change_feed: &'a Arc<BackupFeed>,
@@ -56,7 +56,7 @@ impl<'a> ShardSaver<'a> {
         context: &'a SchedulerContext,
         change_feed: &'a Arc<BackupFeed>,
         repository: &Arc<Repository>,
-        template: Maker,
+        template: BackupTemplate,
         consistency: Consistency,
         now: i64,
     ) -> Result<Self, BackupError> {
@@ -65,7 +65,7 @@ impl<'a> ShardSaver<'a> {
         let (store, position, key_id) = (Arc::clone(&context.store), change_feed.position(), repository.keyring.id());
         let summaries = run_blocking(move || store.summaries().map_err(BackupError::failed)).await?;
         Ok(Self {
-            run,
+            backup: run,
             shards,
             context,
             change_feed,
@@ -86,13 +86,13 @@ impl<'a> ShardSaver<'a> {
     /// Whether the previous backup has exactly what this node has.
     pub(super) fn is_unchanged(&self) -> bool {
         let sum = |id| Some(self.backup_checksum(self.summaries.get(id)?.sum, self.context.store.clock_offset()));
-        self.run.parent_shard_count() == self.shards.len()
-            && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.run.unchanged(id, sum).is_some()))
+        self.backup.parent_shard_count() == self.shards.len()
+            && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.backup.unchanged(id, sum).is_some()))
     }
 
     /// Adds one shard to the backup: reuses its chunks if it is unchanged, and otherwise reads and uploads it.
     pub(super) async fn save(&self, id: ShardId) -> Result<(), BackupError> {
-        let (SchedulerContext { store, replicator, .. }, run) = (self.context, &self.run);
+        let (SchedulerContext { store, replicator, .. }, run) = (self.context, &self.backup);
         let shard_error = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
         let asks_others = self.consistency == Consistency::Quorum;
         if asks_others && !replicator.has_copy(&id) {
@@ -103,7 +103,7 @@ impl<'a> ShardSaver<'a> {
         }
         let clock_offset = store.clock_offset();
         if let Some(summary) = self.summaries.get(&id)
-            && run.carry_over(&id, self.backup_checksum(summary.sum, clock_offset), self.position)?
+            && run.reuse_if_unchanged(&id, self.backup_checksum(summary.sum, clock_offset), self.position)?
         {
             return Ok(());
         }

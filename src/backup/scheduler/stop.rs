@@ -52,8 +52,8 @@ pub(super) async fn await_shipping(context: &SchedulerContext, change_feed: &Bac
         if let Ok((record, _)) = LeaseRecord::read(&context.store).await {
             // A holder of an earlier version leaves `running_time` unknown, and answers no request. It is done once it has shipped up to a
             // date that is safely after this node's last write.
-            let is_old_holder_done =
-                record.running_time == RUNNING_TIME_UNKNOWN && record.shipped > drained_date + SKEW_MILLIS_MAX;
+            let is_old_holder_done = record.running_time == RUNNING_TIME_UNKNOWN
+                && record.shipped_until_date > drained_date + SKEW_MILLIS_MAX;
             // Another node's request will do as well as this node's own, if it came after the last change.
             if is_old_holder_done
                 || record.has_answered_flush(request)
@@ -73,7 +73,10 @@ pub(super) async fn await_shipping(context: &SchedulerContext, change_feed: &Bac
 async fn wait_until_changes_stop(context: &SchedulerContext, change_feed: &BackupFeed) {
     let began = context.monotonic();
     let mut last_position = None;
-    while change_feed.is_open() && last_position != Some(change_feed.position()) && context.since(began) < QUIET_WAIT_MAX {
+    while change_feed.is_open()
+        && last_position != Some(change_feed.position())
+        && context.since(began) < QUIET_WAIT_MAX
+    {
         last_position = Some(change_feed.position());
         tokio::time::sleep(QUIET_FOR).await;
     }
@@ -103,7 +106,7 @@ pub(super) async fn make_final_backup(
     let saver =
         ShardSaver::begin(context, change_feed, &repository, template, Consistency::Local, context.date()).await?;
     // The repository's latest backup must be the one that the lease record names. Otherwise this node's copy may be older than that backup.
-    let latest_backup_id = saver.run.latest.map(|name| name.run);
+    let latest_backup_id = saver.backup.latest.map(|name| name.run);
     if latest_backup_id != record.last_backup_id {
         return if saver.is_unchanged() {
             Ok(())
@@ -119,7 +122,7 @@ pub(super) async fn make_final_backup(
     saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>().await?;
     // No log of changes follows this backup.
     let first_segment = SegmentId::NEVER_WRITTEN;
-    let name = saver.run.finish_with_log(Some(first_segment), context.date()).await?;
+    let name = saver.backup.finish_with_log(Some(first_segment), context.date()).await?;
     tracing::info!(to = %context.config.to, %name, "backup made of this node's copy, as it is the last to stop");
     Ok(())
 }

@@ -24,13 +24,13 @@ use super::lease::{BackupLease, InitialRestore};
 use super::shipper::Shipper;
 use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use crate::api::command::Consistency;
-use crate::backup::ancestry::{Maker, BACKUP_ID_GAP_MS, union_of_disks};
+use crate::backup::ancestry::{BACKUP_ID_GAP_MS, BackupTemplate, union_of_disks};
 use crate::backup::choice::RestoreTarget;
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, BackupName, SegmentId};
 use crate::backup::objects::StoreRetries;
 use crate::backup::repository::Repository;
-use crate::backup::run::{BackupRun, RunFigures};
+use crate::backup::run::{BackupRun, BackupStats};
 use crate::replication::Replicator as _;
 use crate::telemetry;
 use crate::types::ShardId;
@@ -52,7 +52,7 @@ pub(super) struct Term<'a> {
     lease: &'a BackupLease,
     change_feed: &'a Arc<BackupFeed>,
     /// Describes this cluster for the manifests of new backups.
-    template: &'a Mutex<Maker>,
+    template: &'a Mutex<BackupTemplate>,
     shipper: Shipper<'a>,
     /// The shards whose changes this node must keep receiving.
     followed: Mutex<HashSet<ShardId>>,
@@ -101,7 +101,7 @@ impl<'a> Term<'a> {
         repository: &'a Repository,
         lease: &'a BackupLease,
         change_feed: &'a Arc<BackupFeed>,
-        template: &'a Mutex<Maker>,
+        template: &'a Mutex<BackupTemplate>,
         history: BackupId,
     ) -> Self {
         let shipper = Shipper::new(context, repository, lease, change_feed, history);
@@ -300,7 +300,7 @@ impl<'a> Term<'a> {
 
     /// Whether a verification is due. It also is if the last one is dated in the future.
     fn is_verification_due(&self) -> bool {
-        let age = self.shipper.date() - self.lease.record.lock().verified;
+        let age = self.shipper.date() - self.lease.record.lock().last_verification_date;
         !(-millis(FUTURE_DATE_TOLERANCE)..millis(self.context.config.verify_every)).contains(&age)
     }
 
@@ -321,7 +321,7 @@ impl<'a> Term<'a> {
         record.verifying_failure = verified.as_ref().err().map(ToString::to_string);
         verified.inspect_err(|error| tracing::warn!(%error, "the latest state cannot be restored"))?;
         tracing::info!(%name, objects = objects.into_inner(), "the latest state was read back, and is sound");
-        record.verified = now;
+        record.last_verification_date = now;
         Ok(())
     }
 
@@ -345,7 +345,8 @@ impl<'a> Term<'a> {
                 }
             }
             // Pause for four times as long as this pass took, within bounds: with thousands of shards, the query is costly for every voter.
-            tokio::time::sleep((4 * self.context.since(began)).clamp(SHARD_POLL_INTERVAL, 5 * SHARD_POLL_INTERVAL)).await;
+            tokio::time::sleep((4 * self.context.since(began)).clamp(SHARD_POLL_INTERVAL, 5 * SHARD_POLL_INTERVAL))
+                .await;
         }
     }
 
@@ -355,7 +356,7 @@ impl<'a> Term<'a> {
         let (context, first_segment, began) = (self.context, self.shipper.next_segment(), self.context.monotonic());
         let position = self.change_feed.position();
         let saver = &self.with_retry(|| self.prepare(check)).await?;
-        let (backup, shard_count) = (&saver.run, saver.shards.len());
+        let (backup, shard_count) = (&saver.backup, saver.shards.len());
         // Upload the shards, several at a time, and then the manifest.
         let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
             self.with_retry(|| saver.save(shard.clone())).await?;
@@ -363,14 +364,14 @@ impl<'a> Term<'a> {
             Ok::<_, BackupError>(())
         });
         let report_progress = || {
-            let RunFigures { shards, keys, uploaded_bytes, .. } = backup.figures();
+            let BackupStats { shards, keys, uploaded_bytes, .. } = backup.stats();
             tracing::info!(shards, of = shard_count, keys, uploaded_bytes, "a backup is under way");
         };
         with_progress(PROGRESS_EVERY, report_progress, saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>())
             .await?;
         let name = self.with_retry(|| self.finish(backup, first_segment)).await?;
-        let (RunFigures { shards, keys, bytes, uploaded_bytes }, seconds) =
-            (backup.figures(), context.since(began).as_secs_f64());
+        let (BackupStats { shards, keys, bytes, uploaded_bytes }, seconds) =
+            (backup.stats(), context.since(began).as_secs_f64());
         tracing::info!(to = %context.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
         metrics::counter!(telemetry::BACKUP_UPLOADED).increment(uploaded_bytes);
         self.record_backup(backup, name, position);
@@ -390,7 +391,7 @@ impl<'a> Term<'a> {
             self.shipper.on_backup();
         }
         let mut record = self.lease.record.lock();
-        record.backed_up = name.ended;
+        record.last_backup_date = name.ended;
         record.last_backup_id = Some(name.run);
         record.failure = None;
         if has_keys {
@@ -400,7 +401,7 @@ impl<'a> Term<'a> {
             if backup.parent_shard_count() == 0 {
                 // This backup builds on no earlier rows, so the last verification was of another location, or of a backup without rows.
                 // 0 means never, which makes a verification due.
-                record.verified = 0;
+                record.last_verification_date = 0;
             }
         }
     }
@@ -442,7 +443,7 @@ impl<'a> Term<'a> {
             let mut template = self.template.lock();
             let current_disks = self.context.describe_cluster().manifest.disks;
             template.manifest.disks = union_of_disks(&current_disks, &template.manifest.disks);
-            Maker {
+            BackupTemplate {
                 running_time: Some(self.lease.update_running_time()),
                 verifies_all_chunks: check == ChunkCheck::All,
                 ..template.clone()

@@ -18,7 +18,7 @@ use super::*;
 use crate::backup::ancestry::BackupKind;
 
 const MINUTE: i64 = 60_000;
-/// The retention period, `backup.keep`: how far back a restore must be able to go.
+/// The retention period, `backup.keep_ms`: how far back a restore must be able to go.
 const KEEP: i64 = 12 * MINUTE;
 /// How far wrong clocks are off: 60 days.
 const CLOCK_ERROR: i64 = 60 * 24 * 60 * MINUTE;
@@ -78,7 +78,7 @@ struct Lifecycle {
     running_time: i64,
     /// The lines of the key file, newest first.
     encryption_keys: Vec<String>,
-    template: Maker,
+    template: BackupTemplate,
     /// The number of the next segment to write.
     next_segment: SegmentId,
     state: State,
@@ -92,11 +92,11 @@ fn shard_id(namespace: &str) -> ShardId {
 }
 
 /// Describes a cluster whose only member has the storage id `disk`. `only` limits its backups to one namespace.
-fn new_template(disk: u64, only: Option<&str>) -> Maker {
+fn new_template(disk: u64, only: Option<&str>) -> BackupTemplate {
     let only = only.map(|namespace| shard_id(namespace).to_string());
-    Maker {
-        manifest: BackupManifest { disks: vec![disk], only, keep: Some(KEEP), ..Default::default() },
-        ..Maker::default()
+    BackupTemplate {
+        manifest: BackupManifest { disks: vec![disk], only, keep_ms: Some(KEEP), ..Default::default() },
+        ..BackupTemplate::default()
     }
 }
 
@@ -143,7 +143,7 @@ impl Lifecycle {
         let resumed = self.template.resume_point(&self.repo.repository).await.unwrap();
         self.running_time = self.running_time.max(resumed.running_time.unwrap_or(date));
         // A new log numbers its segments from 0.
-        self.next_segment = SegmentId { term: BackupId::new(self.running_time, 0), number: 0 };
+        self.next_segment = SegmentId { log_id: BackupId::new(self.running_time, 0), number: 0 };
         self.back_up().await;
     }
 
@@ -154,7 +154,12 @@ impl Lifecycle {
     }
 
     /// Backs up the current state. `first_segment` is the first segment that follows the backup, or `None` for a manual one.
-    async fn save(&mut self, template: Maker, only: Option<&str>, first_segment: Option<SegmentId>) -> BackupName {
+    async fn save(
+        &mut self,
+        template: BackupTemplate,
+        only: Option<&str>,
+        first_segment: Option<SegmentId>,
+    ) -> BackupName {
         let date = self.tick();
         let run =
             BackupRun::begin(self.repo.repository.clone(), template, self.repo.dir.path().into(), date).await.unwrap();
@@ -169,7 +174,7 @@ impl Lifecycle {
 
     /// Makes a scheduled backup, and applies retention. Then writes one segment, because a real scheduled backup always has one.
     async fn back_up(&mut self) {
-        let template = Maker { running_time: Some(self.running_time), ..self.template.clone() };
+        let template = BackupTemplate { running_time: Some(self.running_time), ..self.template.clone() };
         let name = self.save(template, None, Some(self.next_segment)).await;
         let ancestors = &self.template.manifest.ancestors;
         self.repo.repository.delete_expired(name.history, ancestors, self.running_time, KEEP).await.unwrap();
@@ -200,7 +205,7 @@ impl Lifecycle {
         self.template.manifest.cluster = cluster;
         // Like a real restored cluster, it begins a new history, and names the disks of the clusters that it descends from.
         self.template.history = Some(history);
-        self.template.manifest.restored_from_disks = plan.disks();
+        self.template.manifest.restored_from_disks = plan.source_cluster_disks();
         // The new cluster has no running time yet. `restart` continues that of the restored history.
         self.running_time = 0;
         self.restart().await;
@@ -228,10 +233,10 @@ impl Lifecycle {
     async fn restore(&self, target: RestoreTarget) -> Result<State, BackupError> {
         let plan = self.repo.repository.choose(target).await?;
         let progress_percent = AtomicU64::new(0);
-        let staged = Staged::read(&self.repo.repository, &plan, self.repo.dir.path(), &progress_percent).await?;
+        let staged = StagedRows::read(&self.repo.repository, &plan, self.repo.dir.path(), &progress_percent).await?;
         let mut state = State::new();
         for (shard, _key_count) in &staged.shards {
-            let (_key, value) = staged.page(shard, None)?.remove(0);
+            let (_key, value) = staged.rows_after(shard, None)?.remove(0);
             state.insert(shard.namespace.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned());
         }
         Ok(state)

@@ -80,7 +80,7 @@ fn open_directory(path: &std::path::Path) -> Arc<Repository> {
 
 /// The segment with this number, in the only log of changes that these tests use.
 fn segment(number: u64) -> SegmentId {
-    SegmentId { term: BackupId::new(1, 1), number }
+    SegmentId { log_id: BackupId::new(1, 1), number }
 }
 
 impl TestRepository {
@@ -104,7 +104,7 @@ impl TestRepository {
     ) -> BackupRun {
         let manifest =
             BackupManifest { disks: vec![cluster], restored_from_disks: restored_from.to_vec(), ..Default::default() };
-        let template = Maker { manifest, history: Some(history(cluster)), ..Maker::default() };
+        let template = BackupTemplate { manifest, history: Some(history(cluster)), ..BackupTemplate::default() };
         let run = BackupRun::begin(self.repository.clone(), template, self.dir.path().into(), now).await.unwrap();
         let mut packer = run.packer(&shard());
         for (key, value) in rows {
@@ -115,10 +115,10 @@ impl TestRepository {
     }
 
     /// Makes a manual backup, which no changes follow.
-    async fn back_up(&self, cluster: u64, rows: &Content, now: AtMs) -> RunFigures {
+    async fn back_up(&self, cluster: u64, rows: &Content, now: AtMs) -> BackupStats {
         let run = self.begin(cluster, rows, now).await;
         run.finish(now.0).await.unwrap();
-        run.figures()
+        run.stats()
     }
 
     /// Makes a scheduled backup of cluster A. A restore replays the segments from `first_segment` on.
@@ -135,7 +135,8 @@ impl TestRepository {
     async fn write_segment(&self, history: BackupId, id: SegmentId, change: LoggedChange) {
         let LoggedChange { shard, position, row, dates } = change;
         let shards = vec![(shard, vec![(position, row)])];
-        let slices = vec![ChangeSlice { after_ms: dates.start, until_ms: dates.end, shards, behind: Vec::new() }];
+        let slices =
+            vec![ChangeSlice { after_ms: dates.start, until_ms: dates.end, shards, lagging_shards: Vec::new() }];
         let name = SegmentName { id, date_ms: dates.end }.object_name(history);
         self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
@@ -155,13 +156,13 @@ impl TestRepository {
     /// Restores the state as of the date `at`, or else the latest.
     async fn restore(&self, at: Option<i64>) -> Result<RestoredContent, BackupError> {
         let plan = self.repository.choose(RestoreTarget { at, ..Default::default() }).await?;
-        let staged = Staged::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
-        let (mut rows, mut batch) = (Content::new(), staged.page(&shard(), None)?);
+        let staged = StagedRows::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
+        let (mut rows, mut batch) = (Content::new(), staged.rows_after(&shard(), None)?);
         while let Some((last, _)) = batch.last().cloned() {
             rows.extend(
                 batch.iter().map(|(key, value)| (key.to_string(), String::from_utf8_lossy(value.as_bytes()).into())),
             );
-            batch = staged.page(&shard(), Some(&last))?;
+            batch = staged.rows_after(&shard(), Some(&last))?;
         }
         Ok(RestoredContent { rows, warnings: staged.lacks })
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::Protocol;
-use super::failed::Failed;
+use super::failed::RequestError;
 use super::resp::Resp;
 use crate::cli::failure::Failure;
 use outrigger::client::{self, Client};
@@ -44,14 +44,14 @@ pub(super) enum Connection {
 
 impl Connection {
     /// Returns false if the key has no value.
-    pub(super) async fn get(&mut self, key: &str) -> Result<bool, Failed> {
+    pub(super) async fn get(&mut self, key: &str) -> Result<bool, RequestError> {
         match self {
             Self::Http(client) => Ok(client.get(key).await?.is_some()),
             Self::Resp(resp) => resp.get(key).await,
         }
     }
 
-    pub(super) async fn put(&mut self, key: &str, value: Bytes) -> Result<(), Failed> {
+    pub(super) async fn put(&mut self, key: &str, value: Bytes) -> Result<(), RequestError> {
         match self {
             Self::Http(client) => Ok(client.put(key, value).await.map(drop)?),
             Self::Resp(resp) => resp.set(key, &value).await,
@@ -66,8 +66,8 @@ impl Connection {
     }
 }
 
-impl From<Failed> for Failure {
-    fn from(failed: Failed) -> Self {
+impl From<RequestError> for Failure {
+    fn from(failed: RequestError) -> Self {
         if failed.kind.is_unavailable() { Self::Unavailable(failed.reason) } else { Self::Other(failed.reason) }
     }
 }

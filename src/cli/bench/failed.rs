@@ -66,12 +66,12 @@ impl FailureKind {
 
 /// A request that did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Failed {
+pub(super) struct RequestError {
     pub(super) kind: FailureKind,
     pub(super) reason: String,
 }
 
-impl From<client::Error> for Failed {
+impl From<client::Error> for RequestError {
     fn from(error: client::Error) -> Self {
         let kind = match &error {
             client::Error::Problem(problem) => {

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{Connection, Target};
-use super::failed::{Failed, FailureKind};
+use super::failed::{FailureKind, RequestError};
 use super::report::Tallies;
 use crate::cli::failure::Failure;
 
@@ -161,7 +161,7 @@ impl Load {
     }
 
     /// Runs one operation. Returns false only for a read that found no value.
-    async fn exchange(&self, connection: &mut Connection, op: Op) -> Result<bool, Failed> {
+    async fn exchange(&self, connection: &mut Connection, op: Op) -> Result<bool, RequestError> {
         let exchange = async {
             match op {
                 Op::Read(key) => connection.get(&key).await,
@@ -173,7 +173,7 @@ impl Load {
             // A late reply would be mistaken for the reply to the next request.
             connection.close();
             let within = humantime::format_duration(self.timeout);
-            Err(Failed { kind: FailureKind::Timeout, reason: format!("no answer in {within}") })
+            Err(RequestError { kind: FailureKind::Timeout, reason: format!("no answer in {within}") })
         })
     }
 }

@@ -44,7 +44,7 @@ const STORED_BYTES_MAX: u64 = 16 * 1024 * 1024 * 1024;
 /// How many keys one request writes during setup, or deletes during cleanup.
 const BATCH_KEYS_MAX: u32 = 500;
 /// How long a request waits for its reply if no --timeout was given. It then counts as a timeout.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Put load on the socket and print throughput, latencies and errors
@@ -145,7 +145,7 @@ impl Bench {
             protocol: self.protocol,
             quorum_reads: global.consistency() == Some(client::Consistency::Quorum),
         };
-        let within = options.timeout.map_or(ANSWER_WITHIN, |timeout| timeout.saturating_add(client::ANSWER_SLACK));
+        let within = options.timeout.map_or(REPLY_TIMEOUT, |timeout| timeout.saturating_add(client::ANSWER_SLACK));
         let mut load = Load {
             target,
             values: Values::new(seed, self.size),

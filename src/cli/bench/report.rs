@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
-use super::failed::{Failed, FailureKind};
+use super::failed::{FailureKind, RequestError};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Tone, milliseconds};
 
@@ -47,7 +47,7 @@ impl Tallies {
         self.last_success = self.last_success.max(ended);
     }
 
-    pub(super) fn failed(&mut self, failed: Failed) {
+    pub(super) fn failed(&mut self, failed: RequestError) {
         for (kind, (count, first)) in FailureKind::ALL.into_iter().zip(&mut self.errors) {
             if kind == failed.kind {
                 *count += 1;
@@ -213,11 +213,11 @@ mod tests {
         let mut all = [Tallies::new().unwrap(), Tallies::new().unwrap()];
         let ms = Duration::from_millis;
         all[0].succeeded(true, true, ms(10), ms(12));
-        all[0].failed(Failed { kind: FailureKind::Busy, reason: "first".to_owned() });
+        all[0].failed(RequestError { kind: FailureKind::Busy, reason: "first".to_owned() });
         all[1].succeeded(true, false, ms(10), ms(14));
         all[1].succeeded(false, true, ms(5), ms(500_000));
-        all[1].failed(Failed { kind: FailureKind::Busy, reason: "second".to_owned() });
-        all[1].failed(Failed { kind: FailureKind::Rejected, reason: "third".to_owned() });
+        all[1].failed(RequestError { kind: FailureKind::Busy, reason: "second".to_owned() });
+        all[1].failed(RequestError { kind: FailureKind::Rejected, reason: "third".to_owned() });
         let sum = Tallies::sum(&all.map(Mutex::new)).unwrap();
         assert_eq!((sum.reads.len(), sum.writes.len(), sum.found_nothing, sum.failures()), (2, 1, 1, 3));
         assert_eq!(sum.last_success, ms(500_000));

@@ -9,7 +9,7 @@ use outrigger::token::Token;
 use outrigger::types::{ShardId, VALUE_BYTES_LIMIT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::failed::{Failed, FailureKind};
+use super::failed::{FailureKind, RequestError};
 
 /// The longest line of an answer, in bytes.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -50,7 +50,7 @@ impl Resp {
     }
 
     /// Returns false if the key has no value.
-    pub(super) async fn get(&mut self, key: &str) -> Result<bool, Failed> {
+    pub(super) async fn get(&mut self, key: &str) -> Result<bool, RequestError> {
         match self.exchange(&[b"GET", key.as_bytes()]).await? {
             Reply::Bulk => Ok(true),
             Reply::Nil => Ok(false),
@@ -58,7 +58,7 @@ impl Resp {
         }
     }
 
-    pub(super) async fn set(&mut self, key: &str, value: &[u8]) -> Result<(), Failed> {
+    pub(super) async fn set(&mut self, key: &str, value: &[u8]) -> Result<(), RequestError> {
         match self.exchange(&[b"SET", key.as_bytes(), value]).await? {
             Reply::Simple => Ok(()),
             other => Err(self.unexpected(other)),
@@ -71,15 +71,15 @@ impl Resp {
     }
 
     /// The failure for a reply that was not the expected one. Unless it is an error reply, the connection is closed too.
-    fn unexpected(&mut self, reply: Reply) -> Failed {
+    fn unexpected(&mut self, reply: Reply) -> RequestError {
         match reply {
             Reply::Error(line) => {
                 let word = line.split(' ').next().unwrap_or_default();
-                Failed { kind: FailureKind::of_resp(word), reason: line }
+                RequestError { kind: FailureKind::of_resp(word), reason: line }
             }
             other => {
                 self.close();
-                Failed {
+                RequestError {
                     kind: FailureKind::Other,
                     reason: format!("an answer of another sort than was asked for: {other:?}"),
                 }
@@ -88,7 +88,7 @@ impl Resp {
     }
 
     /// Sends a request and reads its reply, connecting first if necessary.
-    async fn exchange(&mut self, request: &[&[u8]]) -> Result<Reply, Failed> {
+    async fn exchange(&mut self, request: &[&[u8]]) -> Result<Reply, RequestError> {
         if self.stream.is_none() {
             let stream = connect(self.socket.as_ref()).await.map_err(|error| self.connection_failure(&error))?;
             self.stream = Some(stream);
@@ -107,7 +107,7 @@ impl Resp {
         self.round_trip(request).await
     }
 
-    async fn round_trip(&mut self, request: &[&[u8]]) -> Result<Reply, Failed> {
+    async fn round_trip(&mut self, request: &[&[u8]]) -> Result<Reply, RequestError> {
         let exchanged = self.try_round_trip(request).await;
         exchanged.map_err(|error| {
             self.close();
@@ -135,8 +135,11 @@ impl Resp {
         }
     }
 
-    fn connection_failure(&self, error: &io::Error) -> Failed {
-        Failed { kind: FailureKind::Connection, reason: format!("over the socket {}: {error}", self.socket.display()) }
+    fn connection_failure(&self, error: &io::Error) -> RequestError {
+        RequestError {
+            kind: FailureKind::Connection,
+            reason: format!("over the socket {}: {error}", self.socket.display()),
+        }
     }
 }
 

@@ -80,10 +80,10 @@ impl Lock {
             let holder = client.get(&format!("lock/{}", self.name)).await.ok().flatten();
             let holder = holder.map_or_else(|| "another".to_owned(), |row| super::data::preview(&row.value));
             let wait = humantime::format_duration(self.wait);
-            return Err(Failure::NotInTime(format!("{holder} still has the lock {:?} after {wait}", self.name)));
+            return Err(Failure::Timeout(format!("{holder} still has the lock {:?} after {wait}", self.name)));
         };
         let ended = self.hold(&mut held, &mut watchdog).await;
-        watchdog.dismiss();
+        watchdog.stop();
         match held.release().await {
             Ok(()) => {}
             Err(lost) if lost.is_lock_lost() => output::print_error(&format!("{:?}: {lost}", self.name)),
@@ -100,7 +100,7 @@ impl Lock {
     /// Runs the command to its end.
     async fn hold(&self, held: &mut Held, watchdog: &mut Watchdog) -> Result<ExitStatus, Failure> {
         if !held.is_held() {
-            return Err(Failure::NotInTime(format!(
+            return Err(Failure::Timeout(format!(
                 "the lock {:?} ran out before it arrived; want a longer --ttl",
                 self.name
             )));
@@ -114,10 +114,10 @@ impl Lock {
         // watchdog.
         let time_to_stop = held.time_left() / 4;
         loop {
-            watchdog.allow(job.group(), allowed(held));
+            watchdog.extend_deadline(job.group(), allowed(held));
             tokio::select! {
                 ended = job.wait() => return ended,
-                signal = signals.next() => pass_on(signal, &mut job, held),
+                signal = signals.next() => forward_signal(signal, &mut job, held),
                 () = tokio::time::sleep(time_to_stop / 4) => {}
                 () = held.lost_in(time_to_stop) => break,
             }
@@ -128,7 +128,7 @@ impl Lock {
 }
 
 /// Forwards a signal to the command.
-fn pass_on(signal: Signal, job: &mut LockedCommand, held: &Held) {
+fn forward_signal(signal: Signal, job: &mut LockedCommand, held: &Held) {
     match signal {
         // Process 1 cannot stop itself.
         Signal::TSTP if getpid().is_init() => {}

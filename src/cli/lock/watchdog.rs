@@ -58,14 +58,14 @@ impl Watchdog {
     }
 
     /// Lets `group` run for `time` from now on.
-    pub(super) fn allow(&mut self, group: Pid, time: Duration) {
+    pub(super) fn extend_deadline(&mut self, group: Pid, time: Duration) {
         if let Some((_, input)) = &mut self.0 {
             send_deadline(input, group, time);
         }
     }
 
     /// Kills the watchdog before its input closes, so that processes left behind by a command that exited normally are not killed.
-    pub(super) fn dismiss(self) {
+    pub(super) fn stop(self) {
         if let Some((mut child, _input)) = self.0 {
             let _ = child.kill().and_then(|()| child.wait());
         }
@@ -126,7 +126,7 @@ mod tests {
         let watchdog = Watchdog(Some((Command::new("true").spawn().unwrap(), input)));
         let time = Duration::from_secs(7);
         let command = LockedCommand::start(&["true".into()], Ballot(1), &watchdog, time).unwrap();
-        watchdog.dismiss();
+        watchdog.stop();
         let mut received = String::new();
         theirs.read_to_string(&mut received).unwrap();
         assert_eq!(received.strip_suffix('\n').and_then(parse), Some((command.group(), time)));

@@ -86,7 +86,7 @@ impl RestoreJob {
             }
             let Some(row) = rows.pop() else { continue };
             if row.kind.is_string() || row.needs_own_request {
-                self.counts.leave_out(shard, row.key, refused.to_string());
+                self.counts.record_skipped(shard, row.key, refused.to_string());
             } else {
                 // A collection gets one more try in a request of its own, which may be larger than a batch.
                 waiting.push(vec![Row { needs_own_request: true, ..row }]);
@@ -201,7 +201,9 @@ async fn current_value(
     found: Result<(ValueType, BatchDone), Problem>,
 ) -> Result<Option<CurrentValue>, client::Error> {
     let problem = match found {
-        Ok((kind, BatchDone { value, expires, .. })) => return Ok(value.map(|value| CurrentValue { kind, value, expires })),
+        Ok((kind, BatchDone { value, expires, .. })) => {
+            return Ok(value.map(|value| CurrentValue { kind, value, expires }));
+        }
         Err(problem) if problem.status == TOO_LARGE => match client.get_any(key).await {
             Err(client::Error::Problem(problem)) => problem,
             read => return Ok(read?.map(|(kind, row)| CurrentValue { kind, value: row.value, expires: row.expires })),

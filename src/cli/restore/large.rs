@@ -66,7 +66,7 @@ impl RestoreJob {
                 }
             }
         }
-        self.counts.leave_out(shard, row.key, why);
+        self.counts.record_skipped(shard, row.key, why);
         Ok(())
     }
 
@@ -114,9 +114,13 @@ impl RestoreJob {
         while let Some(start) = next {
             let tree = tree.clone();
             let read = tokio::task::spawn_blocking(move || {
-                let (portion, next_start) = tree.portion(start)?;
+                let (portion, next_start) = tree.chunk_at(start)?;
                 let (kind, flat) = (portion.value_type(), portion.into_bytes());
-                Ok((Bytes::from(collections::to_json(kind, &flat)), collections::len(kind, &flat), next_start))
+                Ok((
+                    Bytes::from(collections::to_json(kind, &flat)),
+                    collections::count_flat_elements(kind, &flat),
+                    next_start,
+                ))
             });
             let (json, elements, next_start) = match read.await.map_err(Failure::other)? {
                 Ok(read) => read,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use outrigger::backup::{BackupId, Location, RestorePlan, RestoreTarget, SavedTree, Staged, show_date};
+use outrigger::backup::{BackupId, Location, RestorePlan, RestoreTarget, SavedTree, StagedRows, show_date};
 use outrigger::client::Consistency;
 use outrigger::clock::{Clock, OsClock};
 use outrigger::types::{Expiry, ShardId, ValueType};
@@ -152,7 +152,7 @@ impl Counts {
         [&self.written, &self.unchanged, &self.kept].map(|count| count.load(Ordering::Relaxed))
     }
 
-    fn leave_out(&self, shard: &ShardId, key: String, why: String) {
+    fn record_skipped(&self, shard: &ShardId, key: String, why: String) {
         self.left_out.fetch_add(1, Ordering::Relaxed);
         let mut named = self.named.lock();
         if named.len() < LEFT_OUT_NAMED_MAX {
@@ -231,7 +231,7 @@ impl Restore {
             about: format!(
                 "backup of cluster {cluster:?}, taken at {taken} on node {node} ({version}); all hashes match"
             ),
-            lacks: manifest.lacks(),
+            lacks: manifest.warnings(),
             moment: None,
             is_complete: true,
             shards: chosen.len(),
@@ -406,7 +406,7 @@ impl Restore {
 }
 
 /// The first line of the summary for a repository: the state's date, the backups that it comes from, and whether objects were damaged.
-fn describe(plan: &RestorePlan, staged: &Staged) -> String {
+fn describe(plan: &RestorePlan, staged: &StagedRows) -> String {
     let (cluster, ended, moment) =
         (&plan.base.manifest.cluster, show_date(plan.base.name.ended), show_date(staged.moment));
     let mut parts = vec![format!("cluster {cluster:?} as of {moment}, from its backup of {ended}")];

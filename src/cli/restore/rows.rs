@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use outrigger::api::is_lock;
-use outrigger::backup::{BackupError, SavedTree, Staged};
+use outrigger::backup::{BackupError, SavedTree, StagedRows};
 use outrigger::clock::OsClock;
 use outrigger::collections;
 use outrigger::types::{Expiry, Key, ShardId, Value, ValueType};
@@ -59,7 +59,7 @@ pub(super) fn send_file(
             Ok(key) => key,
             // An unreadable key was written by another program. No node shows it to clients.
             Err(why) => {
-                counts.leave_out(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
+                counts.record_skipped(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
                 continue;
             }
         };
@@ -80,10 +80,11 @@ fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
 
 /// Like `send_file`, for the rows that were read from a repository of scheduled backups. `staged.page` returns the next rows after a key,
 /// and has nothing to do with the pages of collections.
-pub(super) fn send_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+pub(super) fn send_staged(staged: &StagedRows, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
         let tree = |head| staged.tree(shard, head);
-        let (mut chunker, mut page) = (Chunker::new(shard.clone(), &tree, chunks, counts), staged.page(shard, None)?);
+        let (mut chunker, mut page) =
+            (Chunker::new(shard.clone(), &tree, chunks, counts), staged.rows_after(shard, None)?);
         while let Some(last) = page.last().map(|(key, _)| key.clone()) {
             for (key, value) in page {
                 let (kind, expires) = (value.value_type(), value.expires());
@@ -91,7 +92,7 @@ pub(super) fn send_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts:
                     return Ok(());
                 }
             }
-            page = staged.page(shard, Some(&last))?;
+            page = staged.rows_after(shard, Some(&last))?;
         }
         chunker.send();
     }
@@ -139,7 +140,7 @@ impl<'a> Chunker<'a> {
                 self.bytes += value.len();
                 self.rows.push(Row { key, kind, value, expires, may_be_written: false, needs_own_request: false });
             }
-            Err(why) => self.counts.leave_out(&self.shard, key, why),
+            Err(why) => self.counts.record_skipped(&self.shard, key, why),
         }
         // Send the chunk if it is full.
         (self.rows.len() < CHUNK_ROWS_MAX && self.bytes < CHUNK_BYTES_SOFT_MAX) || self.send()
@@ -156,13 +157,13 @@ impl<'a> Chunker<'a> {
     /// in the backup, and `None` means string. The error says why the row has to be left out.
     fn as_sent(&self, type_name: Option<&str>, stored: Bytes) -> Result<Sent, String> {
         let Some(name) = type_name else { return Ok(Sent::Whole(ValueType::String, stored)) };
-        let kind =
-            ValueType::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
-        let mut value = Value::from(stored).of_kind(kind);
+        let kind = ValueType::from_name(name.as_bytes())
+            .ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
+        let mut value = Value::from(stored).with_type(kind);
         if value.is_paged() {
             let tree = (self.tree)(value);
             // Read the first chunk of elements. If no other follows, it is the whole collection, and fits into one request.
-            value = match tree.portion(0).map_err(|why| why.to_string())? {
+            value = match tree.chunk_at(0).map_err(|why| why.to_string())? {
                 (all, None) => all,
                 (_, Some(_)) => return Ok(Sent::Portions(tree)),
             };

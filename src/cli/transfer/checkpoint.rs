@@ -63,7 +63,8 @@ impl<'a> Checkpoints<'a> {
         // Include the target's identity: a target that restarts can lose keys, and then be given a checkpoint that counts them as done.
         let target = destination.server.identity.as_deref().unwrap_or_default();
         let run_identity = source.map(|source| format!("{source} to {target}"));
-        let non_empty: BTreeSet<_> = destination.server.key_counts().await?.into_keys().filter(|database| is_selected(*database)).collect();
+        let non_empty: BTreeSet<_> =
+            destination.server.key_counts().await?.into_keys().filter(|database| is_selected(*database)).collect();
         let mut checkpoints = Self {
             destination,
             run_identity,
@@ -73,7 +74,7 @@ impl<'a> Checkpoints<'a> {
             written: RefCell::default(),
             in_flight: RefCell::default(),
         };
-        if destination.is_check {
+        if destination.is_dry_run {
             return Ok(checkpoints);
         }
         let mut link = destination.server.listing_link();
@@ -96,7 +97,9 @@ impl<'a> Checkpoints<'a> {
             }
         }
         if !checkpoints.earlier.is_empty() {
-            destination.tally.warn_once("going on from where an earlier run stopped; use --restart if keys have changed since");
+            destination
+                .report
+                .warn_once("going on from where an earlier run stopped; use --restart if keys have changed since");
         }
         Ok(checkpoints)
     }
@@ -119,10 +122,10 @@ impl<'a> Checkpoints<'a> {
     pub(super) async fn end(&self, batch: u64, link: &mut Link<'_>) -> Result<(), Failure> {
         let Some((database, position)) = self.in_flight.borrow_mut().end(batch) else { return Ok(()) };
         let Some(run_identity) = self.run_identity.clone() else { return Ok(()) };
-        if self.destination.is_check || !self.destination.server.has_database(database) {
+        if self.destination.is_dry_run || !self.destination.server.has_database(database) {
             return Ok(());
         }
-        let has_problems = self.destination.tally.problems.get() > 0 || self.had_problems();
+        let has_problems = self.destination.report.problems.get() > 0 || self.had_problems();
         let checkpoint = Checkpoint {
             run_identity,
             position,
@@ -132,7 +135,9 @@ impl<'a> Checkpoints<'a> {
         let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
         link.database = database;
         if let Some(line) = link.ask(&[b"SET", &checkpoint_key(), &checkpoint, b"EX", TTL_SECONDS]).await?.error() {
-            self.destination.tally.warn_once(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+            self.destination
+                .report
+                .warn_once(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
         } else {
             self.written.borrow_mut().insert(database);
         }

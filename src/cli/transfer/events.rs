@@ -8,9 +8,9 @@ use std::io;
 use std::time::Duration;
 
 use super::backlog::Backlog;
-use super::link::{Backoff, Link, StepFailure, within};
+use super::link::{Backoff, Link, StepFailure, with_timeout};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
-use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, decimal_arg};
+use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, RespConnection, decimal_arg};
 use super::worker::Endpoints;
 use crate::cli::failure::{Failure, print_error};
 
@@ -46,7 +46,7 @@ enum SourceEvent {
 /// A connection that is subscribed to the source's notifications. `endpoints` describes the transfer and its two servers.
 pub(super) struct Subscription<'a> {
     endpoints: &'a Endpoints,
-    wire: Wire,
+    wire: RespConnection,
 }
 
 /// The source's `notify-keyspace-events`.
@@ -62,7 +62,7 @@ impl NotifySetting {
     /// Turns notifications on, and returns true if they were off. They can go off again later: when the source restarts, or when another
     /// `--follow` ends and restores the setting. Does nothing if the source is an Outrigger node, or hides the setting.
     pub(super) async fn turn_on(&self, source: &Server, link: &mut Link<'_>) -> Result<bool, Failure> {
-        if source.is_node || self.is_hidden.get() {
+        if source.is_outrigger || self.is_hidden.get() {
             return Ok(false);
         }
         let reply = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
@@ -153,7 +153,7 @@ impl<'a> Subscription<'a> {
     pub(super) async fn listen(mut self, backlog: &RefCell<Backlog>) -> Result<Infallible, Failure> {
         let endpoints = self.endpoints;
         loop {
-            let Wire { replies, commands } = &mut self.wire;
+            let RespConnection { replies, commands } = &mut self.wire;
             let Err(why) =
                 tokio::try_join!(keep_pinging(endpoints, commands), note_changes(endpoints, replies, backlog));
             print_error(&format!("the subscription to {} was lost: {why}", endpoints.source.name()));
@@ -174,11 +174,11 @@ impl<'a> Subscription<'a> {
 }
 
 /// Opens a connection, and subscribes it to the key events of the databases that are transferred.
-async fn subscribe(endpoints: &Endpoints) -> Result<Wire, StepFailure> {
+async fn subscribe(endpoints: &Endpoints) -> Result<RespConnection, StepFailure> {
     let databases = match endpoints.database {
         Some(only) => vec![only.to_string()],
         // On an Outrigger node, a pattern covers only one database.
-        None if endpoints.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
+        None if endpoints.source.is_outrigger => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
     let link = endpoints.source.link();
@@ -233,7 +233,7 @@ async fn note_changes(
 }
 
 async fn next_frame(replies: &mut FrameReader) -> io::Result<Frame> {
-    Ok(within(SILENCE_MAX, replies.read(1, MESSAGE_BYTES_MAX)).await?.pop().unwrap_or_default())
+    Ok(with_timeout(SILENCE_MAX, replies.read(1, MESSAGE_BYTES_MAX)).await?.pop().unwrap_or_default())
 }
 
 async fn next_event(replies: &mut FrameReader) -> io::Result<SourceEvent> {

@@ -110,7 +110,7 @@ impl RdbFile {
             let Some(RecordBatch { database, start, end, mut records, warning, .. }) = next else { return Ok(()) };
             self.offset.set(end);
             if let Some(warning) = warning {
-                target.tally.warn_once(warning);
+                target.report.warn_once(warning);
             }
             // Skip a batch that an earlier run has imported, according to its checkpoint.
             if records.is_empty() || end <= checkpoints.position(database) {
@@ -120,7 +120,7 @@ impl RdbFile {
             // The time on the target's clock.
             let now = local_millis() + target.server.clock_offset_millis;
             records.retain(|record| record.expires_at.is_none_or(|millis| millis > now));
-            target.tally.expired.add(count - records.len());
+            target.report.expired.add(count - records.len());
             writer.link.database = database;
             writer.write(records).await?;
             checkpoints.end(batch, &mut writer.link).await?;

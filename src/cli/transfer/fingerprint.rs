@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use outrigger::collections::rdb::file::{Omission, ValuePart, read_dump};
+use outrigger::collections::rdb::file::{UnsupportedPart, ValuePart, read_dump};
 use tokio::sync::mpsc;
 
 use super::fetch::{Fetched, Fetcher};
@@ -30,9 +30,9 @@ pub(super) enum Fingerprint {
 
 impl Fingerprint {
     /// `omission` is what the value has that cannot be copied. Mere metadata does not prevent a comparison.
-    fn of(sum: &PartSum, expires_at: Option<i64>, omission: Option<&Omission>) -> Self {
+    fn of(sum: &PartSum, expires_at: Option<i64>, omission: Option<&UnsupportedPart>) -> Self {
         match omission {
-            None | Some(Omission::ProducerIds | Omission::KeyMetadata) => {
+            None | Some(UnsupportedPart::ProducerIds | UnsupportedPart::KeyMetadata) => {
                 Self::Value { sum: sum.sum, expires_at: expires_at.map(|millis| millis.min(EXPIRY_MILLIS_MAX)) }
             }
             Some(_) => Self::Unreadable,
@@ -89,7 +89,7 @@ impl PartSum {
 }
 
 /// The fingerprints of `keys` on `server`, in the same order.
-pub(super) async fn take(
+pub(super) async fn fetch_fingerprints(
     server: &Server,
     link: &mut Link<'_>,
     keys: &[Vec<u8>],
@@ -138,7 +138,7 @@ async fn of_large(
         return match metadata {
             Ok(metadata) if metadata.has_changed => Ok(Fingerprint::Unreadable),
             Ok(metadata) if metadata.is_absent => Ok(Fingerprint::Absent),
-            Ok(metadata) => Ok(Fingerprint::of(&sum, metadata.expires_at, metadata.omission.as_ref())),
+            Ok(metadata) => Ok(Fingerprint::of(&sum, metadata.expires_at, metadata.unsupported_part.as_ref())),
             Err(StepFailure::KeyError(_)) => Ok(Fingerprint::Unreadable),
             Err(StepFailure::Fatal(failure)) => Err(failure),
             Err(StepFailure::Transient(why)) => {

@@ -111,7 +111,7 @@ impl<'a> Follow<'a> {
 
     /// The progress line. `first_pass` describes the progress of the first pass.
     pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
-        let (backlog, compared) = (self.backlog.borrow(), count(self.endpoints.target.tally.compared.get(), "key"));
+        let (backlog, compared) = (self.backlog.borrow(), count(self.endpoints.target.report.compared.get(), "key"));
         // The target is current up to the last confirmed notification, unless an uncopied change or a gap is older.
         let mut current_until = backlog.notified_until;
         if let Some(oldest_change) = backlog.oldest() {
@@ -166,7 +166,7 @@ impl<'a> Follow<'a> {
         // A comparison counts only if it leaves no gap: a time in which notifications may have been missed.
         for _ in 0..LAST_COMPARISONS_MAX {
             self.backlog.borrow_mut().gap = None;
-            self.endpoints.target.tally.begin_comparison();
+            self.endpoints.target.report.begin_comparison();
             // Copy the keys that differ, and report those that still differ. Then look for keys that only the target has.
             pass::run(self.endpoints, Task::Verify, None).await?;
             self.sweep(UndeletedKeys::ReportAsProblems).await?;
@@ -219,7 +219,7 @@ impl<'a> Follow<'a> {
             if let Some((since, why)) = gap {
                 print_error(&format!("{why}; comparing all keys"));
                 self.phase.set(Phase::Reconciling(since));
-                self.endpoints.target.tally.begin_comparison();
+                self.endpoints.target.report.begin_comparison();
                 pass::run(self.endpoints, Task::Reconcile, None).await?;
                 self.sweep(UndeletedKeys::Ignore).await?;
             }
@@ -234,7 +234,7 @@ impl<'a> Follow<'a> {
     /// Notes a gap if the source has done something that sends no notification: see `SourceFingerprint`. An Outrigger node as the source
     /// needs no such check, because it sends notifications for those things too.
     async fn detect_gap(&self, link: &mut Link<'_>, fingerprint: &mut SourceFingerprint) -> Result<(), Failure> {
-        if self.endpoints.source.is_node {
+        if self.endpoints.source.is_outrigger {
             return Ok(());
         }
         let before = std::mem::replace(fingerprint, SourceFingerprint::read(link).await?);
@@ -290,7 +290,7 @@ impl<'a> Follow<'a> {
             for (database, keys) in taken {
                 worker.select(database);
                 for key in worker.differing(keys).await? {
-                    if !self.endpoints.target.tally.has_problem(database, &key) {
+                    if !self.endpoints.target.report.has_problem(database, &key) {
                         worker.writer.report_problem(
                             &key,
                             "it was written during the comparison; stop the source's writers first",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::address::Address;
-use super::wire::{Frame, Pipeline, Wire, decimal_arg};
+use super::wire::{Frame, Pipeline, RespConnection, decimal_arg};
 use crate::cli::failure::{Failure, print_error};
 
 /// The limit on all replies to a pipeline of many keys.
@@ -82,7 +82,7 @@ impl Backoff {
 pub(super) struct Link<'a> {
     pub(super) address: &'a Address,
     /// The open connection, and the database that it has selected.
-    wire: Option<(Wire, u64)>,
+    wire: Option<(RespConnection, u64)>,
     /// The database of the next commands.
     pub(super) database: u64,
     /// Set only if the server is an Outrigger node. The link then sends `READWRITE` when it connects, so that lists and counts include what
@@ -125,14 +125,14 @@ impl<'a> Link<'a> {
     }
 
     /// A connection that has logged in.
-    pub(super) async fn dial(&self) -> Result<Wire, StepFailure> {
+    pub(super) async fn dial(&self) -> Result<RespConnection, StepFailure> {
         let (login, mut greeting) = (&self.address.login, Pipeline::default());
         if !login.is_empty() {
             greeting.push(&[&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         }
         greeting.push(&[if self.reads_quorum { b"READWRITE" } else { b"PING" }]);
-        let dialled = within(CONNECT_TIMEOUT, async {
-            let mut wire = Wire::new(self.address.connect().await?);
+        let dialled = with_timeout(CONNECT_TIMEOUT, async {
+            let mut wire = RespConnection::new(self.address.connect().await?);
             wire.exchange(&greeting, 0).await.map(|replies| (wire, replies))
         });
         let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&why))?;
@@ -162,12 +162,13 @@ impl<'a> Link<'a> {
         // `SELECT` is not pipelined: if it were refused, the commands after it would go to the previous database.
         if selected != self.database {
             let select = Pipeline::of(&[b"SELECT", &decimal_arg(&self.database)]);
-            let replies = within(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
+            let replies =
+                with_timeout(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
             if let Some(line) = replies.iter().find_map(Frame::error) {
                 return Err(self.step_failure(&format!("{line} (SELECT {})", self.database)));
             }
         }
-        let replies = within(EXCHANGE_TIMEOUT, wire.exchange(pipeline, bytes_max)).await;
+        let replies = with_timeout(EXCHANGE_TIMEOUT, wire.exchange(pipeline, bytes_max)).await;
         let replies = replies.map_err(|why| self.broken(&why))?;
         self.wire = Some((wire, self.database));
         Ok(replies)
@@ -204,7 +205,7 @@ impl<'a> Link<'a> {
                     backoff = Backoff::default();
                 }
                 backoff.wait(&format!("{} answers: {line}", self.address.name)).await?;
-                again = Some(pipeline.only(&open));
+                again = Some(pipeline.select(&open));
             }
         }
         Ok(replies)
@@ -235,7 +236,7 @@ impl<'a> Link<'a> {
     }
 }
 
-pub(super) async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(super) async fn with_timeout<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {} s", time.as_secs()));
     timeout(time, work).await.map_err(late)?
 }

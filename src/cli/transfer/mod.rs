@@ -49,7 +49,7 @@ use self::file::{FUNCTIONS_WARNING, RdbFile};
 use self::follow::Follow;
 use self::pass::Task;
 use self::server::Server;
-use self::tally::Tally;
+use self::tally::TransferReport;
 use self::worker::Endpoints;
 use self::writer::Destination;
 use super::failure::Failure;
@@ -166,7 +166,7 @@ impl TransferOptions {
 
     /// Connects to the target, and warns of its limits.
     async fn destination(&self, address: Address, global: &Global) -> Result<Destination, Failure> {
-        let (server, tally) = (Server::open(address).await?, Tally::new(global.client.json));
+        let (server, tally) = (Server::open(address).await?, TransferReport::new(global.client.json));
         if server.is_in_cluster {
             return Err(Failure::Other(format!("{} is part of a Redis Cluster; want a single server", server.name())));
         }
@@ -179,7 +179,7 @@ impl TransferOptions {
         if server.evicts().await? {
             tally.warn_once(&format!("{} evicts keys when it is full, those that were copied too", server.name()));
         }
-        Ok(Destination { server, tally, is_check: self.check })
+        Ok(Destination { server, report: tally, is_dry_run: self.check })
     }
 
     /// Runs a transfer between two servers.
@@ -213,7 +213,7 @@ impl TransferOptions {
                     reports_undeleted: false,
                     deletes_after_restart: false,
                 };
-                let line = || format!("{} deleted", count(endpoints.target.tally.deleted.get(), "key"));
+                let line = || format!("{} deleted", count(endpoints.target.report.deleted.get(), "key"));
                 progress::show(line, Box::pin(pass::run(endpoints, sweep, None))).await?;
             }
             checkpoints.remove().await?;
@@ -224,7 +224,7 @@ impl TransferOptions {
 
     /// Warns of what will not be copied as it is. Returns how many keys there are to move.
     async fn preflight(&self, endpoints: &Endpoints) -> Result<u64, Failure> {
-        let Endpoints { source, target: Destination { server: target, tally, .. }, .. } = endpoints;
+        let Endpoints { source, target: Destination { server: target, report: tally, .. }, .. } = endpoints;
         if source.is_in_cluster {
             let part = format!("{} has only its part of a Redis Cluster's keys", source.name());
             if self.follow || self.delete {
@@ -263,7 +263,7 @@ impl TransferOptions {
         took: Duration,
         global: &Global,
     ) -> Result<(), Failure> {
-        let Tally { copied, bytes, deleted, expired, existing, compared, repaired, problems, .. } = &to.tally;
+        let TransferReport { copied, bytes, deleted, expired, existing, compared, repaired, problems, .. } = &to.report;
         if global.client.json {
             output::print_json(&json!({
                 "copied": copied.get(), "bytes": bytes.get(), "deleted": deleted.get(), "expired": expired.get(),
@@ -287,7 +287,7 @@ impl TransferOptions {
     }
 
     fn summary(&self, to: &Destination, took: Duration) -> String {
-        let tally = &to.tally;
+        let tally = &to.report;
         let mut line = match (self.follow, tally.problems.get()) {
             (false, _) => done(to, took),
             (true, 0) => format!("both sides are equal: {} compared", count(tally.compared.get(), "key")),
@@ -323,7 +323,7 @@ async fn fail_if_restarted(endpoints: &Endpoints) -> Result<(), Failure> {
 }
 
 /// As in `12 keys copied, 1.2 KiB, in 3.0 s`.
-fn done(Destination { tally, is_check, .. }: &Destination, took: Duration) -> String {
+fn done(Destination { report: tally, is_dry_run: is_check, .. }: &Destination, took: Duration) -> String {
     let verb = if *is_check { "would be copied" } else { "copied" };
     let (keys, bytes) = (count(tally.copied.get(), "key"), output::bytes(tally.bytes.get()));
     let mut line = format!("{keys} {verb}, {bytes}, in {:.1} s", took.as_secs_f64());

@@ -3,7 +3,7 @@
 //! The key is under `WATCH` meanwhile, so a final `EXEC` shows whether it changed. A *page* here is the reply to one such command.
 //! Its elements are passed on as one *chunk*, a list of `ValuePart`s.
 
-use outrigger::collections::rdb::file::{EntryId, Omission, ValuePart};
+use outrigger::collections::rdb::file::{EntryId, UnsupportedPart, ValuePart};
 use tokio::sync::mpsc::Sender;
 
 use super::fetch::{KeyExpiry, ask_expiry, expiry};
@@ -29,7 +29,7 @@ pub(super) struct ValueMetadata {
     /// It was written meanwhile, so its chunks may not fit together.
     pub(super) has_changed: bool,
     /// What the value has that cannot be copied, if anything.
-    pub(super) omission: Option<Omission>,
+    pub(super) unsupported_part: Option<UnsupportedPart>,
 }
 
 /// Sends the value of `key` to `chunks`, and then reads its expiry and whether it changed meanwhile.
@@ -61,14 +61,14 @@ pub(super) async fn read(
         KeyExpiry::Absent => (true, None),
         KeyExpiry::Present { expires_at } => (false, expires_at),
     };
-    Ok(ValueMetadata { expires_at, is_absent, has_changed, omission })
+    Ok(ValueMetadata { expires_at, is_absent, has_changed, unsupported_part: omission })
 }
 
 /// Ends the `WATCH` on `key` with a transaction that writes nothing. Returns whether the key was written while it was watched.
 async fn end_watch(server: &Server, link: &mut Link<'_>, key: &[u8]) -> Result<bool, StepFailure> {
     let mut transaction = Pipeline::of(&[b"MULTI"]);
     // For an Outrigger node the transaction reads the key. For Redis it stays empty: at its `maxmemory`, Redis could refuse any command.
-    if server.is_node {
+    if server.is_outrigger {
         transaction.push(&[b"EXISTS", key]);
     }
     transaction.push(&[b"EXEC"]);
@@ -87,7 +87,7 @@ struct Pager<'a, 'b> {
     chunks: Sender<Vec<ValuePart>>,
     /// How many elements to ask for. It adapts to their size.
     count: usize,
-    omission: Option<Omission>,
+    omission: Option<UnsupportedPart>,
 }
 
 impl Pager<'_, '_> {
@@ -107,14 +107,14 @@ impl Pager<'_, '_> {
             }
             b"stream" => Box::pin(self.stream()).await,
             other => {
-                self.note_omission(Omission::Type(String::from_utf8_lossy(other).into_owned()));
+                self.note_omission(UnsupportedPart::Type(String::from_utf8_lossy(other).into_owned()));
                 Ok(())
             }
         }
     }
 
     /// Records something that cannot be copied, unless something more serious is already recorded.
-    fn note_omission(&mut self, omission: Omission) {
+    fn note_omission(&mut self, omission: UnsupportedPart) {
         self.omission = self.omission.take().max(Some(omission));
     }
 
@@ -166,7 +166,7 @@ impl Pager<'_, '_> {
     async fn string(&mut self) -> Result<(), StepFailure> {
         let length = self.ask(&[b"STRLEN", self.key]).await?.number().unwrap_or(0_u64);
         if length > outrigger::types::VALUE_BYTES_LIMIT as u64 {
-            self.note_omission(Omission::HugeElement(length));
+            self.note_omission(UnsupportedPart::HugeElement(length));
             return Ok(());
         }
         let text = self.ask(&[b"GET", self.key]).await?.into_text();
@@ -204,7 +204,7 @@ impl Pager<'_, '_> {
             let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
             let parts: Vec<_> = self.require_parsed(command, tuples.collect())?;
             if self.has_expiring_field(&parts).await? {
-                self.omission = Some(Omission::ExpiringFields);
+                self.omission = Some(UnsupportedPart::ExpiringFields);
                 return Ok(());
             }
             self.send(parts).await?;
@@ -237,7 +237,7 @@ impl Pager<'_, '_> {
         let counters = info.field("entries-added").and_then(Frame::number).zip(id_in(&info, "max-deleted-entry-id"));
         // The ids by which the stream recognizes repeated messages (`XADD IDMP`) cannot be copied.
         if info.field("pids-tracked").and_then(Frame::number::<u64>) > Some(0) {
-            self.note_omission(Omission::ProducerIds);
+            self.note_omission(UnsupportedPart::ProducerIds);
         }
         let mut from = Some(EntryId::default());
         while let Some(start) = from.filter(|start| *start <= last_id) {
@@ -269,7 +269,7 @@ impl Pager<'_, '_> {
             let page = self.page(|count| [&range[..], &[decimal_arg(&count)]].concat()).await?;
             // An idle time of -1 marks an entry that has no consumer.
             if page.items().iter().any(|entry| entry.items().get(2) == Some(&Frame::Integer(-1))) {
-                self.omission = Some(Omission::UnownedPending);
+                self.omission = Some(UnsupportedPart::UnownedPending);
             }
             let entries = page.items().iter().map(|entry| pending(entry, now)).collect();
             let entries: Vec<_> = self.require_parsed("XPENDING", entries)?;

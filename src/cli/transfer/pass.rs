@@ -126,7 +126,7 @@ async fn carry_out(
     database: u64,
     keys: Vec<Vec<u8>>,
 ) -> Result<(), Failure> {
-    let (tally, count) = (&endpoints.target.tally, keys.len());
+    let (tally, count) = (&endpoints.target.report, keys.len());
     match task {
         Task::Copy => worker.copy(keys).await?,
         Task::Reconcile => {

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use outrigger::collections::rdb::file::{
-    DecodeError, DecodedObject, ObjectForm, Omission, RdbReader, ValuePart, read_dump,
+    DecodeError, DecodedObject, ObjectForm, RdbReader, UnsupportedPart, ValuePart, read_dump,
 };
 use tokio::sync::mpsc::Sender;
 
@@ -30,11 +30,11 @@ pub(super) enum Encoded {
 /// A key's value, by the way in which it is written to the target.
 pub(super) enum Payload {
     /// A string. It is written by `SET`, which saves the target a checksum and a copy.
-    Text(Vec<u8>),
+    String(Vec<u8>),
     /// A dump, which is written by `RESTORE`.
-    Whole(Arc<Vec<u8>>),
+    Dump(Arc<Vec<u8>>),
     /// A value that is written in chunks.
-    Large(Encoded),
+    Chunked(Encoded),
 }
 
 pub(super) struct Record {
@@ -46,7 +46,7 @@ pub(super) struct Record {
     pub(super) bytes: usize,
     pub(super) longest: usize,
     /// What the value has that cannot be copied, if anything.
-    pub(super) omission: Option<Omission>,
+    pub(super) unsupported_part: Option<UnsupportedPart>,
 }
 
 impl Record {
@@ -68,21 +68,21 @@ impl Record {
             ControlFlow::Continue(())
         })?;
         let payload = match (text, dump) {
-            _ if bytes > DUMPS_BYTES_MAX => Payload::Large(encoded),
-            (Some(text), _) => Payload::Text(text),
-            (None, Some(dump)) => Payload::Whole(Arc::new(dump)),
-            (None, None) => Payload::Large(encoded),
+            _ if bytes > DUMPS_BYTES_MAX => Payload::Chunked(encoded),
+            (Some(text), _) => Payload::String(text),
+            (None, Some(dump)) => Payload::Dump(Arc::new(dump)),
+            (None, None) => Payload::Chunked(encoded),
         };
-        Ok(Self { key, expires_at, payload, bytes, longest, omission })
+        Ok(Self { key, expires_at, payload, bytes, longest, unsupported_part: omission })
     }
 
     /// An estimate of the memory that it takes.
     pub(super) fn approximate_bytes(&self) -> usize {
         self.key.len()
             + match &self.payload {
-                Payload::Text(text) => text.len(),
-                Payload::Whole(dump) | Payload::Large(Encoded::Dump(dump)) => dump.len(),
-                Payload::Large(Encoded::InFile { .. }) => 0,
+                Payload::String(text) => text.len(),
+                Payload::Dump(dump) | Payload::Chunked(Encoded::Dump(dump)) => dump.len(),
+                Payload::Chunked(Encoded::InFile { .. }) => 0,
             }
     }
 }

@@ -43,7 +43,7 @@ impl Info {
 pub(super) struct Server {
     pub(super) address: Address,
     /// It is an Outrigger node.
-    pub(super) is_node: bool,
+    pub(super) is_outrigger: bool,
     /// It is part of a Redis Cluster.
     pub(super) is_in_cluster: bool,
     /// It is Redis 7 or later, so it has `PEXPIRETIME` and the counters of streams.
@@ -87,7 +87,7 @@ impl Server {
         let shard = address.login.first().filter(|_| address.login.len() > 1).map(|user| user.escape_ascii());
         let of_node = cluster.get("outrigger_cluster").zip(shard).map(|(name, shard)| format!("{name} {shard}"));
         Ok(Self {
-            is_node,
+            is_outrigger: is_node,
             is_in_cluster: cluster.get("cluster_enabled") == Some("1"),
             is_version_7: major >= Some(7),
             // `MOVED` and `NOPERM` come from a server that has the command.
@@ -112,7 +112,7 @@ impl Server {
     /// date, so later local reads are current too.
     pub(super) fn listing_link(&self) -> Link<'_> {
         let mut link = self.link();
-        link.reads_quorum = self.is_node;
+        link.reads_quorum = self.is_outrigger;
         link
     }
 
@@ -122,7 +122,7 @@ impl Server {
 
     /// Whether it may have lost keys and cursors since it was opened. A node keeps both through a restart.
     pub(super) async fn has_restarted(&self, link: &mut Link<'_>) -> Result<bool, Failure> {
-        if self.is_node {
+        if self.is_outrigger {
             return Ok(false);
         }
         let server = Info::ask(link, "server").await?;
@@ -133,7 +133,7 @@ impl Server {
     /// Whether it evicts keys when it is full.
     pub(super) async fn evicts(&self) -> Result<bool, Failure> {
         let memory = Info::ask(&mut self.link(), "memory").await?;
-        let has_bound = self.is_node || memory.get("maxmemory") != Some("0");
+        let has_bound = self.is_outrigger || memory.get("maxmemory") != Some("0");
         Ok(has_bound && memory.get("maxmemory_policy").is_some_and(|policy| policy != "noeviction"))
     }
 

@@ -20,7 +20,7 @@ pub(super) struct Staging {
     /// The temporary key. Each attempt has a new one, as a chunk of an earlier attempt may still arrive.
     name: Vec<u8>,
     /// The temporary key may exist on the target.
-    pub(super) is_begun: bool,
+    pub(super) may_exist: bool,
     stream: StreamBuilder,
 }
 
@@ -28,7 +28,7 @@ impl Staging {
     pub(super) fn new(server: &Server) -> Self {
         let name = format!("{OWN_PREFIX}{:016x}", rand::random::<u64>()).into_bytes();
         let stream = StreamBuilder { has_counters: server.is_version_7, ..StreamBuilder::default() };
-        Self { name, is_begun: false, stream }
+        Self { name, may_exist: false, stream }
     }
 
     /// Appends a chunk to the temporary key. A *part* is a string, one element of a collection, or one piece of a stream's state.
@@ -48,7 +48,7 @@ impl Staging {
         self.commands(parts, &mut commands);
         commands.push(&[b"PEXPIRE", &self.name, TTL_MILLIS]);
         commands.push(&[b"EXEC"]);
-        let was_begun = std::mem::replace(&mut self.is_begun, true);
+        let was_begun = std::mem::replace(&mut self.may_exist, true);
         // `EXISTS` must find the key for every chunk but the first. Otherwise it has expired or was evicted.
         match link.transact(&commands).await?.items() {
             [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
@@ -98,7 +98,7 @@ impl Staging {
     }
 
     pub(super) async fn discard(&self, link: &mut Link<'_>) -> Result<(), Failure> {
-        if self.is_begun {
+        if self.may_exist {
             link.ask(&[b"UNLINK", &self.name]).await?;
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use outrigger::collections::rdb::file::Omission;
+use outrigger::collections::rdb::file::UnsupportedPart;
 use serde_json::json;
 
 use crate::cli::escape::json_line;
@@ -33,7 +33,7 @@ impl Counter {
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct TransferReport {
     is_json: bool,
     /// The keys that were copied, or with `--check` those that would be.
     pub(super) copied: Counter,
@@ -56,7 +56,7 @@ pub(super) struct Tally {
     shown: RefCell<HashSet<u64>>,
 }
 
-impl Tally {
+impl TransferReport {
     pub(super) fn new(is_json: bool) -> Self {
         Self { is_json, ..Self::default() }
     }
@@ -89,11 +89,16 @@ impl Tally {
 
     /// Judges an omission, which is something in a value that cannot be copied. Fails if the key must be left out, and warns if it is
     /// copied without that part.
-    pub(super) fn check_omission(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
+    pub(super) fn check_unsupported_part(
+        &self,
+        database: u64,
+        key: &[u8],
+        omission: Option<&UnsupportedPart>,
+    ) -> Result<(), String> {
         let lost = match omission {
             None => return Ok(()),
-            Some(Omission::ProducerIds) => "the ids by which it knows repeated messages (XADD IDMP)",
-            Some(Omission::KeyMetadata) => "what modules have attached to it",
+            Some(UnsupportedPart::ProducerIds) => "the ids by which it knows repeated messages (XADD IDMP)",
+            Some(UnsupportedPart::KeyMetadata) => "what modules have attached to it",
             Some(omission) => return Err(reason(omission)),
         };
         self.warn_once(&format!("{} goes without {lost}", describe_key(database, key)));
@@ -108,18 +113,24 @@ impl Tally {
 }
 
 /// Why a key with this omission is left out. Empty for the two that only cause a warning.
-fn reason(omission: &Omission) -> String {
+fn reason(omission: &UnsupportedPart) -> String {
     match omission {
-        Omission::ExpiringFields => {
+        UnsupportedPart::ExpiringFields => {
             "fields of this hash expire, and Outrigger has times to live for whole keys only; HPERSIST them".to_owned()
         }
-        Omission::Type(name) => format!("Outrigger does not have the type {name}"),
-        Omission::HugeElement(bytes) => format!("it has an element of {bytes} bytes, more than any setting allows"),
-        Omission::UnownedPending => "it has pending entries without a consumer (XNACK); XCLAIM or XACK them".to_owned(),
-        Omission::ManyPending(max) => format!("a group has more than {max} pending entries; read it from a server"),
-        Omission::LongName(max) => format!("a group or consumer has a name of more than {max} bytes; remove it"),
-        Omission::ManyFields(max) => format!("an entry has more than {max} fields; XDEL it"),
-        Omission::ProducerIds | Omission::KeyMetadata => String::new(),
+        UnsupportedPart::Type(name) => format!("Outrigger does not have the type {name}"),
+        UnsupportedPart::HugeElement(bytes) => {
+            format!("it has an element of {bytes} bytes, more than any setting allows")
+        }
+        UnsupportedPart::UnownedPending => {
+            "it has pending entries without a consumer (XNACK); XCLAIM or XACK them".to_owned()
+        }
+        UnsupportedPart::ManyPending(max) => {
+            format!("a group has more than {max} pending entries; read it from a server")
+        }
+        UnsupportedPart::LongName(max) => format!("a group or consumer has a name of more than {max} bytes; remove it"),
+        UnsupportedPart::ManyFields(max) => format!("an entry has more than {max} fields; XDEL it"),
+        UnsupportedPart::ProducerIds | UnsupportedPart::KeyMetadata => String::new(),
     }
 }
 

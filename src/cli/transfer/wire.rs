@@ -48,7 +48,7 @@ impl Pipeline {
     }
 
     /// The commands at these indexes.
-    pub(super) fn only(&self, indexes: &[usize]) -> Self {
+    pub(super) fn select(&self, indexes: &[usize]) -> Self {
         let mut only = Self::default();
         for &place in indexes {
             let start = place.checked_sub(1).and_then(|before| self.ends.get(before)).copied().unwrap_or(0);
@@ -127,12 +127,12 @@ impl Frame {
 }
 
 /// A connection to a RESP server, split so that replies can be read while commands are written.
-pub(super) struct Wire {
+pub(super) struct RespConnection {
     pub(super) replies: FrameReader,
     pub(super) commands: PipelineWriter,
 }
 
-impl Wire {
+impl RespConnection {
     pub(super) fn new(stream: Box<dyn Duplex>) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
@@ -236,7 +236,7 @@ mod tests {
         let line = vec![b'+'; usize::try_from(LINE_BYTES_MAX).unwrap() + 1];
         let (client, mut server) = tokio::io::duplex(line.len());
         server.write_all(&line).await.unwrap();
-        let error = Wire::new(Box::new(client)).replies.next_line().await.unwrap_err();
+        let error = RespConnection::new(Box::new(client)).replies.next_line().await.unwrap_err();
         assert!(error.to_string().contains("has more than"), "{error}");
     }
 }

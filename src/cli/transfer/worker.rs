@@ -121,7 +121,7 @@ impl<'a> Worker<'a> {
         for _ in 0..LARGE_READS_MAX {
             let read = async |chunks| pages::read(&endpoints.source, source, key, chunks).await;
             let has_changed = writer.write_chunks(key, read).await?;
-            if !has_changed || endpoints.backlog.is_some() || endpoints.target.is_check {
+            if !has_changed || endpoints.backlog.is_some() || endpoints.target.is_dry_run {
                 return Ok(());
             }
         }
@@ -139,8 +139,8 @@ impl<'a> Worker<'a> {
         // value, with its expiry. `there` are the source's, and `here` the target's.
         let has_counters = source.is_version_7 && target.is_version_7;
         let (there, here) = tokio::try_join!(
-            Box::pin(fingerprint::take(source, &mut self.source, &keys, has_counters)),
-            Box::pin(fingerprint::take(target, &mut self.writer.link, &keys, has_counters)),
+            Box::pin(fingerprint::fetch_fingerprints(source, &mut self.source, &keys, has_counters)),
+            Box::pin(fingerprint::fetch_fingerprints(target, &mut self.writer.link, &keys, has_counters)),
         )?;
         let are_same = there.iter().zip(&here).map(|(there, here)| there.matches(here));
         Ok(keys.into_iter().zip(are_same).filter_map(|(key, is_same)| (!is_same).then_some(key)).collect())

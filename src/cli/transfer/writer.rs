@@ -18,7 +18,7 @@ use super::pages::ValueMetadata;
 use super::record::{Encoded, Payload, Record};
 use super::server::Server;
 use super::staging::Staging;
-use super::tally::Tally;
+use super::tally::TransferReport;
 use super::wire::{Frame, Pipeline, decimal_arg};
 use crate::cli::failure::Failure;
 
@@ -32,59 +32,65 @@ pub(super) struct Destination {
     /// The target: an Outrigger node or another Redis server, with its limits.
     pub(super) server: Server,
     /// The counters, and the keys with problems.
-    pub(super) tally: Tally,
+    pub(super) report: TransferReport,
     /// `--check`: nothing is written.
-    pub(super) is_check: bool,
+    pub(super) is_dry_run: bool,
 }
 
 /// One worker's connection to the target.
 pub(super) struct Writer<'a> {
-    pub(super) to: &'a Destination,
+    pub(super) destination: &'a Destination,
     pub(super) link: Link<'a>,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(destination: &'a Destination) -> Self {
-        Self { to: destination, link: destination.server.link() }
+        Self { destination, link: destination.server.link() }
     }
 
     /// Reports that `key`, in the selected database, could not be copied.
     pub(super) fn report_problem(&self, key: &[u8], why: &str) {
-        self.to.tally.problem(self.link.database, key, why);
+        self.destination.report.problem(self.link.database, key, why);
     }
 
     /// Checks that the target has the selected database. The error is a message for the user.
     fn check_database(&self) -> Result<(), String> {
-        let server = &self.to.server;
+        let server = &self.destination.server;
         if server.has_database(self.link.database) {
             return Ok(());
         }
-        let advice = if server.is_node { "MOVE the key to one of them" } else { "raise `databases` there" };
+        let advice = if server.is_outrigger { "MOVE the key to one of them" } else { "raise `databases` there" };
         Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)))
     }
 
     /// Like `check_database`, and also checks that the target accepts an element of `longest` bytes.
     fn check_limits(&self, longest: usize) -> Result<(), String> {
         self.check_database()?;
-        let server = &self.to.server;
+        let server = &self.destination.server;
         match server.element_bytes_max.filter(|max| longest > *max) {
             None => Ok(()),
             Some(max) => Err(format!(
                 "it has a value or element of {longest} bytes, and the target takes {max}; raise {}",
-                if server.is_node { "store.value_size_max on every node" } else { "proto-max-bulk-len there" }
+                if server.is_outrigger { "store.value_size_max on every node" } else { "proto-max-bulk-len there" }
             )),
         }
     }
 
     /// Checks that a record can be copied, and is within the target's limits.
     fn check_record(&self, record: &Record) -> Result<(), String> {
-        self.to.tally.check_omission(self.link.database, &record.key, record.omission.as_ref())?;
+        self.destination.report.check_unsupported_part(
+            self.link.database,
+            &record.key,
+            record.unsupported_part.as_ref(),
+        )?;
         self.check_limits(record.longest)
     }
 
     /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
     pub(super) async fn write(&mut self, mut records: Vec<Record>) -> Result<(), Failure> {
-        records.retain(|record| self.check_record(record).inspect_err(|why| self.report_problem(&record.key, why)).is_ok());
+        records.retain(|record| {
+            self.check_record(record).inspect_err(|why| self.report_problem(&record.key, why)).is_ok()
+        });
         let mut commands = Pipeline::default();
         records.iter().for_each(|record| self.push_command(record, &mut commands));
         // These commands return no long strings, so the replies need no memory budget. `ask_all` retries transient errors.
@@ -100,11 +106,11 @@ impl<'a> Writer<'a> {
             };
             match (record.payload, refusal) {
                 // The pipeline only probed this key. Its value is written now.
-                (Payload::Large(value), None) if !self.to.is_check => {
+                (Payload::Chunked(value), None) if !self.destination.is_dry_run => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, value)).await?;
                 }
                 // `RESTORE` was refused: the target cannot read this encoding, or not so much at once. Ordinary commands may still work.
-                (Payload::Whole(dump), Some(_)) if !self.to.is_check => {
+                (Payload::Dump(dump), Some(_)) if !self.destination.is_dry_run => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, Encoded::Dump(dump))).await?;
                 }
                 (_, Some(why)) => self.report_problem(&record.key, &why),
@@ -116,9 +122,9 @@ impl<'a> Writer<'a> {
 
     /// Counts a copied key. With `--check`, `reply` is that of `TYPE`, and shows whether the key would be replaced.
     fn count_copied(&self, bytes: usize, reply: &Frame) {
-        self.to.tally.copied.add(1);
-        self.to.tally.bytes.add(bytes);
-        self.to.tally.existing.add((self.to.is_check && reply.text() != Some(b"none")).into());
+        self.destination.report.copied.add(1);
+        self.destination.report.bytes.add(bytes);
+        self.destination.report.existing.add((self.destination.is_dry_run && reply.text() != Some(b"none")).into());
     }
 
     /// Adds the command that writes a record. For `--check` and large values it is `TYPE`, which shows whether the target accepts the key.
@@ -126,31 +132,31 @@ impl<'a> Writer<'a> {
         // For `RESTORE`, 0 means no expiry.
         let at = expires_at.map(|millis| decimal_arg(&millis.max(1)));
         match (payload, at.as_deref()) {
-            _ if self.to.is_check => out.push(&[b"TYPE", key]),
-            (Payload::Large(_), _) => out.push(&[b"TYPE", key]),
-            (Payload::Text(text), None) => out.push(&[b"SET", key, text]),
-            (Payload::Text(text), Some(at)) => out.push(&[b"SET", key, text, b"PXAT", at]),
-            (Payload::Whole(dump), at) => out.push(&[b"RESTORE", key, at.unwrap_or(b"0"), dump, b"REPLACE", b"ABSTTL"]),
+            _ if self.destination.is_dry_run => out.push(&[b"TYPE", key]),
+            (Payload::Chunked(_), _) => out.push(&[b"TYPE", key]),
+            (Payload::String(text), None) => out.push(&[b"SET", key, text]),
+            (Payload::String(text), Some(at)) => out.push(&[b"SET", key, text, b"PXAT", at]),
+            (Payload::Dump(dump), at) => out.push(&[b"RESTORE", key, at.unwrap_or(b"0"), dump, b"REPLACE", b"ABSTTL"]),
         }
     }
 
     /// Deletes keys on the target. A database that the target lacks has none to delete.
     pub(super) async fn delete(&mut self, keys: &[&[u8]]) -> Result<(), Failure> {
-        if self.to.is_check || self.check_database().is_err() {
+        if self.destination.is_dry_run || self.check_database().is_err() {
             return Ok(());
         }
         // Try one `UNLINK` for all keys: a node deletes one command's keys concurrently, but runs a connection's commands in turn.
         if keys.len() > 1
             && let Frame::Integer(count) = self.link.ask(&[&[&b"UNLINK"[..]], keys].concat()).await?
         {
-            self.to.tally.deleted.add(usize::try_from(count).unwrap_or(0));
+            self.destination.report.deleted.add(usize::try_from(count).unwrap_or(0));
             return Ok(());
         }
         // There is only one key, or the target refused the batch. Deleting one by one shows which key is at fault.
         for key in keys {
             let reply = self.link.ask(&[b"UNLINK", key]).await?;
             match reply.error().map(|line| self.link.step_failure(line)) {
-                None => self.to.tally.deleted.add(reply.number().unwrap_or(0)),
+                None => self.destination.report.deleted.add(reply.number().unwrap_or(0)),
                 Some(StepFailure::KeyError(why)) => self.report_problem(key, &why),
                 Some(other) => return Err(other.into_failure()),
             }
@@ -181,7 +187,7 @@ impl<'a> Writer<'a> {
         let mut backoff = Backoff::default();
         loop {
             // Each attempt has a new temporary key, which is deleted afterwards unless it was renamed.
-            let mut staging = Staging::new(&self.to.server);
+            let mut staging = Staging::new(&self.destination.server);
             match self.try_write_chunks(key, &mut staging, &mut read).await {
                 Ok(metadata) => {
                     staging.discard(&mut self.link).await?;
@@ -228,9 +234,9 @@ impl<'a> Writer<'a> {
         while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
-            if !self.to.is_check && self.check_limits(longest).is_ok() {
+            if !self.destination.is_dry_run && self.check_limits(longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
-                self.to.tally.chunks.add(1);
+                self.destination.report.chunks.add(1);
             }
         }
         self.check_limits(longest).map(|()| bytes).map_err(StepFailure::KeyError)
@@ -244,12 +250,12 @@ impl<'a> Writer<'a> {
         bytes: usize,
         metadata: &ValueMetadata,
     ) -> Result<(), StepFailure> {
-        self.to
-            .tally
-            .check_omission(self.link.database, key, metadata.omission.as_ref())
+        self.destination
+            .report
+            .check_unsupported_part(self.link.database, key, metadata.unsupported_part.as_ref())
             .map_err(StepFailure::KeyError)?;
         // If no chunk was staged, the value was empty, which in Redis means absent. `--check` never stages any.
-        if metadata.is_absent || !(staging.is_begun || self.to.is_check) {
+        if metadata.is_absent || !(staging.may_exist || self.destination.is_dry_run) {
             return Ok(self.delete(&[key]).await?);
         }
         // `TYPE` shows whether the target accepts the key, and whether it already has it.
@@ -257,10 +263,10 @@ impl<'a> Writer<'a> {
         if let Some(line) = reply.error() {
             return Err(self.link.step_failure(line));
         }
-        if !self.to.is_check {
+        if !self.destination.is_dry_run {
             staging.commit(&mut self.link, key, metadata.expires_at).await?;
             // The temporary key is gone, so there is nothing to discard.
-            staging.is_begun = false;
+            staging.may_exist = false;
         }
         self.count_copied(bytes, &reply);
         Ok(())

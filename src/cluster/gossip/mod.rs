@@ -185,8 +185,13 @@ impl Gossip {
     ) -> Result<Arc<Self>, Error> {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
-        let own_state =
-            OwnState { card, vitals: None, is_leaving: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
+        let own_state = OwnState {
+            card,
+            vitals: None,
+            is_leaving: false,
+            voters: config.voters.iter().cloned().collect(),
+            observers: 0,
+        };
         let shared = Arc::new(GossipState {
             channel: Arc::new(GossipChannel::new(config.cluster_id.clone(), transport.clone(), inbox)),
             dialer: DialList::new(transport.clone(), config.advertise),
@@ -207,7 +212,7 @@ impl Gossip {
     }
 
     /// Publishes this card from now on. Only the changed fields are sent, at once. Meant to be called about once a second.
-    pub fn say(&self, card: GossipedState) {
+    pub fn publish(&self, card: GossipedState) {
         let mut own_state = self.shared.own_state.lock();
         own_state.card = card;
         // In a star it travels with the next interval's gossip.
@@ -373,8 +378,12 @@ impl GossipState {
             extra_liveness_predicate: None,
         };
         let own_state = self.own_state.lock().clone();
-        let pairs =
-            own_state.card.pairs(own_state.is_leaving).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let pairs = own_state
+            .card
+            .pairs(own_state.is_leaving)
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect();
         let opener = SocketOpener::new(self.channel.clone());
         let handle = chitchat::spawn_chitchat(chitchat, pairs, &opener)
             .await

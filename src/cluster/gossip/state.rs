@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::cluster::memory::Figures;
+use crate::cluster::memory::DiskReport;
 use crate::store::digest::Root;
 use crate::types::{Ballot, Slot, StorageId};
 
@@ -71,8 +71,8 @@ const KEYS: [&str; 13] = [
 impl GossipedState {
     /// The part that describes the node's disk, by which peers detect that the disk has lost data.
     #[must_use]
-    pub fn figures(&self) -> Figures {
-        Figures { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
+    pub fn figures(&self) -> DiskReport {
+        DiskReport { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
     }
 
     /// The card as keys and values, all keys always, so that setting them all over again is harmless. `left` announces a shutdown.

@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use super::changes::{Changes, ChangesBuilder, IndexedSplice};
 use super::keys::Generation;
-use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
+use super::node::{PagePointer, PageRef, PageSource, TreeChild, TreeNode};
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
 
 /// The size limits of nodes. Trees that were written with other limits can still be read.
@@ -130,11 +130,11 @@ impl Flush<'_> {
 
     /// Loads a node, from this flush's pages if it has written that page. A missing page reads as empty, and the source records the miss.
     fn read(&self, pointer: PagePointer, height: u8) -> DraftNode {
-        let page_ref = WantedPage { life: self.generation, pointer, height };
+        let page_ref = PageRef { life: self.generation, pointer, height };
         // A pinned page stays in memory as long as the collection.
         let is_pinned = true;
         let node = match self.written.get(&pointer.page) {
-            Some(page) => page_ref.open(page),
+            Some(page) => page_ref.decode(page),
             None => self.source.page(page_ref, is_pinned),
         };
         let node = node.unwrap_or_default();
@@ -144,7 +144,7 @@ impl Flush<'_> {
     /// Loads a child from its page, and adds the changes that are buffered for it.
     fn load_child(&mut self, ChildSlot { separator, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
         // A child whose cells are all removed need not be read. If it has pages below it, they are deleted later, in the background.
-        let is_all_removed = changes.removed_count() >= pointer.len;
+        let is_all_removed = changes.removed_count() >= pointer.cell_count;
         let node = if is_all_removed {
             DraftNode { separator, height, children: Vec::new(), changes: Changes::of(changes.cells.iter()) }
         } else {
@@ -172,7 +172,7 @@ impl Flush<'_> {
             page,
             page_version: self.page_version,
             bytes: children.iter().fold(bytes.len() as u64, |bytes, child| bytes.saturating_add(child.pointer.bytes)),
-            len: changes.len_after(cell_count(&children)),
+            cell_count: changes.len_after(cell_count(&children)),
             child_count: u8::try_from(children.len()).unwrap_or(u8::MAX),
         };
         self.written.insert(page, bytes.into());
@@ -241,8 +241,11 @@ impl Flush<'_> {
         let mut shares = Vec::with_capacity(children.len());
         let mut start = 0;
         for child in &children {
-            shares.push(ChildShare { range: start..start + child.pointer.len, changes: ChangesBuilder::default() });
-            start += child.pointer.len;
+            shares.push(ChildShare {
+                range: start..start + child.pointer.cell_count,
+                changes: ChangesBuilder::default(),
+            });
+            start += child.pointer.cell_count;
         }
         let last_child = children.len().saturating_sub(1);
         for IndexedSplice { removed, inserted } in changes.splices() {
@@ -307,7 +310,7 @@ impl Flush<'_> {
             let (mut children, mut changes, mut offset) = (Vec::new(), ChangesBuilder::default(), 0);
             for slot in slots.by_ref().take(even_share(count, groups, group)) {
                 changes.append(offset, &slot.changes);
-                offset += slot.pointer.len;
+                offset += slot.pointer.cell_count;
                 children.push(TreeChild { separator: slot.separator, pointer: slot.pointer });
             }
             let separator = children.first_mut().map(|first| std::mem::take(&mut first.separator)).unwrap_or_default();
@@ -352,7 +355,7 @@ impl Flush<'_> {
 
 /// Whether the changes remove at least a quarter of a child's cells, so that its space should be freed now.
 pub(super) fn removes_a_quarter(changes: &Changes, child: PagePointer) -> bool {
-    4 * changes.removed_count() >= child.len
+    4 * changes.removed_count() >= child.cell_count
 }
 
 /// In a sorted tree: the index of the last child whose separator is not greater than `cell`.
@@ -367,7 +370,7 @@ fn even_share(count: usize, groups: usize, index: usize) -> usize {
 }
 
 fn cell_count(children: &[TreeChild]) -> usize {
-    children.iter().map(|child| child.pointer.len).sum()
+    children.iter().map(|child| child.pointer.cell_count).sum()
 }
 
 /// Merges two neighbouring nodes of the same height.

@@ -40,7 +40,7 @@ impl Generation {
     }
 
     /// The key of the marker which says that this page is detached.
-    pub fn cut_off_key(self, page: u64) -> Key {
+    pub fn detached_marker_key(self, page: u64) -> Key {
         Key::internal(format_args!("a{:016x}.{page:x}", self.0))
     }
 
@@ -51,7 +51,7 @@ impl Generation {
     }
 
     /// Parses the key of an anchor or of a marker. Returns its generation and, for a marker, the page's number.
-    pub fn of_anchor(key: &Key) -> Option<(Self, Option<u64>)> {
+    pub fn of_anchor_or_marker(key: &Key) -> Option<(Self, Option<u64>)> {
         let mut numbers = key.as_str().strip_prefix(ANCHORS_PREFIX)?.split('.').map(|hex| u64::from_str_radix(hex, 16));
         Some((Self(numbers.next()?.ok()?), numbers.next().transpose().ok()?))
     }

@@ -24,8 +24,8 @@
 
 mod changes;
 mod flush;
-mod named_cells;
 mod keys;
+mod named_cells;
 mod node;
 mod scores;
 mod stream;
@@ -41,9 +41,9 @@ use bytes::{Buf as _, Bytes};
 
 use self::changes::{Changes, ChangesBuilder};
 use self::flush::{Flush, NodeBounds, removes_a_quarter};
-use self::named_cells::{name_and_value, named_cell};
 pub use self::keys::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
-pub use self::node::{ChildPage, PageSource, TreeNode, WantedPage, children_of};
+use self::named_cells::{name_and_value, named_cell};
+pub use self::node::{ChildPage, PageRef, PageSource, TreeNode, children_of};
 use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
 use super::cells::{Cells, CellsBuilder, Malformed, to_u32};
@@ -95,7 +95,7 @@ pub struct PageWrites {
 }
 
 /// The generation of a value that is the head of a paged collection.
-pub fn life_of(value: &Value) -> Option<Generation> {
+pub fn generation_of(value: &Value) -> Option<Generation> {
     let mut rest = value.as_bytes().get(1..).filter(|_| value.is_paged())?;
     rest.try_get_u64().ok().map(Generation)
 }
@@ -104,7 +104,7 @@ pub fn life_of(value: &Value) -> Option<Generation> {
 pub(super) struct NoPages;
 
 impl PageSource for NoPages {
-    fn page(&self, _: WantedPage, _is_pinned: bool) -> Option<TreeNode> {
+    fn page(&self, _: PageRef, _is_pinned: bool) -> Option<TreeNode> {
         None
     }
 }
@@ -120,12 +120,12 @@ impl Paged {
         let rewritten_bytes = numbers.get_u32() as usize;
         let parts = Cells::open(head.slice(HEAD_PREFIX_BYTES..))?;
         let tree = |index| {
-            let top = TreeNode::decode(&parts.shared(index)).filter(|top| top.child_count() == 1).ok_or(damaged)?;
+            let top = TreeNode::decode(&parts.get_shared(index)).filter(|top| top.child_count() == 1).ok_or(damaged)?;
             Ok(Tree::new(generation, Rc::clone(source), top))
         };
         // The first part is the main tree's top. The second is the top of a sorted set's tree by name, or a stream's header.
         let by_name = (kind == ValueType::SortedSet).then(|| tree(1)).transpose()?;
-        let stream_header = (kind == ValueType::Stream).then(|| parts.shared(1));
+        let stream_header = (kind == ValueType::Stream).then(|| parts.get_shared(1));
         Ok(Self { tree: tree(0)?, by_name, stream_header, next_page, rewritten_bytes, head })
     }
 
@@ -363,11 +363,17 @@ fn finish_flush<'a>(
     let written = written.into_iter().map(|(page, bytes)| (generation.page_key(page), Some(bytes)));
     let freed = free.into_iter().map(|page| (generation.page_key(page), None));
     let markers = detached.into_iter().map(|subtree_root| {
-        (generation.cut_off_key(subtree_root.page), Some(subtree_root.page_version.to_be_bytes().to_vec().into()))
+        (
+            generation.detached_marker_key(subtree_root.page),
+            Some(subtree_root.page_version.to_be_bytes().to_vec().into()),
+        )
     });
     let rows = written.chain(freed).chain(markers).collect();
     let rewritten_bytes = 0;
-    (encode_head(generation, next_page, rewritten_bytes, tops.into_iter(), stream_header), PageWrites { life: generation, rows })
+    (
+        encode_head(generation, next_page, rewritten_bytes, tops.into_iter(), stream_header),
+        PageWrites { life: generation, rows },
+    )
 }
 
 /// Encodes a head, in the layout at the top of this file.
@@ -389,3 +395,9 @@ fn encode_head(
     parts.write(&mut head);
     head.into()
 }
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::PageRef as WantedPage;
+#[doc(hidden)]
+pub use self::generation_of as life_of;

@@ -40,7 +40,7 @@ pub(super) struct PagePointer {
     /// The size of the page and of all pages below it.
     pub(super) bytes: u64,
     /// How many cells the subtree holds.
-    pub(super) len: usize,
+    pub(super) cell_count: usize,
     pub(super) child_count: u8,
 }
 
@@ -68,7 +68,7 @@ impl TreeNode {
         parts.push(&changes.splices);
         parts.push(changes.cells.bytes());
         for TreeChild { separator, pointer } in children {
-            let PagePointer { page, page_version, bytes, len, child_count } = pointer;
+            let PagePointer { page, page_version, bytes, cell_count: len, child_count } = pointer;
             let numbers = [page, page_version, bytes].map(|number| number.to_be_bytes());
             parts.push_joined(&[numbers.as_flattened(), &to_u32(*len).to_be_bytes(), &[*child_count], separator]);
         }
@@ -88,9 +88,9 @@ impl TreeNode {
         let cells = if parts.get(INSERTED_PART).is_empty() {
             Cells::default()
         } else {
-            Cells::open(parts.shared(INSERTED_PART)).ok()?
+            Cells::open(parts.get_shared(INSERTED_PART)).ok()?
         };
-        let changes = Changes { splices: parts.shared(SPLICES_PART), cells };
+        let changes = Changes { splices: parts.get_shared(SPLICES_PART), cells };
         Some(Self { height, changes, parts, loaded: (0..child_count).map(|_| OnceCell::new()).collect() })
     }
 
@@ -111,7 +111,7 @@ impl TreeNode {
             page: bytes.get_u64(),
             page_version: bytes.get_u64(),
             bytes: bytes.get_u64(),
-            len: bytes.get_u32() as usize,
+            cell_count: bytes.get_u32() as usize,
             child_count: bytes.get_u8(),
         }
     }
@@ -131,20 +131,20 @@ impl TreeNode {
 
 /// A reference to one version of a page, for loading it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct WantedPage {
+pub struct PageRef {
     /// The generation of the collection that the page belongs to. Together with the page's number it gives the row's key.
     pub life: Generation,
     pub(super) pointer: PagePointer,
     pub(super) height: u8,
 }
 
-impl WantedPage {
+impl PageRef {
     pub fn key(&self) -> Key {
         self.life.page_key(self.pointer.page)
     }
 
     /// Decodes the page's row. `None` if the bytes are another version of the page, or not a page.
-    pub fn open(&self, page: &Bytes) -> Option<TreeNode> {
+    pub fn decode(&self, page: &Bytes) -> Option<TreeNode> {
         let node =
             page.starts_with(&self.pointer.page_version.to_be_bytes()).then(|| page.slice(PAGE_VERSION_BYTES..))?;
         TreeNode::decode(&node).filter(|node| node.height == self.height)
@@ -155,7 +155,7 @@ impl WantedPage {
 pub trait PageSource {
     /// `None` if the page is not available. The collection then gives wrong results, so the source has to record the miss. If
     /// `is_pinned`, the page stays in memory as long as its collection.
-    fn page(&self, wanted: WantedPage, is_pinned: bool) -> Option<TreeNode>;
+    fn page(&self, wanted: PageRef, is_pinned: bool) -> Option<TreeNode>;
 }
 
 /// A page below another.

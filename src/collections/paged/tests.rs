@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamConsumer, StreamId};
-use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
+use crate::collections::{Collection, EncodeOptions, Hash, List, RawCollection, Set, SortedSet};
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
 /// The generation of the collections in `compare_with_flat`: the number that is part of the keys of all their pages.
@@ -30,8 +30,8 @@ struct MemoryPageStore {
 }
 
 impl PageSource for MemoryPageStore {
-    fn page(&self, wanted: WantedPage, _is_pinned: bool) -> Option<TreeNode> {
-        let found = self.rows.borrow().get(&wanted.key()).and_then(|page| wanted.open(page));
+    fn page(&self, wanted: PageRef, _is_pinned: bool) -> Option<TreeNode> {
+        let found = self.rows.borrow().get(&wanted.key()).and_then(|page| wanted.decode(page));
         self.read.set(self.read.get() + 1);
         self.missed.set(self.missed.get() + usize::from(found.is_none()));
         found
@@ -47,13 +47,13 @@ impl MemoryPageStore {
             let mut rows = self.rows.borrow_mut();
             let _ = if let Some(page) = page { rows.insert(key, page) } else { rows.remove(&key) };
         }
-        C::of(Form::open(&Value::from(head).of_kind(C::KIND), || Rc::clone(self) as _).unwrap())
+        C::of(RawCollection::open(&Value::from(head).with_type(C::KIND), || Rc::clone(self) as _).unwrap())
     }
 
     /// Stores a changed collection as a node would, and opens it again.
     fn save<C: Collection>(self: &Rc<Self>, changed: &C, random: &mut StdRng) -> C {
-        let options = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
-        let (head, writes) = changed.form().stored(C::KIND, options, || random.random());
+        let options = EncodeOptions { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+        let (head, writes) = changed.form().encode(C::KIND, options, || random.random());
         self.apply_and_open(head, writes)
     }
 
@@ -61,8 +61,10 @@ impl MemoryPageStore {
     /// removed subtree, which a row of its own lists for the garbage collector (`keys.rs`).
     fn has_no_leaked_pages(&self) -> bool {
         let rows = self.rows.borrow();
-        let detached =
-            rows.keys().filter_map(Generation::of_anchor).filter_map(|(_generation, detached_page)| detached_page);
+        let detached = rows
+            .keys()
+            .filter_map(Generation::of_anchor_or_marker)
+            .filter_map(|(_generation, detached_page)| detached_page);
         let roots = ROOT_PAGES.into_iter().filter(|root| rows.contains_key(&GENERATION.page_key(*root)));
         let (mut to_visit, mut seen): (Vec<_>, _) = (roots.chain(detached).collect(), BTreeSet::new());
         while let Some(page) = to_visit.pop() {
@@ -75,7 +77,7 @@ impl MemoryPageStore {
 }
 
 fn paged_of(collection: &impl Collection) -> &Paged {
-    let Form::Paged(paged) = collection.form() else { panic!("the collection should be paged") };
+    let RawCollection::Paged(paged) = collection.form() else { panic!("the collection should be paged") };
     paged
 }
 
@@ -107,17 +109,17 @@ fn random_names(random: &mut StdRng) -> Vec<Vec<u8>> {
 fn store_as_tree<C: Collection>(pages: &Rc<MemoryPageStore>, paged: &C, flat: &C, random: &mut StdRng) -> C {
     match paged.form() {
         _ if flat.is_empty() => C::default(),
-        Form::Flat(_) => {
+        RawCollection::Flat(_) => {
             pages.rows.take();
             let elements = (0..flat.len()).map(|index| flat.element(index));
             let (head, writes) = Paged::create(C::KIND, &elements, GENERATION, random.random());
             pages.apply_and_open(head, Some(writes))
         }
-        Form::Paged(paged) if random.random_bool(0.5) => {
+        RawCollection::Paged(paged) if random.random_bool(0.5) => {
             let is_new_write = true;
             pages.apply_and_open(paged.to_head(is_new_write), None)
         }
-        Form::Paged(paged) => {
+        RawCollection::Paged(paged) => {
             let (head, writes) = paged.flushed_within(TINY, C::KIND, random.random());
             pages.apply_and_open(head, Some(writes))
         }

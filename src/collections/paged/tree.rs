@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::changes::{CellRun, Changes};
 use super::keys::Generation;
-use super::node::{PageSource, TreeNode, WantedPage};
+use super::node::{PageRef, PageSource, TreeNode};
 use crate::collections::cells::partition;
 
 #[derive(Clone)]
@@ -55,7 +55,7 @@ impl WalkedPath {
 impl Tree {
     /// The tree below `top`. Reads no page.
     pub(super) fn new(generation: Generation, source: Rc<dyn PageSource>, top: TreeNode) -> Self {
-        Self { generation, source, len: top.changes.len_after(top.root_pointer().len), top }
+        Self { generation, source, len: top.changes.len_after(top.root_pointer().cell_count), top }
     }
 
     pub(in crate::collections) fn len(&self) -> usize {
@@ -72,7 +72,7 @@ impl Tree {
     /// Reads a child's page. `is_pinned` tells the source that the page stays in memory with the collection.
     fn load(&self, node: &TreeNode, child: usize, is_pinned: bool) -> Option<TreeNode> {
         let height = node.height.checked_sub(1)?;
-        self.source.page(WantedPage { life: self.generation, pointer: node.pointer(child), height }, is_pinned)
+        self.source.page(PageRef { life: self.generation, pointer: node.pointer(child), height }, is_pinned)
     }
 
     /// A child, which is loaded once and then cached in its parent.
@@ -112,7 +112,7 @@ impl Tree {
         let last_child = node.child_count().saturating_sub(1);
         let is_probe_after = |child| node.separator(child + 1) <= probe;
         let child = partition(last_child, is_probe_after);
-        let cells_before_child: usize = (0..child).map(|earlier| node.pointer(earlier).len).sum();
+        let cells_before_child: usize = (0..child).map(|earlier| node.pointer(earlier).cell_count).sum();
         let rank_in_child = self.child(node, child).map_or(0, |child| self.rank_in(child, probe));
         // Correct for this node's buffered changes.
         node.changes.rank(cells_before_child + rank_in_child, probe)
@@ -168,7 +168,7 @@ fn among_children(node: &TreeNode, range: Range<usize>) -> impl Iterator<Item = 
     let mut end = 0;
     (0..node.child_count()).filter_map(move |child| {
         let start = end;
-        end += node.pointer(child).len;
+        end += node.pointer(child).cell_count;
         let (from, to) = (range.start.max(start), range.end.min(end));
         (from < to).then(|| (child, from - start..to - start))
     })

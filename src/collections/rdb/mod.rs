@@ -4,7 +4,7 @@
 //! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. It reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
 //!
-//! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `Form::Flat` is
+//! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `RawCollection::Flat` is
 //! Outrigger's own encoding of a collection as a single value, a sequence of *cells*.
 
 pub mod file;
@@ -19,10 +19,10 @@ use self::input::RdbInput;
 pub use self::input::Unreadable;
 use self::output::{write_number, write_string};
 use self::packed::Unpacked;
-use self::stream::{STREAM, STREAM_LISTPACKS_3, STREAM_LISTPACKS_2};
+use self::stream::{STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3};
 use super::cells::Cells;
 use super::stream::Stream;
-use super::{Collection, Form, Hash, List, Set, SortedSet};
+use super::{Collection, Hash, List, RawCollection, Set, SortedSet};
 use crate::types::ValueType;
 
 // RDB's type bytes. `ZSET` is a sorted set with binary scores, and `ZSET_TEXT` one with scores as text. `EXPIRING` hashes have fields with
@@ -67,12 +67,12 @@ pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     }
     let cells = Cells::or_empty(bytes);
     if kind == ValueType::Stream {
-        stream::write(&Stream(Form::Flat(cells)), &mut out);
+        stream::write(&Stream(RawCollection::Flat(cells)), &mut out);
         return out;
     }
-    write_number(super::len(kind, bytes) as u64, &mut out);
+    write_number(super::count_flat_elements(kind, bytes) as u64, &mut out);
     if kind == ValueType::SortedSet {
-        for (score, member) in SortedSet(Form::Flat(cells)).entries() {
+        for (score, member) in SortedSet(RawCollection::Flat(cells)).entries() {
             write_string(member, &mut out);
             out.extend(score.to_le_bytes());
         }
@@ -169,5 +169,6 @@ fn assemble(kind: ValueType, type_byte: u8, items: &Unpacked) -> Option<Bytes> {
             (SortedSet::default().with(entries?).bytes().clone(), 2)
         }
     };
-    (width * super::len(kind, &bytes) == items.iter().len() && super::check(kind, &bytes).is_ok()).then_some(bytes)
+    (width * super::count_flat_elements(kind, &bytes) == items.iter().len() && super::check(kind, &bytes).is_ok())
+        .then_some(bytes)
 }

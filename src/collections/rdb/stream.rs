@@ -165,7 +165,8 @@ impl StreamReader<'_, '_> {
         let mut bytes_left = self.bytes_max.saturating_mul(2);
         for _ in 0..self.input.length()? {
             // Each listpack is preceded by its base id, as a string of 16 bytes.
-            let base_id = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
+            let base_id =
+                self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
             let listpack = self.input.string(bytes_left)?;
             let mut items = Unpacked::with_size_limit(bytes_left);
             items.listpack(&listpack)?;
@@ -226,8 +227,11 @@ impl StreamReader<'_, '_> {
         }
         for _ in 0..self.input.length()? {
             let (name, seen_at) = (self.name()?, self.input.integer(8)?);
-            let active_at =
-                if self.type_byte >= STREAM_LISTPACKS_3 { none_if_minus_one(self.input.integer(8)?) } else { Some(seen_at) };
+            let active_at = if self.type_byte >= STREAM_LISTPACKS_3 {
+                none_if_minus_one(self.input.integer(8)?)
+            } else {
+                Some(seen_at)
+            };
             for _ in 0..self.input.length()? {
                 let id = StreamId::from_bytes(self.input.array()?);
                 let (delivered_at, deliveries) = unowned.remove(&id).ok_or(Unreadable::Malformed)?;

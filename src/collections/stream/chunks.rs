@@ -16,7 +16,7 @@ impl Stream {
     /// chunk starts, or `self.len()` after the last one. If a cell is unreadable, the chunk has no cells, and so fails every check.
     pub(in crate::collections) fn chunk(&self, start: usize, bytes_max: usize) -> (Self, usize) {
         // Stop before the last section, `PendingByConsumer`. It indexes the pending entries by consumer, and copying those rebuilds it.
-        let end = self.rank(&CellKey::of(Section::PendingByConsumer));
+        let end = self.cells_before(&CellKey::of(Section::PendingByConsumer));
         let empty = Self::default();
         let (mut chunk, mut next_index, mut is_all_readable) = (empty.edit(), start, true);
         // The chunk has the stream's header, but counts only its own entries.
@@ -60,7 +60,7 @@ impl Stream {
         merged.header.entries_added = merged.header.entries_added.max(other_header.entries_added);
         let other_cells = other.names();
         other_cells.filter_map(StreamRecord::read).for_each(|record| add_record(record, &mut merged));
-        merged.changed()
+        merged.finish_if_changed()
     }
 }
 

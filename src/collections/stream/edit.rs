@@ -11,7 +11,7 @@ use super::records::{
 };
 use crate::collections::Collection as _;
 use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
-use crate::collections::form::Form;
+use crate::collections::form::RawCollection;
 
 /// The changes that a command has made to a stream so far. Indexes count the cells of the stream before the edit. No
 /// cell is both set and in a range that is removed.
@@ -134,7 +134,7 @@ impl StreamEdit<'_> {
     }
 
     /// The stream after the edit. None if it is the same.
-    pub fn changed(self) -> Option<Stream> {
+    pub fn finish_if_changed(self) -> Option<Stream> {
         let before = self.before;
         let (header, replacements) = self.into_replacements();
         if replacements.is_empty() && header == before.header() && !before.is_empty() {
@@ -176,7 +176,7 @@ impl StreamEdit<'_> {
     /// The stream after the edit.
     pub fn finish(self) -> Stream {
         let before = self.before;
-        self.changed().unwrap_or_else(|| before.clone())
+        self.finish_if_changed().unwrap_or_else(|| before.clone())
     }
 }
 
@@ -191,11 +191,11 @@ fn apply(stream: &Stream, header: StreamHeader, mut replacements: Vec<CellReplac
     let header_record = StreamRecord::Header(header);
     let header_cell = [header_record.key().0, header_record.value()].concat();
     Stream(match &stream.0 {
-        Form::Flat(cells) => {
+        RawCollection::Flat(cells) => {
             // The header is cell 0.
             let header_splice = Splice { range: 0..1, score: None, cell: Some(&header_cell) };
-            Form::Flat(cells.spliced([header_splice].into_iter().chain(splices)))
+            RawCollection::Flat(cells.spliced([header_splice].into_iter().chain(splices)))
         }
-        Form::Paged(paged) => paged.with_cells(header_cell.clone().into(), splices).into_form(),
+        RawCollection::Paged(paged) => paged.with_cells(header_cell.clone().into(), splices).into_form(),
     })
 }

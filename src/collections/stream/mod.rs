@@ -7,11 +7,11 @@
 //! own row until that overflows. A pending entry that is acknowledged before then never reaches a page.
 
 mod check;
+mod chunks;
 mod edit;
 mod id;
 mod json;
 mod lag;
-mod chunks;
 mod read;
 mod records;
 #[cfg(test)]

@@ -15,21 +15,21 @@ use super::records::{
 };
 use crate::collections::Collection;
 use crate::collections::cells::partition;
-use crate::collections::form::Form;
+use crate::collections::form::RawCollection;
 use crate::types::ValueType;
 
 /// The default stands for a key without a value. A stream without entries still has its header.
 #[derive(Debug, Clone, Default)]
-pub struct Stream(pub(in crate::collections) Form);
+pub struct Stream(pub(in crate::collections) RawCollection);
 
 impl Collection for Stream {
     const KIND: ValueType = ValueType::Stream;
 
-    fn of(form: Form) -> Self {
+    fn of(form: RawCollection) -> Self {
         Self(form)
     }
 
-    fn form(&self) -> &Form {
+    fn form(&self) -> &RawCollection {
         &self.0
     }
 }
@@ -46,16 +46,16 @@ impl Stream {
     }
 
     /// How many cells come before the key.
-    pub(super) fn rank(&self, CellKey(key): &CellKey) -> usize {
+    pub(super) fn cells_before(&self, CellKey(key): &CellKey) -> usize {
         match &self.0 {
-            Form::Flat(cells) => partition(cells.len(), |index| cells.get(index) < key.as_slice()),
-            Form::Paged(paged) => paged.rank_of_cell(key),
+            RawCollection::Flat(cells) => partition(cells.len(), |index| cells.get(index) < key.as_slice()),
+            RawCollection::Paged(paged) => paged.rank_of_cell(key),
         }
     }
 
     /// The index at which the key is or would be inserted, and its value.
     pub(super) fn seek(&self, key: &CellKey) -> (usize, Option<&[u8]>) {
-        let index = self.rank(key);
+        let index = self.cells_before(key);
         (index, self.cell(index).strip_prefix(key.0.as_slice()))
     }
 
@@ -71,8 +71,8 @@ impl Stream {
 
     /// The indexes from the key `first` up to and including the keys that begin with `last`.
     fn between(&self, first: &CellKey, last: CellKey) -> Range<usize> {
-        let start = self.rank(first);
-        start..self.rank(&last.prefix_end()).max(start)
+        let start = self.cells_before(first);
+        start..self.cells_before(&last.prefix_end()).max(start)
     }
 
     /// The indexes of the keys that consist of `prefix` and an id in `ids`.
@@ -112,7 +112,7 @@ impl Stream {
         if id > self.header().last_id {
             end..end
         } else {
-            self.rank(&CellKey::of(Section::Entries).id(id)).min(end)..end
+            self.cells_before(&CellKey::of(Section::Entries).id(id)).min(end)..end
         }
     }
 
@@ -188,7 +188,9 @@ impl Stream {
     /// Like `pending`, but only those whose id is in `ids`.
     pub fn pending_in(&self, group: &[u8], consumer: Option<&[u8]>, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         match consumer {
-            Some(consumer) => self.range_of_ids(CellKey::of(Section::PendingByConsumer).name(group).name(consumer), ids),
+            Some(consumer) => {
+                self.range_of_ids(CellKey::of(Section::PendingByConsumer).name(group).name(consumer), ids)
+            }
             None => self.range_of_ids(CellKey::of(Section::Pending).name(group), ids),
         }
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::collections::{self, Collection as _, Form, rdb};
+use crate::collections::{self, Collection as _, RawCollection, rdb};
 use crate::types::ValueType;
 
 /// Short names from few bytes, so that they often collide or are prefixes of each other.
@@ -58,12 +58,12 @@ proptest! {
     #[test]
     fn chunks_are_valid_streams_and_merge_into_the_original(stream in stream(), bytes in 0..300_usize) {
         // `portion` returns a chunk of about `bytes` bytes from the index `start` on, and the index after that chunk.
-        let (mut whole, mut start) = (Form::default(), 0);
+        let (mut whole, mut start) = (RawCollection::default(), 0);
         while start < stream.len() {
-            let (portion, behind) = stream.form().portion(ValueType::Stream, start, bytes);
+            let (portion, behind) = stream.form().chunk_with_limit(ValueType::Stream, start, bytes);
             prop_assert_eq!(collections::check(ValueType::Stream, portion.bytes()), Ok(()));
             (whole, start) = (whole.extended(ValueType::Stream, &portion), behind);
-            prop_assert!(whole.clone().ends_with(ValueType::Stream, &portion));
+            prop_assert!(whole.clone().contains_chunk(ValueType::Stream, &portion));
         }
         prop_assert_eq!(whole.bytes(), stream.bytes());
     }

@@ -86,19 +86,19 @@ impl HybridClock {
 
     /// The time of the next ballot, in Unix nanoseconds.
     #[must_use]
-    pub fn time(&self, wall: i64) -> i64 {
-        wall.max(self.reached().0)
+    pub fn next_ballot_time(&self, wall: i64) -> i64 {
+        wall.max(self.latest_tick().0)
     }
 
     /// The latest tick of any ballot that was issued, merged or followed here. It is returned as a ballot whose slot and count are zero.
     #[must_use]
-    pub fn reached(&self) -> Ballot {
+    pub fn latest_tick(&self) -> Ballot {
         Ballot(self.highest.nanos().max(self.followed_tick))
     }
 
     /// The highest ballot that was issued or merged here.
     #[must_use]
-    pub fn latest(&self) -> Ballot {
+    pub fn highest_ballot(&self) -> Ballot {
         self.highest
     }
 
@@ -128,8 +128,8 @@ impl HybridClock {
     /// How far this clock's ballots are ahead of both `wall` and the horizon. `None` if that is within `max_skew`. Otherwise other nodes
     /// will refuse its next ballot.
     #[must_use]
-    pub fn overshoot(&self, wall: i64) -> Option<Duration> {
-        let ahead = self.distance_ahead(self.reached(), wall);
+    pub fn excessive_skew(&self, wall: i64) -> Option<Duration> {
+        let ahead = self.distance_ahead(self.latest_tick(), wall);
         (ahead > self.max_skew).then_some(ahead)
     }
 
@@ -173,15 +173,16 @@ mod tests {
             issued > Ballot(wall + year) && Some(next) == issued.adjacent(),
             "ballots must count on from the merged one"
         );
-        assert_eq!(clock.overshoot(wall), None);
+        assert_eq!(clock.excessive_skew(wall), None);
         clock.set_horizon(Ballot(wall));
-        assert!(clock.overshoot(wall).is_some_and(|ahead| ahead > Duration::from_secs(86_400)));
+        assert!(clock.excessive_skew(wall).is_some_and(|ahead| ahead > Duration::from_secs(86_400)));
     }
 
     /// Following a ballot of the same tick must not advance the clock. Otherwise busy nodes would drive each other's clocks ahead of time.
     #[test]
     fn clocks_that_follow_each_other_keep_the_time() {
-        let clock_of_slot = |number| HybridClock::new(Slot::new(number).unwrap(), Duration::from_secs(10), Ballot::ZERO);
+        let clock_of_slot =
+            |number| HybridClock::new(Slot::new(number).unwrap(), Duration::from_secs(10), Ballot::ZERO);
         let (mut a, mut b, wall) = (clock_of_slot(1), clock_of_slot(2), 1_000 * SECOND);
         for _ in 0..10 {
             let issued = a.issue(wall);
@@ -189,7 +190,7 @@ mod tests {
             a.follow(b.issue(wall), wall).unwrap();
         }
         let current_tick = Ballot(Ballot(wall).nanos());
-        assert_eq!((a.reached(), b.reached()), (current_tick, current_tick));
+        assert_eq!((a.latest_tick(), b.latest_tick()), (current_tick, current_tick));
         b.follow(Ballot(wall + SECOND), wall).unwrap();
         assert_eq!(b.issue(wall).nanos(), Ballot(wall + SECOND).nanos(), "a clock that is behind must catch up");
     }

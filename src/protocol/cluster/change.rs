@@ -54,7 +54,7 @@ pub struct InvalidFactor(String);
 impl VoterChange {
     /// Whether the change names this node as one that is to replicate new shards.
     #[must_use]
-    pub fn needs(&self, newcomer: &NodeId) -> bool {
+    pub fn gives_shards_to(&self, newcomer: &NodeId) -> bool {
         match self {
             Self::Add(node) | Self::Replace { node, with: None } | Self::Replace { with: Some(node), .. } => {
                 node == newcomer
@@ -172,7 +172,7 @@ impl Membership {
         let existing = self.members.iter().find(|member| member.node == *node && member.storage_id == Some(disk));
         let existing_slot = existing.map(|member| member.slot);
         let is_replaced = |member: &Member| {
-            member.node == *node && Some(member.slot) != existing_slot && !self.is_voter(member.replica())
+            member.node == *node && Some(member.slot) != existing_slot && !self.is_voter(member.slot_index())
         };
         let mut updated = self.clone();
         updated.members.retain(|member| !is_replaced(member));
@@ -188,9 +188,9 @@ impl Membership {
     }
 
     fn remove_first_observer(&mut self) {
-        let first = self.members.iter().map(Member::replica).find(|slot| !self.is_voter(*slot));
+        let first = self.members.iter().map(Member::slot_index).find(|slot| !self.is_voter(*slot));
         if let Some(first) = first {
-            self.members.retain(|member| member.replica() != first);
+            self.members.retain(|member| member.slot_index() != first);
         }
     }
 
@@ -222,7 +222,7 @@ impl Membership {
                 if target.voters.len() >= VOTERS_MAX {
                     return Err(Refused::TooMany);
                 }
-                target.voters.insert(self.observer_of(node).ok_or_else(|| self.unknown_node(node))?);
+                target.voters.insert(self.observer_slot_of(node).ok_or_else(|| self.unknown_node(node))?);
             }
             VoterChange::Remove(node) => {
                 let Some(slot) = self.voter_slot(node) else { return self.deregister(node).map(Some) };
@@ -234,10 +234,10 @@ impl Membership {
             VoterChange::Replace { node, with } => {
                 let slot = self.voter_slot_or_refuse(node)?;
                 let other = match with.as_ref().filter(|other| *other != node) {
-                    None => self.observer_of(node).ok_or_else(|| Refused::NoOtherDisk(node.clone()))?,
-                    Some(other) => self.observer_of(other).ok_or_else(|| self.unknown_node(other))?,
+                    None => self.observer_slot_of(node).ok_or_else(|| Refused::NoOtherDisk(node.clone()))?,
+                    Some(other) => self.observer_slot_of(other).ok_or_else(|| self.unknown_node(other))?,
                 };
-                target.exchange(slot, other);
+                target.replace_voter(slot, other);
             }
             VoterChange::Factor(Some(0)) => return Err(Refused::NoReplicas),
             VoterChange::Factor(factor) => target.replication_factor = *factor,
@@ -262,11 +262,11 @@ impl Membership {
             target.pins.remove(shard);
             return Ok(());
         }
-        if target.is_everywhere() {
+        if target.is_fully_replicated() {
             return Err(Refused::Everywhere);
         }
         let pinned = to.iter().map(|node| self.voter_slot_or_refuse(node)).collect::<Result<BTreeSet<_>, _>>()?;
-        let replicas_per_shard = target.copies();
+        let replicas_per_shard = target.replicas_per_shard();
         if pinned.len() > replicas_per_shard {
             return Err(Refused::TooManyReplicas(pinned.len(), replicas_per_shard));
         }
@@ -282,25 +282,26 @@ impl Membership {
         let mut finished = Self { epoch: self.epoch + 1, current: placement, next: None, ..self.clone() };
         let is_newest_disk =
             |member: &Member| member.storage_id.is_none() || self.newest_disk(&member.node) == member.storage_id;
-        finished.members.retain(|member| is_newest_disk(member) || self.will_vote(member.replica()));
+        finished.members.retain(|member| is_newest_disk(member) || self.will_vote(member.slot_index()));
         Some(finished)
     }
 
     /// The removal of an observer that is not connected, to be made if it stays away.
     #[must_use]
     pub fn absent_observer(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
-        let absent = self.observers().find(|member| !is_connected(member.replica()));
+        let absent = self.observers().find(|member| !is_connected(member.slot_index()));
         absent.map(|absent| VoterChange::Remove(absent.node.clone()))
     }
 
     /// The configuration in which `node` on this disk is the only voter, whatever the others say. This is the way out if a
     /// majority is lost for good. Data that only those nodes had is lost with them.
     #[must_use]
-    pub fn forced(&self, node: &NodeId, disk: StorageId) -> Option<Self> {
+    pub fn with_sole_voter(&self, node: &NodeId, disk: StorageId) -> Option<Self> {
         let mut alone = self.register(node, disk).ok()?.unwrap_or_else(|| self.clone());
-        let slot = alone.members.iter().rev().find(|member| member.is(node, disk)).map(Member::replica)?;
+        let slot =
+            alone.members.iter().rev().find(|member| member.is_node_on_disk(node, disk)).map(Member::slot_index)?;
         alone.epoch += EPOCHS_FORCED;
-        alone.members.retain(|member| member.replica() == slot);
+        alone.members.retain(|member| member.slot_index() == slot);
         alone.members.edit(|members| members.iter_mut().for_each(|member| member.storage_id = Some(disk)));
         let replication_factor = alone.current.replication_factor;
         alone.current = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
@@ -310,15 +311,15 @@ impl Membership {
 
     /// The change that is due automatically: replacing a disconnected voter whose node is connected again with another disk.
     #[must_use]
-    pub fn lost_disk(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
-        let mut disconnected = self.voters().filter(|voter| !is_connected(voter.replica()));
-        let lost = disconnected.find(|voter| self.observer_of(&voter.node).is_some_and(&is_connected))?;
+    pub fn replacement_of_lost_disk(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
+        let mut disconnected = self.voters().filter(|voter| !is_connected(voter.slot_index()));
+        let lost = disconnected.find(|voter| self.observer_slot_of(&voter.node).is_some_and(&is_connected))?;
         Some(VoterChange::Replace { node: lost.node.clone(), with: None })
     }
 
     /// The slot in which `node` votes, if it does.
     fn voter_slot(&self, node: &NodeId) -> Option<usize> {
-        self.voters().find(|voter| voter.node == *node).map(Member::replica)
+        self.voters().find(|voter| voter.node == *node).map(Member::slot_index)
     }
 
     fn voter_slot_or_refuse(&self, node: &NodeId) -> Result<usize, Refused> {
@@ -326,8 +327,8 @@ impl Membership {
     }
 
     /// The slot of a disk of `node` that has no vote, if there is one.
-    pub(super) fn observer_of(&self, node: &NodeId) -> Option<usize> {
-        let of_node = self.members.named(node).iter().rev().map(Member::replica);
+    pub(super) fn observer_slot_of(&self, node: &NodeId) -> Option<usize> {
+        let of_node = self.members.named(node).iter().rev().map(Member::slot_index);
         of_node.into_iter().find(|slot| !self.is_voter(*slot))
     }
 
@@ -365,7 +366,7 @@ mod tests {
         membership.voter_names().iter().map(ToString::to_string).collect()
     }
 
-    /// Checks `is_voter` and `will_vote` during a replacement, and `follows_on`, which holds only if no step of a change was skipped.
+    /// Checks `is_voter` and `will_vote` during a replacement, and `is_same_or_next_step`, which holds only if no step of a change was skipped.
     #[test]
     fn each_step_of_a_change_has_the_right_voters_and_follows_the_last() {
         let old = three().register(&node("d"), StorageId(4)).unwrap().unwrap();
@@ -380,16 +381,20 @@ mod tests {
         let all = [&old, &joint, &done, &next];
         for (n, later) in all.iter().enumerate() {
             for (m, before) in all.iter().enumerate() {
-                assert_eq!(later.follows_on(before), n == m || n == m + 1, "whether step {n} follows step {m}");
+                assert_eq!(
+                    later.is_same_or_next_step(before),
+                    n == m || n == m + 1,
+                    "whether step {n} follows step {m}"
+                );
             }
         }
-        let alone = done.forced(&node("b"), StorageId(u64::from(b'b'))).unwrap();
-        assert!(!alone.follows_on(&done) && alone.members().len() == 1);
+        let alone = done.with_sole_voter(&node("b"), StorageId(u64::from(b'b'))).unwrap();
+        assert!(!alone.is_same_or_next_step(&done) && alone.members().len() == 1);
         let mut skipped = done.clone();
         skipped.epoch = joint.epoch() + 3;
-        assert!(!skipped.follows_on(&joint), "a whole change was skipped");
+        assert!(!skipped.is_same_or_next_step(&joint), "a whole change was skipped");
         skipped.epoch = old.epoch() + 1;
-        assert!(!skipped.follows_on(&old), "a change of which the joint epoch was missed");
+        assert!(!skipped.is_same_or_next_step(&old), "a change of which the joint epoch was missed");
     }
 
     /// A registration on a full member list removes the first observer, `o3`.
@@ -427,7 +432,7 @@ mod tests {
             (VoterChange::Remove(a.clone()), false),
             (VoterChange::Factor(Some(3)), false),
         ] {
-            assert_eq!(change.needs(&a), needed, "{change}");
+            assert_eq!(change.gives_shards_to(&a), needed, "{change}");
         }
         assert_eq!(VoterChange::factor("all"), Ok(VoterChange::Factor(None)));
         assert_eq!(VoterChange::factor("3"), Ok(VoterChange::Factor(Some(3))));
@@ -456,9 +461,12 @@ mod tests {
         // connected.
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
         assert_eq!(back.newest_disk(&node("c")), Some(StorageId(990)));
-        assert_eq!(back.lost_disk(|slot| slot != 2), Some(VoterChange::Replace { node: node("c"), with: None }));
-        assert_eq!(back.lost_disk(|slot| slot != 3), None, "the new disk is not connected");
-        assert_eq!(back.lost_disk(|_| true), None);
+        assert_eq!(
+            back.replacement_of_lost_disk(|slot| slot != 2),
+            Some(VoterChange::Replace { node: node("c"), with: None })
+        );
+        assert_eq!(back.replacement_of_lost_disk(|slot| slot != 3), None, "the new disk is not connected");
+        assert_eq!(back.replacement_of_lost_disk(|_| true), None);
         // The new disk is lost before it got a vote. It is dropped, and the next disk does not get its slot.
         let again = back.register(&node("c"), StorageId(991)).unwrap().unwrap();
         assert_eq!(again.members().len(), 4);
@@ -502,10 +510,10 @@ mod tests {
     #[test]
     fn a_surviving_node_can_be_forced_to_be_the_only_voter() {
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
-        let alone = back.forced(&node("a"), StorageId(u64::from(b'a'))).unwrap();
+        let alone = back.with_sole_voter(&node("a"), StorageId(u64::from(b'a'))).unwrap();
         assert_eq!((alone.epoch(), names_of(&alone)), (1001, vec!["a".to_owned()]));
         assert!(alone.quorums().is_met(|slot| slot == 0));
-        let new = back.forced(&node("c"), StorageId(990)).unwrap();
+        let new = back.with_sole_voter(&node("c"), StorageId(990)).unwrap();
         assert!(new.quorums().is_met(|slot| slot == 3));
     }
 

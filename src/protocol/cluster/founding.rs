@@ -89,7 +89,9 @@ mod tests {
 
     #[test]
     fn only_the_founder_founds_the_cluster_and_records_all_disks() {
-        let Founding::Found(founded) = next_step("a", &["b", "c"]) else { panic!("the founder must found the cluster") };
+        let Founding::Found(founded) = next_step("a", &["b", "c"]) else {
+            panic!("the founder must found the cluster")
+        };
         let disks: Vec<_> = founded.members().iter().map(|member| member.storage_id).collect();
         assert_eq!(disks, [Some(OWN_DISK), Some(StorageId(0)), Some(StorageId(1))]);
         assert_eq!((founded.epoch(), founded.voter_names()), (1, nodes(&["a", "b", "c"])));

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::membership::{Membership, NO_EPOCH, VOTERS_MAX, names};
-use super::memory::{Figures, Remembered};
+use super::memory::{DiskReport, LastSeenDisk};
 use super::protocol::ProtocolLevel;
 use crate::messagepack;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
@@ -82,7 +82,7 @@ pub struct Hello {
     pub wall: i64,
     /// The id of its data directory.
     pub storage_id: StorageId,
-    /// A random number of its process; see [`Figures::run`].
+    /// A random number of its process; see [`DiskReport::run`].
     pub run: u64,
     /// Its ceiling, as durable on its disk: it has promised or accepted no ballot above this.
     pub ceiling: Ballot,
@@ -93,7 +93,7 @@ pub struct Hello {
     pub is_new: bool,
     /// What it remembers of the receiver's disk, so that the receiver can tell whether it has lost data. `None` if they never met.
     #[serde(default)]
-    pub remembered: Option<Remembered>,
+    pub remembered: Option<LastSeenDisk>,
 }
 
 /// A hello that could not be read.
@@ -135,14 +135,14 @@ impl Hello {
 
     /// The fields that describe the sender's disk and process. Peers remember them, to detect a disk that has lost data.
     #[must_use]
-    pub fn figures(&self) -> Figures {
-        Figures { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
+    pub fn disk_report(&self) -> DiskReport {
+        DiskReport { storage_id: self.storage_id, run: self.run, ceiling: self.ceiling, position: self.position }
     }
 }
 
 /// This node's own values, against which it checks a peer's hello.
 #[derive(Debug, Clone)]
-pub struct Local {
+pub struct LocalNode {
     /// The protocol versions it speaks.
     pub versions: Versions,
     /// Its cluster's id.
@@ -250,8 +250,8 @@ fn as_configured(factor: Option<usize>) -> String {
 }
 
 /// Checks the hello of a peer whose certificate is for `certificate_name`. Whether its disk has lost data is a separate
-/// question, which [`super::memory::PeerMemory::observe`] answers: such a node may connect, but not vote.
-pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<(), Refusal> {
+/// question, which [`super::memory::PeerDiskRecords::observe`] answers: such a node may connect, but not vote.
+pub fn check_hello(ours: &LocalNode, theirs: &Hello, certificate_name: &NodeId) -> Result<(), Refusal> {
     let (node, us) = (theirs.node.clone(), ours.node.clone());
     if ours.versions.common(theirs.versions).is_none() {
         return Err(Refusal::NoCommonVersion { node, us, theirs: theirs.versions, ours: ours.versions });
@@ -270,7 +270,7 @@ pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<
 
 /// Nodes in the same epoch must count the same votes. A node in an older epoch is sent the newer one, and counts no votes until then.
 /// The same goes for a node that is not a member, or has not heard of any configuration.
-fn check_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
+fn check_membership(ours: &LocalNode, theirs: &Hello) -> Result<(), Refusal> {
     let epoch = ours.membership.epoch();
     if theirs.epoch != epoch || epoch == NO_EPOCH {
         return Ok(());
@@ -282,7 +282,7 @@ fn check_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     if named != voters {
         return Err(Refusal::VotersDiffer { node, us, epoch, theirs: named, ours: voters });
     }
-    let factor = ours.membership.placement().replication_factor;
+    let factor = ours.membership.current_placement().replication_factor;
     if theirs.replication_factor != factor {
         return Err(Refusal::FactorsDiffer { node, us, epoch, theirs: theirs.replication_factor, ours: factor });
     }
@@ -298,6 +298,12 @@ fn check_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     }
 }
 
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::LocalNode as Local;
+#[doc(hidden)]
+pub use self::check_hello as judge;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -305,8 +311,8 @@ mod tests {
     use super::*;
     use crate::cluster::membership::fixtures::{node, nodes};
 
-    fn local() -> Local {
-        Local {
+    fn local() -> LocalNode {
+        LocalNode {
             versions: PROTOCOL_VERSIONS,
             cluster: "blue".into(),
             node: node("a"),
@@ -330,7 +336,7 @@ mod tests {
             ceiling: Ballot(1_700_000_000_500_000_000),
             position: 4_711,
             is_new: true,
-            remembered: Some(Remembered { storage_id: StorageId(1), ceiling: Ballot(2), position: 3 }),
+            remembered: Some(LastSeenDisk { storage_id: StorageId(1), ceiling: Ballot(2), position: 3 }),
         }
     }
 
@@ -338,14 +344,14 @@ mod tests {
     fn refused(change: impl FnOnce(&mut Hello)) -> String {
         let mut theirs = hello();
         change(&mut theirs);
-        let refusal = judge(&local(), &theirs, &node("b")).unwrap_err().to_string();
+        let refusal = check_hello(&local(), &theirs, &node("b")).unwrap_err().to_string();
         assert!(!refusal.contains('\n') && refusal.contains(": "), "one line with advice: {refusal}");
         refusal
     }
 
     #[test]
     fn a_fitting_hello_is_accepted_whatever_the_order_of_its_list() {
-        assert_eq!(judge(&local(), &hello(), &node("b")), Ok(()));
+        assert_eq!(check_hello(&local(), &hello(), &node("b")), Ok(()));
     }
 
     #[test]
@@ -370,29 +376,33 @@ mod tests {
     #[test]
     fn a_hello_without_a_replication_factor_means_all_voters() {
         let membership = local().membership.with_replication_factor(Some(2)).unwrap();
-        let ours = Local { membership, ..local() };
-        let refusal = judge(&ours, &hello(), &node("b")).unwrap_err().to_string();
+        let ours = LocalNode { membership, ..local() };
+        let refusal = check_hello(&ours, &hello(), &node("b")).unwrap_err().to_string();
         assert!(refusal.contains("b has 0 (all voters), a has 2:"), "{refusal}");
         let same = Hello { replication_factor: Some(2), ..hello() };
-        assert_eq!(judge(&ours, &same, &node("b")), Ok(()));
+        assert_eq!(check_hello(&ours, &same, &node("b")), Ok(()));
         let elsewhere = Hello { epoch: 2, ..hello() };
         // Factors are not compared across epochs: the node in the older epoch will be sent the newer configuration.
-        assert_eq!(judge(&ours, &elsewhere, &node("b")), Ok(()), "the peer must be admitted, to learn the newer configuration");
+        assert_eq!(
+            check_hello(&ours, &elsewhere, &node("b")),
+            Ok(()),
+            "the peer must be admitted, to learn the newer configuration"
+        );
     }
 
     #[test]
     fn our_own_name_is_refused_but_a_non_member_or_another_epoch_is_not() {
         let twin = Hello { node: node("a"), ..hello() };
-        assert_eq!(judge(&local(), &twin, &node("a")), Err(Refusal::OurName(node("a"))));
+        assert_eq!(check_hello(&local(), &twin, &node("a")), Err(Refusal::OurName(node("a"))));
         let observer = Hello { node: node("x"), slot: None, ..hello() };
-        assert_eq!(judge(&local(), &observer, &node("x")), Ok(()));
+        assert_eq!(check_hello(&local(), &observer, &node("x")), Ok(()));
         // A voter that returns on a new disk has no slot. It may connect, and then learns that its disk is not the recorded one.
         let moved = Hello { slot: None, ..hello() };
-        assert_eq!(judge(&local(), &moved, &node("b")), Ok(()), "a voter on another disk must be admitted");
+        assert_eq!(check_hello(&local(), &moved, &node("b")), Ok(()), "a voter on another disk must be admitted");
         let without_configuration = Hello { epoch: NO_EPOCH, voters: Vec::new(), ..observer };
-        assert_eq!(judge(&local(), &without_configuration, &node("x")), Ok(()));
+        assert_eq!(check_hello(&local(), &without_configuration, &node("x")), Ok(()));
         let ahead = Hello { epoch: 3, voters: nodes(&["b", "x"]), slot: Slot::new(9), ..hello() };
-        assert_eq!(judge(&local(), &ahead, &node("b")), Ok(()));
+        assert_eq!(check_hello(&local(), &ahead, &node("b")), Ok(()));
     }
 
     #[test]

@@ -14,18 +14,18 @@
 //!
 //! - A voter whose clock is wrong *now* is given a ceiling of zero, because its real one may keep rising with that clock.
 //! - An unreachable voter counts with its last known ceiling. If the reachable voters alone would need a higher horizon, they first wait
-//!   for `PATIENCE`: the voter may be back soon, and a jump ahead cannot be undone.
+//!   for `UNREACHABLE_GRACE`: the voter may be back soon, and a jump ahead cannot be undone.
 
 use std::time::Duration;
 
 use crate::types::Ballot;
 
 /// How long the reachable voters wait for unreachable ones before they raise the horizon without them.
-pub const PATIENCE: Duration = Duration::from_secs(15);
+pub const UNREACHABLE_GRACE: Duration = Duration::from_secs(15);
 
 /// What this node knows of one voter.
 #[derive(Debug, Clone, Copy)]
-pub struct Known {
+pub struct VoterCeiling {
     pub slot: usize,
     /// As far as is known, the voter has promised or accepted no ballot above this.
     pub ceiling: Ballot,
@@ -45,10 +45,10 @@ pub struct Horizon {
 impl Horizon {
     /// Computes the current horizon. `now` is monotonic. `is_quorum` is given a set of voters, as a test of slots, and says whether it
     /// includes a majority of the replicas of every shard.
-    pub fn look(
+    pub fn update(
         &mut self,
         now: Duration,
-        voters: &[Known],
+        voters: &[VoterCeiling],
         is_quorum: impl Fn(&dyn Fn(usize) -> bool) -> bool,
     ) -> Ballot {
         let of_all = majority_ceiling(voters.iter(), &is_quorum).unwrap_or(Ballot::ZERO);
@@ -56,7 +56,7 @@ impl Horizon {
         match majority_ceiling(reachable, &is_quorum) {
             Some(of_reachable) if of_reachable > of_all => {
                 let since = *self.waiting_since.get_or_insert(now);
-                if now.saturating_sub(since) < PATIENCE { of_all } else { of_reachable }
+                if now.saturating_sub(since) < UNREACHABLE_GRACE { of_all } else { of_reachable }
             }
             _ => {
                 self.waiting_since = None;
@@ -68,10 +68,10 @@ impl Horizon {
 
 /// The lowest ballot such that enough of these voters have a ceiling at or below it. `None` if even all of them are not enough.
 fn majority_ceiling<'a>(
-    voters: impl Iterator<Item = &'a Known>,
+    voters: impl Iterator<Item = &'a VoterCeiling>,
     is_quorum: impl Fn(&dyn Fn(usize) -> bool) -> bool,
 ) -> Option<Ballot> {
-    let trusted_ceiling = |voter: &Known| if voter.is_off { Ballot::ZERO } else { voter.ceiling };
+    let trusted_ceiling = |voter: &VoterCeiling| if voter.is_off { Ballot::ZERO } else { voter.ceiling };
     let mut ceilings: Vec<_> = voters.map(|voter| (trusted_ceiling(voter), voter.slot)).collect();
     ceilings.sort_unstable();
     // Add voters, lowest ceiling first, until they are enough.
@@ -84,6 +84,12 @@ fn majority_ceiling<'a>(
     None
 }
 
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::UNREACHABLE_GRACE as PATIENCE;
+#[doc(hidden)]
+pub use self::VoterCeiling as Known;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,9 +97,13 @@ mod tests {
     const HOUR: i64 = 3_600_000_000_000;
 
     /// Reachable voters with sound clocks, whose ceilings are at these hours.
-    fn voters(ceilings: &[i64]) -> Vec<Known> {
-        let known =
-            |(slot, hours): (usize, &i64)| Known { slot, ceiling: Ballot(hours * HOUR), in_reach: true, is_off: false };
+    fn voters(ceilings: &[i64]) -> Vec<VoterCeiling> {
+        let known = |(slot, hours): (usize, &i64)| VoterCeiling {
+            slot,
+            ceiling: Ballot(hours * HOUR),
+            in_reach: true,
+            is_off: false,
+        };
         ceilings.iter().enumerate().map(known).collect()
     }
 
@@ -102,8 +112,8 @@ mod tests {
     }
 
     /// The horizon of these voters, in hours.
-    fn hours(voters: &[Known]) -> i64 {
-        Horizon::default().look(Duration::ZERO, voters, majority(voters.len())).0 / HOUR
+    fn hours(voters: &[VoterCeiling]) -> i64 {
+        Horizon::default().update(Duration::ZERO, voters, majority(voters.len())).0 / HOUR
     }
 
     #[test]
@@ -134,8 +144,8 @@ mod tests {
         known[0].in_reach = false;
         let mut horizon = Horizon::default();
         let mut hours_at =
-            |seconds, known: &[Known]| horizon.look(Duration::from_secs(seconds), known, majority(3)).0 / HOUR;
-        // The two reachable voters need hour 11 for a majority. The horizon moves there only after `PATIENCE`, 15 s.
+            |seconds, known: &[VoterCeiling]| horizon.update(Duration::from_secs(seconds), known, majority(3)).0 / HOUR;
+        // The two reachable voters need hour 11 for a majority. The horizon moves there only after `UNREACHABLE_GRACE`, 15 s.
         assert_eq!(hours_at(100, &known), 10, "the unreachable voter must be waited for");
         assert_eq!(hours_at(114, &known), 10);
         assert_eq!(hours_at(115, &known), 11, "the wait is over");

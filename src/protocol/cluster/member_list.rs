@@ -20,13 +20,13 @@ pub struct Member {
 impl Member {
     /// Its slot as a `usize`, the form in which sets of voters and replicas hold it.
     #[must_use]
-    pub fn replica(&self) -> usize {
+    pub fn slot_index(&self) -> usize {
         self.slot.replica()
     }
 
     /// True for this node on this disk.
     #[must_use]
-    pub fn is(&self, node: &NodeId, disk: StorageId) -> bool {
+    pub fn is_node_on_disk(&self, node: &NodeId, disk: StorageId) -> bool {
         self.node == *node && self.storage_id.is_none_or(|known| known == disk)
     }
 }
@@ -57,8 +57,8 @@ impl Deref for MemberList {
 }
 
 impl MemberList {
-    pub(super) fn with_slot(&self, slot: usize) -> Option<&Member> {
-        self.by_slot.get(self.by_slot.binary_search_by_key(&slot, Member::replica).ok()?)
+    pub(super) fn get_by_slot(&self, slot: usize) -> Option<&Member> {
+        self.by_slot.get(self.by_slot.binary_search_by_key(&slot, Member::slot_index).ok()?)
     }
 
     /// The members with this node name. There is one for each of the node's disks in the configuration.

@@ -167,10 +167,10 @@ impl Membership {
         }
         let mut neighbours = self.members.iter().zip(self.members.iter().skip(1));
         if let Some((duplicate, _)) = neighbours.find(|(a, b)| a.slot == b.slot) {
-            return Err(InvalidMembership::Twice(format!("slot {}", duplicate.replica())));
+            return Err(InvalidMembership::Twice(format!("slot {}", duplicate.slot_index())));
         }
         if let Some(out_of_range) = self.members.iter().find(|member| Slot::new(member.slot.number()).is_none()) {
-            return Err(InvalidMembership::Unreadable(format!("slot {}", out_of_range.replica())));
+            return Err(InvalidMembership::Unreadable(format!("slot {}", out_of_range.slot_index())));
         }
         std::iter::once(&self.current).chain(&self.next).try_for_each(|placement| self.check_placement(placement))?;
         Ok(self)
@@ -215,7 +215,7 @@ impl Membership {
     }
 
     /// This configuration at `level` or higher. No vote changes, so the epoch stays.
-    pub fn raised_to(&self, level: ProtocolLevel) -> Self {
+    pub fn with_protocol_level_at_least(&self, level: ProtocolLevel) -> Self {
         Self { protocol_level: self.protocol_level.max(level), ..self.clone() }
     }
 
@@ -239,7 +239,7 @@ impl Membership {
 
     /// Whether the cluster has stored this configuration, with its members' disks. False for one made from the configuration file.
     #[must_use]
-    pub fn is_written(&self) -> bool {
+    pub fn is_stored(&self) -> bool {
         self.members.iter().any(|member| member.storage_id.is_some())
     }
 
@@ -251,7 +251,7 @@ impl Membership {
 
     /// Whether no step of a change of voters lies between `before` and this configuration.
     #[must_use]
-    pub fn follows_on(&self, before: &Self) -> bool {
+    pub fn is_same_or_next_step(&self, before: &Self) -> bool {
         let begins_or_ends_change = self.is_joint() != before.is_joint();
         self.epoch == before.epoch || (self.epoch == before.epoch + 1 && begins_or_ends_change)
     }
@@ -265,7 +265,7 @@ impl Membership {
     /// The member with this slot.
     #[must_use]
     pub fn member(&self, slot: usize) -> Option<&Member> {
-        self.members.with_slot(slot)
+        self.members.get_by_slot(slot)
     }
 
     /// The members that have a vote, in the order of their slots. In a joint configuration these are both the old and the new voters.
@@ -320,7 +320,7 @@ impl Membership {
 
     /// The old voters and their shards.
     #[must_use]
-    pub fn placement(&self) -> &Placement {
+    pub fn current_placement(&self) -> &Placement {
         &self.current
     }
 
@@ -353,7 +353,7 @@ impl Membership {
     #[must_use]
     pub fn slot_of(&self, node: &NodeId, disk: StorageId) -> Option<Slot> {
         let newest = self.newest_member(node)?;
-        newest.is(node, disk).then_some(newest.slot)
+        newest.is_node_on_disk(node, disk).then_some(newest.slot)
     }
 
     /// The latest disk of `node`, if the configuration records it.
@@ -364,7 +364,7 @@ impl Membership {
 
     /// The node's newest member. A node has at most one disk that votes, and one that may replace it.
     fn newest_member(&self, node: &NodeId) -> Option<&Member> {
-        self.members.named(node).iter().min_by_key(|member| self.seniority(member.replica()))
+        self.members.named(node).iter().min_by_key(|member| self.seniority(member.slot_index()))
     }
 
     fn seniority(&self, slot: usize) -> Seniority {
@@ -384,8 +384,9 @@ impl Membership {
     }
 
     /// Whether the slots for which `is_present` holds include a majority of the replicas of every shard.
-    pub fn is_enough(&self, is_present: impl Fn(usize) -> bool) -> bool {
-        self.current.is_enough(&is_present) && self.next.as_ref().is_none_or(|next| next.is_enough(&is_present))
+    pub fn has_majority_of_every_shard(&self, is_present: impl Fn(usize) -> bool) -> bool {
+        self.current.has_majority_of_every_shard(&is_present)
+            && self.next.as_ref().is_none_or(|next| next.has_majority_of_every_shard(&is_present))
     }
 
     /// The quorums of the voters that `select` picks: a majority in the current placement and, if the configuration is joint, in the next.
@@ -402,7 +403,8 @@ impl Membership {
     /// find the same replicas eligible pick the same home, in every version and on every platform (see `score`).
     #[must_use]
     pub fn home(&self, shard: &ShardId, key: &Key, is_eligible: impl Fn(&Member) -> bool) -> Option<&Member> {
-        let eligible = self.voters().filter(|member| self.is_replica(shard, member.replica()) && is_eligible(member));
+        let eligible =
+            self.voters().filter(|member| self.is_replica(shard, member.slot_index()) && is_eligible(member));
         eligible.max_by_key(|member| (score(&member.node, shard, key.as_str()), member.slot))
     }
 }

@@ -6,8 +6,8 @@
 //! - A node's *figures*, a `DiskReport`, describe its disk: the disk's id, its ceiling (a bound on the ballots that it has voted on) and
 //!   its journal position. On a sound disk the id never changes, and the other two only rise.
 //! - A *run* is one process of a node, from its start to its exit.
-//! - The *hello* is the first message of a connection. It has the sender's figures, which `PeerMemory::observe` checks. It also has what
-//!   the sender remembers of the receiver, from which `self_standing` tells the receiver whether it has lost data itself.
+//! - The *hello* is the first message of a connection. It has the sender's figures, which `PeerDiskRecords::observe` checks. It also has what
+//!   the sender remembers of the receiver, from which `own_vote_eligibility` tells the receiver whether it has lost data itself.
 //!
 //! **Figures must be durable before they are sent.** A ceiling or position that is only in the sender's memory may be
 //! gone after a harmless crash, and a sound disk would then be fenced. Likewise, a node must compare what a peer
@@ -22,7 +22,7 @@ use crate::types::{Ballot, NodeId, StorageId};
 
 /// What a node says of its own disk; everything in it is already on that disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct DiskReport {
     /// The disk id, which identifies its data directory.
     pub storage_id: StorageId,
     /// A random number drawn once per process. Within one run, lower figures are merely delayed. Across runs, they mean
@@ -36,7 +36,7 @@ pub struct Figures {
 
 /// What a node remembers of a peer's disk, as sent to that peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct LastSeenDisk {
     /// The disk id that it had.
     pub storage_id: StorageId,
     /// The highest ceiling seen of it.
@@ -47,7 +47,7 @@ pub struct Remembered {
 
 /// Whether a node's votes count.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum VoteEligibility {
     Good,
     /// Its disk has lost promises, so its votes must not count.
     Forgot {
@@ -61,8 +61,8 @@ pub enum Standing {
 #[must_use]
 pub struct Observed {
     /// Whether the node's votes count.
-    pub standing: Standing,
-    /// True if something was learnt that must outlive this process. Write [`PeerMemory`] to disk before counting any
+    pub standing: VoteEligibility,
+    /// True if something was learnt that must outlive this process. Write [`PeerDiskRecords`] to disk before counting any
     /// vote of that node, or after a crash here, a node that has lost data could pass for a new one.
     pub changed_durably: bool,
 }
@@ -85,60 +85,60 @@ struct PeerRecord {
 }
 
 impl PeerRecord {
-    fn new(seen: &Figures) -> Self {
-        let Figures { storage_id, run, ceiling, position } = *seen;
+    fn new(seen: &DiskReport) -> Self {
+        let DiskReport { storage_id, run, ceiling, position } = *seen;
         Self { storage_id, ceiling, position, run: Some(run), data_loss: None, version: None }
     }
 
-    fn raise(&mut self, seen: &Figures) {
+    fn raise(&mut self, seen: &DiskReport) {
         self.run = Some(seen.run);
         self.ceiling = self.ceiling.max(seen.ceiling);
         self.position = self.position.max(seen.position);
     }
 
-    fn remembered(&self) -> Remembered {
-        Remembered { storage_id: self.storage_id, ceiling: self.ceiling, position: self.position }
+    fn remembered(&self) -> LastSeenDisk {
+        LastSeenDisk { storage_id: self.storage_id, ceiling: self.ceiling, position: self.position }
     }
 }
 
 /// Everything remembered, per node. The entries of the voters fit into the node header.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct PeerMemory {
+pub struct PeerDiskRecords {
     peers: BTreeMap<NodeId, PeerRecord>,
     /// The protocol level that every peer has to speak: the highest that this disk has known. The node header has a field for it.
     #[serde(skip)]
     pub required: ProtocolLevel,
 }
 
-impl PeerMemory {
+impl PeerDiskRecords {
     /// Checks the figures that `node` sent *in its hello* against those seen before.
     ///
     /// Only a hello can show that a disk has lost data, because it comes from the process at the other end of a live
-    /// connection. Figures that travel through other nodes may be old, and go to [`PeerMemory::raise`].
-    pub fn observe(&mut self, node: &NodeId, seen: &Figures) -> Observed {
+    /// connection. Figures that travel through other nodes may be old, and go to [`PeerDiskRecords::raise`].
+    pub fn observe(&mut self, node: &NodeId, seen: &DiskReport) -> Observed {
         let Some(record) = self.peers.get_mut(node) else {
             self.peers.insert(node.clone(), PeerRecord::new(seen));
-            return Observed { standing: Standing::Good, changed_durably: true };
+            return Observed { standing: VoteEligibility::Good, changed_durably: true };
         };
         if let Some(reason) = record.data_loss.clone() {
-            return Observed { standing: Standing::Forgot { reason }, changed_durably: false };
+            return Observed { standing: VoteEligibility::Forgot { reason }, changed_durably: false };
         }
         // Lower figures from the same process and disk were merely delayed, and prove no loss.
         let is_same_run = record.run == Some(seen.run) && record.storage_id == seen.storage_id;
         let loss = if is_same_run { None } else { describe_loss(&record.remembered(), seen) };
         let Some(loss) = loss else {
             record.raise(seen);
-            return Observed { standing: Standing::Good, changed_durably: false };
+            return Observed { standing: VoteEligibility::Good, changed_durably: false };
         };
         let reason = format!("{node} came back with {loss}: it has forgotten what it promised");
         record.data_loss = Some(reason.clone());
-        Observed { standing: Standing::Forgot { reason }, changed_durably: true }
+        Observed { standing: VoteEligibility::Forgot { reason }, changed_durably: true }
     }
 
     /// Sets the disk that `node` is expected to have, as the cluster's configuration names it, whatever it had before. Returns true if that
     /// is new information, which must be made durable.
-    pub fn expect(&mut self, node: &NodeId, disk: StorageId) -> bool {
+    pub fn set_expected_disk(&mut self, node: &NodeId, disk: StorageId) -> bool {
         if self.peers.get(node).is_some_and(|record| record.storage_id == disk) {
             return false;
         }
@@ -156,7 +156,7 @@ impl PeerMemory {
 
     /// Takes figures that `node` spread by gossip. They may be older than its hello, so they can only raise what is
     /// remembered, and never count as a sign of lost data. Harmless for an unknown node or directory.
-    pub fn raise(&mut self, node: &NodeId, seen: &Figures) {
+    pub fn raise(&mut self, node: &NodeId, seen: &DiskReport) {
         let Some(record) = self.peers.get_mut(node) else { return };
         // Figures of another run count only if neither is lower. Otherwise their run would be remembered, and `observe` would take the
         // hello of a rolled-back disk for a delayed one.
@@ -169,7 +169,7 @@ impl PeerMemory {
 
     /// Learns that `node` has voted from this disk at this ballot, so its ceiling is at least that. This detects even a very
     /// short rollback, to a point after the node last reported its figures.
-    pub fn voted(&mut self, node: &NodeId, disk: StorageId, at: Ballot) {
+    pub fn record_vote(&mut self, node: &NodeId, disk: StorageId, at: Ballot) {
         if let Some(record) = self.peers.get_mut(node)
             && record.data_loss.is_none()
             && record.storage_id == disk
@@ -186,7 +186,7 @@ impl PeerMemory {
     }
 
     /// A copy with only the nodes for which `keep` is true.
-    pub fn only(&self, keep: impl Fn(&NodeId) -> bool) -> Self {
+    pub fn filtered(&self, keep: impl Fn(&NodeId) -> bool) -> Self {
         let kept = self.peers.iter().filter(|(node, _)| keep(node));
         Self { peers: kept.map(|(node, record)| (node.clone(), record.clone())).collect(), required: self.required }
     }
@@ -198,17 +198,17 @@ impl PeerMemory {
 
     /// Whether the votes of `node` count. They do for a node that was never seen.
     #[must_use]
-    pub fn standing(&self, node: &NodeId) -> Standing {
+    pub fn vote_eligibility(&self, node: &NodeId) -> VoteEligibility {
         match self.peers.get(node).and_then(|record| record.data_loss.clone()) {
-            Some(reason) => Standing::Forgot { reason },
-            None => Standing::Good,
+            Some(reason) => VoteEligibility::Forgot { reason },
+            None => VoteEligibility::Good,
         }
     }
 
     /// What to send to `node` in our hello, so that it learns whether it has lost data. For a node that has, these are
     /// still its figures from before the loss.
     #[must_use]
-    pub fn remembered(&self, node: &NodeId) -> Option<Remembered> {
+    pub fn remembered(&self, node: &NodeId) -> Option<LastSeenDisk> {
         self.peers.get(node).map(PeerRecord::remembered)
     }
 }
@@ -216,15 +216,17 @@ impl PeerMemory {
 /// Judges this node's own disk by what a peer remembers of it. `mine` is read from this node's disk state after the
 /// peer's hello arrived.
 #[must_use]
-pub fn self_standing(mine: &Figures, remembered: &Remembered) -> Standing {
+pub fn own_vote_eligibility(mine: &DiskReport, remembered: &LastSeenDisk) -> VoteEligibility {
     match describe_loss(remembered, mine) {
-        Some(loss) => Standing::Forgot { reason: format!("this node has {loss}: it has forgotten what it promised") },
-        None => Standing::Good,
+        Some(loss) => {
+            VoteEligibility::Forgot { reason: format!("this node has {loss}: it has forgotten what it promised") }
+        }
+        None => VoteEligibility::Good,
     }
 }
 
 /// Describes what `now` lacks compared with the earlier figures. `None` if it lacks nothing.
-fn describe_loss(before: &Remembered, now: &Figures) -> Option<String> {
+fn describe_loss(before: &LastSeenDisk, now: &DiskReport) -> Option<String> {
     if before.storage_id != now.storage_id {
         return Some(format!("storage id {} where it had {}", now.storage_id, before.storage_id));
     }
@@ -237,6 +239,18 @@ fn describe_loss(before: &Remembered, now: &Figures) -> Option<String> {
     None
 }
 
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::DiskReport as Figures;
+#[doc(hidden)]
+pub use self::LastSeenDisk as Remembered;
+#[doc(hidden)]
+pub use self::PeerDiskRecords as PeerMemory;
+#[doc(hidden)]
+pub use self::VoteEligibility as Standing;
+#[doc(hidden)]
+pub use self::own_vote_eligibility as self_standing;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -246,24 +260,25 @@ mod tests {
     /// Regression: a snapshot from a second earlier was restored and voted, because the disk had reported no figures since.
     #[test]
     fn a_rollback_to_before_a_vote_is_detected() {
-        let (mut memory, node) = (PeerMemory::default(), NodeId::parse("v").unwrap());
-        let figures = |run, ceiling| Figures { storage_id: StorageId(1), run, ceiling: Ballot(ceiling), position: 4 };
-        assert_eq!(memory.observe(&node, &figures(1, 100)).standing, Standing::Good);
-        memory.voted(&node, StorageId(2), Ballot(900));
+        let (mut memory, node) = (PeerDiskRecords::default(), NodeId::parse("v").unwrap());
+        let figures =
+            |run, ceiling| DiskReport { storage_id: StorageId(1), run, ceiling: Ballot(ceiling), position: 4 };
+        assert_eq!(memory.observe(&node, &figures(1, 100)).standing, VoteEligibility::Good);
+        memory.record_vote(&node, StorageId(2), Ballot(900));
         assert_eq!(
             memory.observe(&node, &figures(2, 100)).standing,
-            Standing::Good,
+            VoteEligibility::Good,
             "a vote from another disk must not count"
         );
-        memory.voted(&node, StorageId(1), Ballot(150));
+        memory.record_vote(&node, StorageId(1), Ballot(150));
         // Only the vote shows that the ceiling had reached 150. A restart with 149 is a loss, after which votes raise nothing.
         let mut other = memory.clone();
-        assert!(matches!(other.observe(&node, &figures(3, 149)).standing, Standing::Forgot { .. }));
-        other.voted(&node, StorageId(1), Ballot(900));
+        assert!(matches!(other.observe(&node, &figures(3, 149)).standing, VoteEligibility::Forgot { .. }));
+        other.record_vote(&node, StorageId(1), Ballot(900));
         assert_eq!(other.remembered(&node).unwrap().ceiling, Ballot(150), "votes must raise nothing after a loss");
         // A restart with 150 is sound, and an older vote does not lower the ceiling.
-        assert_eq!(memory.observe(&node, &figures(4, 150)).standing, Standing::Good);
-        memory.voted(&node, StorageId(1), Ballot(120));
+        assert_eq!(memory.observe(&node, &figures(4, 150)).standing, VoteEligibility::Good);
+        memory.record_vote(&node, StorageId(1), Ballot(120));
         assert_eq!(memory.remembered(&node).unwrap().ceiling, Ballot(150), "an older vote must not lower the ceiling");
     }
 
@@ -271,28 +286,28 @@ mod tests {
         NodeId::parse("b").unwrap()
     }
 
-    fn figures(storage_id: u64, run: u64, ceiling: i64, position: u64) -> Figures {
-        Figures { storage_id: StorageId(storage_id), run, ceiling: Ballot(ceiling), position }
+    fn figures(storage_id: u64, run: u64, ceiling: i64, position: u64) -> DiskReport {
+        DiskReport { storage_id: StorageId(storage_id), run, ceiling: Ballot(ceiling), position }
     }
 
-    fn is_good(standing: &Standing) -> bool {
-        *standing == Standing::Good
+    fn is_good(standing: &VoteEligibility) -> bool {
+        *standing == VoteEligibility::Good
     }
 
     /// As if this node had crashed and read its memory back.
-    fn reread(memory: &PeerMemory) -> PeerMemory {
+    fn reread(memory: &PeerDiskRecords) -> PeerDiskRecords {
         rmp_serde::from_slice(&rmp_serde::to_vec_named(memory).unwrap()).unwrap()
     }
 
     #[test]
     fn a_new_node_may_vote_once_its_figures_are_stored() {
-        let mut memory = PeerMemory::default();
+        let mut memory = PeerDiskRecords::default();
         assert_eq!(memory.remembered(&b()), None);
         let seen = memory.observe(&b(), &figures(1, 1, 10, 10));
         assert!(is_good(&seen.standing) && seen.changed_durably);
         let again = memory.observe(&b(), &figures(1, 2, 12, 10));
         assert!(is_good(&again.standing) && !again.changed_durably);
-        let remembered = Remembered { storage_id: StorageId(1), ceiling: Ballot(12), position: 10 };
+        let remembered = LastSeenDisk { storage_id: StorageId(1), ceiling: Ballot(12), position: 10 };
         assert_eq!(memory.remembered(&b()), Some(remembered));
     }
 
@@ -304,11 +319,11 @@ mod tests {
             (figures(1, 9, 10, 9), "journal position 9"),
         ];
         for (rolled_back, expected_text) in cases {
-            let mut memory = PeerMemory::default();
+            let mut memory = PeerDiskRecords::default();
             let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
             for mut memory in [reread(&memory), memory] {
                 let seen = memory.observe(&b(), &rolled_back);
-                let Standing::Forgot { reason } = seen.standing else {
+                let VoteEligibility::Forgot { reason } = seen.standing else {
                     panic!("the loss in {rolled_back:?} was not detected")
                 };
                 assert!(reason.contains(expected_text) && seen.changed_durably, "{reason}");
@@ -318,10 +333,14 @@ mod tests {
 
     #[test]
     fn a_node_is_judged_afresh_on_the_disk_that_the_configuration_names() {
-        let mut memory = PeerMemory::default();
+        let mut memory = PeerDiskRecords::default();
         let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
         let lost = memory.observe(&b(), &figures(2, 2, 1, 1));
-        assert!(!is_good(&lost.standing) && memory.expect(&b(), StorageId(2)) && !memory.expect(&b(), StorageId(2)));
+        assert!(
+            !is_good(&lost.standing)
+                && memory.set_expected_disk(&b(), StorageId(2))
+                && !memory.set_expected_disk(&b(), StorageId(2))
+        );
         assert!(is_good(&memory.observe(&b(), &figures(2, 2, 1, 1)).standing));
         assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing), "the replaced disk must be refused");
     }
@@ -329,22 +348,22 @@ mod tests {
     /// Regression: if the expected disk had never been seen, whichever disk connected first was accepted.
     #[test]
     fn a_node_never_seen_must_come_with_the_disk_that_is_expected() {
-        let mut memory = PeerMemory::default();
-        assert!(memory.expect(&b(), StorageId(2)), "a new expected disk must be made durable");
+        let mut memory = PeerDiskRecords::default();
+        assert!(memory.set_expected_disk(&b(), StorageId(2)), "a new expected disk must be made durable");
         assert!(is_good(&memory.clone().observe(&b(), &figures(2, 1, 1, 1)).standing));
         assert!(!is_good(&memory.observe(&b(), &figures(1, 1, 10, 10)).standing));
     }
 
     #[test]
     fn a_loss_of_data_is_remembered_despite_restarts_and_higher_figures() {
-        let mut memory = PeerMemory::default();
+        let mut memory = PeerDiskRecords::default();
         let _ = memory.observe(&b(), &figures(1, 1, 10, 10));
         let _ = memory.observe(&b(), &figures(1, 2, 5, 5));
         for mut memory in [reread(&memory), memory] {
             memory.raise(&b(), &figures(1, 2, 50, 50));
             let seen = memory.observe(&b(), &figures(1, 2, 99, 99));
             assert!(!is_good(&seen.standing) && !seen.changed_durably);
-            assert!(!is_good(&memory.standing(&b())));
+            assert!(!is_good(&memory.vote_eligibility(&b())));
             assert_eq!(
                 memory.remembered(&b()).unwrap().ceiling,
                 Ballot(10),
@@ -355,7 +374,7 @@ mod tests {
 
     #[test]
     fn delayed_figures_are_not_taken_for_a_loss_of_data() {
-        let mut memory = PeerMemory::default();
+        let mut memory = PeerDiskRecords::default();
         let _ = memory.observe(&b(), &figures(1, 2, 10, 10));
         // Gossip of the run before, or of the directory before, overtaken by the hello.
         memory.raise(&b(), &figures(1, 1, 7, 7));
@@ -383,11 +402,11 @@ mod tests {
 
     #[test]
     fn a_node_learns_of_its_own_loss() {
-        let remembered = Remembered { storage_id: StorageId(1), ceiling: Ballot(10), position: 10 };
-        assert!(is_good(&self_standing(&figures(1, 1, 10, 10), &remembered)));
-        assert!(is_good(&self_standing(&figures(1, 1, 11, 12), &remembered)));
+        let remembered = LastSeenDisk { storage_id: StorageId(1), ceiling: Ballot(10), position: 10 };
+        assert!(is_good(&own_vote_eligibility(&figures(1, 1, 10, 10), &remembered)));
+        assert!(is_good(&own_vote_eligibility(&figures(1, 1, 11, 12), &remembered)));
         for lost in [figures(2, 1, 11, 11), figures(1, 1, 9, 11), figures(1, 1, 11, 9)] {
-            assert!(!is_good(&self_standing(&lost, &remembered)), "{lost:?}");
+            assert!(!is_good(&own_vote_eligibility(&lost, &remembered)), "{lost:?}");
         }
     }
 
@@ -402,7 +421,7 @@ mod tests {
             late_gossip in prop::collection::vec(any::<prop::sample::Index>(), 0..8),
             rolled_back_by in 1_u64..5,
         ) {
-            let mut memory = PeerMemory::default();
+            let mut memory = PeerDiskRecords::default();
             let (mut ceiling, mut position) = (100, 100);
             let mut sent = vec![];
             // Each report of a run is: how far ceiling and position are above the run's start, and whether it comes in a hello.

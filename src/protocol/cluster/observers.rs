@@ -24,7 +24,9 @@ impl MemberChange {
             Self::Join(node, disk) => {
                 membership.members_named(node).iter().any(|member| member.storage_id == Some(*disk))
             }
-            Self::Leave(node, disk) => !membership.members_named(node).iter().any(|member| member.is(node, *disk)),
+            Self::Leave(node, disk) => {
+                !membership.members_named(node).iter().any(|member| member.is_node_on_disk(node, *disk))
+            }
         }
     }
 }
@@ -41,7 +43,9 @@ impl Membership {
     /// This configuration after the changes, as far as they fit. A full list drops its `absent` observers, and no other member.
     pub fn with_changes(&self, changes: &[MemberChange], absent: &[Member]) -> Self {
         let leaves = |member: &Member| {
-            changes.iter().any(|change| matches!(change, MemberChange::Leave(node, disk) if member.is(node, *disk)))
+            changes
+                .iter()
+                .any(|change| matches!(change, MemberChange::Leave(node, disk) if member.is_node_on_disk(node, *disk)))
         };
         let mut next = self.without_observers(leaves);
         for change in changes {
@@ -60,7 +64,7 @@ impl Membership {
 
     /// Whether `node` can register without evicting another: the list has space, or the node replaces its own earlier entry.
     fn has_capacity_for(&self, node: &NodeId) -> bool {
-        self.members.len() < MEMBERS_MAX || self.observer_of(node).is_some()
+        self.members.len() < MEMBERS_MAX || self.observer_slot_of(node).is_some()
     }
 }
 
@@ -72,7 +76,7 @@ impl Absences {
     /// Notes which observers are absent `now`, and returns those that have been absent for too long. `present` has the slots of the
     /// connected members.
     pub fn overdue(&mut self, now: Duration, membership: &Membership, present: &BTreeSet<usize>) -> Vec<Member> {
-        let absent = membership.observers().map(Member::replica).filter(|slot| !present.contains(slot));
+        let absent = membership.observers().map(Member::slot_index).filter(|slot| !present.contains(slot));
         self.0 = absent.map(|slot| (slot, self.0.get(&slot).copied().unwrap_or(now))).collect();
         let overdue = self.0.iter().filter(|(_, since)| now >= **since + ABSENT_FOR);
         overdue.filter_map(|(slot, _)| membership.member(*slot)).cloned().collect()

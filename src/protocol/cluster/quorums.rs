@@ -45,13 +45,13 @@ impl Quorums {
     }
 
     /// A message for people on how far the replicas for which `has` holds are from a quorum: "1 of 3 voters, 2 needed".
-    pub fn tell(&self, has: impl Fn(usize) -> bool) -> String {
+    pub fn describe_voters(&self, has: impl Fn(usize) -> bool) -> String {
         self.describe("voters", has)
     }
 
-    /// Like [`Quorums::tell`], for the replicas of this shard: "1 of 3 replicas of acme/pay, 2 needed".
-    pub fn tell_on(&self, shard: &ShardId, has: impl Fn(usize) -> bool) -> String {
-        if shard.is_system() { self.tell(has) } else { self.describe(&format!("replicas of {shard}"), has) }
+    /// Like [`Quorums::describe_voters`], for the replicas of this shard: "1 of 3 replicas of acme/pay, 2 needed".
+    pub fn describe_replicas(&self, shard: &ShardId, has: impl Fn(usize) -> bool) -> String {
+        if shard.is_system() { self.describe_voters(has) } else { self.describe(&format!("replicas of {shard}"), has) }
     }
 
     fn describe(&self, what: &str, has: impl Fn(usize) -> bool) -> String {
@@ -122,30 +122,30 @@ mod pairs {
 impl Placement {
     /// How many replicas each shard has.
     #[must_use]
-    pub fn copies(&self) -> usize {
+    pub fn replicas_per_shard(&self) -> usize {
         self.replication_factor.map_or(self.voters.len(), |factor| factor.clamp(1, self.voters.len().max(1)))
     }
 
     /// Whether every voter replicates every shard.
     #[must_use]
-    pub fn is_everywhere(&self) -> bool {
-        self.copies() >= self.voters.len()
+    pub fn is_fully_replicated(&self) -> bool {
+        self.replicas_per_shard() >= self.voters.len()
     }
 
     /// How many of the voters may be missing while the others are sure to have a majority of the replicas of *every* shard,
     /// whichever those are.
     #[must_use]
-    pub fn spare(&self) -> usize {
-        self.copies().saturating_sub(majority(self.copies()))
+    pub fn tolerated_failures(&self) -> usize {
+        self.replicas_per_shard().saturating_sub(majority(self.replicas_per_shard()))
     }
 
     /// Whether the voters for which `has` holds include a majority of the replicas of *every* shard, however shards are placed.
-    pub fn is_enough(&self, has: impl Fn(usize) -> bool) -> bool {
-        self.voters.iter().filter(|slot| !has(**slot)).count() <= self.spare()
+    pub fn has_majority_of_every_shard(&self, has: impl Fn(usize) -> bool) -> bool {
+        self.voters.iter().filter(|slot| !has(**slot)).count() <= self.tolerated_failures()
     }
 
     /// Replaces one voter with another, on the same shards.
-    pub(super) fn exchange(&mut self, old: usize, new: usize) {
+    pub(super) fn replace_voter(&mut self, old: usize, new: usize) {
         for slots in std::iter::once(&mut self.voters).chain(self.pins.values_mut()) {
             if slots.remove(&old) {
                 slots.insert(new);

@@ -15,7 +15,7 @@ use super::membership::{Member, Membership, Quorums};
 use crate::types::ShardId;
 
 /// The most names listed in one message.
-const LISTED_MAX: usize = 20;
+const NAMES_SHOWN_MAX: usize = 20;
 
 impl Membership {
     /// The joint configuration that takes the vote from the `lost` disks. `None` if that is already done or under way, or if no voter would
@@ -26,9 +26,9 @@ impl Membership {
     pub fn begin_recovery(&self, lost: &BTreeSet<usize>, is_connected: impl Fn(usize) -> bool) -> Option<Self> {
         let mut next = self.next_placement().clone();
         for lost_voter in self.new_voters().intersection(lost).filter_map(|slot| self.member(*slot)) {
-            match self.observer_of(&lost_voter.node) {
-                Some(new_slot) if is_connected(new_slot) => next.exchange(lost_voter.replica(), new_slot),
-                _ => next.remove(lost_voter.replica()),
+            match self.observer_slot_of(&lost_voter.node) {
+                Some(new_slot) if is_connected(new_slot) => next.replace_voter(lost_voter.slot_index(), new_slot),
+                _ => next.remove(lost_voter.slot_index()),
             }
         }
         if next == *self.next_placement() || next.voters.is_empty() {
@@ -38,17 +38,21 @@ impl Membership {
     }
 
     /// The surviving old voters that some new voter has yet to compare its rows with. `has_compared` takes a new and an old voter's slot.
-    pub fn not_compared(&self, lost: &BTreeSet<usize>, has_compared: impl Fn(usize, usize) -> bool) -> BTreeSet<usize> {
+    pub fn uncompared_survivors(
+        &self,
+        lost: &BTreeSet<usize>,
+        has_compared: impl Fn(usize, usize) -> bool,
+    ) -> BTreeSet<usize> {
         let survivors = self.old_voters().difference(lost).copied();
         let is_compared_by_all = |old: usize| self.new_voters().iter().all(|new| has_compared(*new, old));
         survivors.filter(|old| !is_compared_by_all(*old)).collect()
     }
 
     /// The configuration that ends a recovery. The lost disks do not become observers, so `cluster add` cannot select one of them.
-    pub fn finish_without(&self, lost: &BTreeSet<usize>) -> Option<Self> {
+    pub fn finish_recovery(&self, lost: &BTreeSet<usize>) -> Option<Self> {
         let is_given_up = |slot: usize| lost.contains(&slot) && !self.will_vote(slot);
         let mut finished = self.finish()?;
-        finished.members.retain(|member| !is_given_up(member.replica()));
+        finished.members.retain(|member| !is_given_up(member.slot_index()));
         Some(finished)
     }
 
@@ -59,24 +63,24 @@ impl Membership {
     }
 
     /// A warning for the operator, if a majority of the voters is reachable, but perhaps not a majority of each shard's replicas.
-    pub fn short_of_replicas(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
+    pub fn missing_replicas_warning(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
         let has_majority_of_voters = self.quorums().is_met(&is_reachable);
-        if !has_majority_of_voters || self.is_enough(&is_reachable) {
+        if !has_majority_of_voters || self.has_majority_of_every_shard(&is_reachable) {
             return None;
         }
-        let unreachable = self.voters().map(Member::replica).filter(|slot| !is_reachable(*slot)).collect();
+        let unreachable = self.voters().map(Member::slot_index).filter(|slot| !is_reachable(*slot)).collect();
         Some(format!(
             "without the disks of {} some shards have no majority, and voters cannot change: bring them back, or see \
              `outrigger cluster recover --help`",
-            listed(self.names_of(&unreachable))
+            format_names(self.names_of(&unreachable))
         ))
     }
 }
 
 /// Formats names for a message: "a, b", "a, b and 7 more", or "none".
-pub fn listed(names: impl IntoIterator<Item: Display>) -> String {
+pub fn format_names(names: impl IntoIterator<Item: Display>) -> String {
     let mut names = names.into_iter();
-    let shown: Vec<_> = names.by_ref().take(LISTED_MAX).map(|name| name.to_string()).collect();
+    let shown: Vec<_> = names.by_ref().take(NAMES_SHOWN_MAX).map(|name| name.to_string()).collect();
     match names.count() {
         0 if shown.is_empty() => "none".to_owned(),
         0 => shown.join(", "),
@@ -103,9 +107,9 @@ mod tests {
         let stuck = five_voters.begin(&VoterChange::Replace { node: node("d"), with: None }).unwrap().unwrap();
         for before in [five_voters, stuck] {
             let joint = before.begin_recovery(&lost, |_| true).unwrap();
-            assert_eq!((joint.epoch(), joint.placement()), (before.epoch() + 1, before.placement()));
+            assert_eq!((joint.epoch(), joint.current_placement()), (before.epoch() + 1, before.current_placement()));
             assert_eq!(joint.begin_recovery(&lost, |_| true), None, "repeating the recovery must change nothing");
-            let finished = Membership::decode(&joint.finish_without(&lost).unwrap().encode()).unwrap();
+            let finished = Membership::decode(&joint.finish_recovery(&lost).unwrap().encode()).unwrap();
             assert_eq!((finished.new_voters(), finished.members().len()), (&BTreeSet::from([0, 1, 2, 5]), 4));
             for shard in (0..100).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()) {
                 let survivors = &before.old_replicas(&shard) - &lost;
@@ -119,9 +123,12 @@ mod tests {
         let lost = BTreeSet::from([3, 4]);
         let joint = five_voters().begin_recovery(&lost, |_| true).unwrap();
         // Each new voter (slots 0, 1, 2 and 5) must compare with each surviving old one (0, 1 and 2). Any missing pair is reported.
-        assert!(joint.not_compared(&lost, |_, old| old < 3).is_empty());
+        assert!(joint.uncompared_survivors(&lost, |_, old| old < 3).is_empty());
         for missing in [0, 1, 2, 5].into_iter().flat_map(|new| (0..3).map(move |old| (new, old))) {
-            assert_eq!(joint.not_compared(&lost, |new, old| (new, old) != missing), BTreeSet::from([missing.1]));
+            assert_eq!(
+                joint.uncompared_survivors(&lost, |new, old| (new, old) != missing),
+                BTreeSet::from([missing.1])
+            );
         }
     }
 }

@@ -79,7 +79,7 @@ fn an_empty_set_has_no_quorum_and_a_joint_one_needs_both_majorities() {
     let joint = Quorums::majority_of(0..3).and(Quorums::majority_of([0, 1, 3, 4, 5]));
     assert!(joint.is_met(|replica| [0, 1, 3].contains(&replica)) && !joint.is_met(|replica| replica < 3));
     assert_eq!(joint.replicas(), (0..6).collect());
-    assert_eq!(joint.tell(|replica| replica < 3), "3 of 3 voters, 2 needed, and 2 of 5 voters, 3 needed");
+    assert_eq!(joint.describe_voters(|replica| replica < 3), "3 of 3 voters, 2 needed, and 2 of 5 voters, 3 needed");
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A voter that is not wanted is *surplus*. A set that is scaled to zero replicas is *parked*: its voters stay as they are.
-//! A *slot* is a member's number in the cluster, and has nothing to do with a pod's ordinal. `Member::replica` returns it as a `usize`.
+//! A *slot* is a member's number in the cluster, and has nothing to do with a pod's ordinal. `Member::slot_index` returns it as a `usize`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -102,7 +102,7 @@ impl WantedVoters<'_> {
 
     /// Whether the connected members are enough to decide in this configuration.
     fn has_quorum_in(&self, membership: &Membership) -> bool {
-        let shortfall = membership.cannot_decide(|slot| self.connected.contains(&slot));
+        let shortfall = membership.quorum_shortfall(|slot| self.connected.contains(&slot));
         shortfall.is_none()
     }
 
@@ -123,11 +123,11 @@ impl WantedVoters<'_> {
     }
 
     fn is_voter(&self, member: &Member) -> bool {
-        self.membership.is_voter(member.replica())
+        self.membership.is_voter(member.slot_index())
     }
 
     fn is_connected(&self, member: &Member) -> bool {
-        self.connected.contains(&member.replica())
+        self.connected.contains(&member.slot_index())
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! 1. `put` adds a write, which the caller journals.
 //! 2. After `on_durable` it is visible on this node, and its client is answered.
-//! 3. `next` hands it out to be proposed, on the condition that the key's version is still below the write's own (`upd`).
+//! 3. `due_writes` hands it out to be proposed, on the condition that the key's version is still below the write's own (`upd`).
 //! 4. `on_chosen` removes it once its version, or a higher one, is chosen and visible here.
-//! 5. `decided` gets the proposal's answer, and queues the write for a retry if there was no quorum, or if the outcome is unknown.
+//! 5. `on_decided` gets the proposal's answer, and queues the write for a retry if there was no quorum, or if the outcome is unknown.
 //!
 //! The outbox holds one write per key. A later local write of the key *replaces* an earlier one. While the earlier write is being proposed
 //! the later one waits, so a key's writes arrive in order. A write is *superseded* if a newer version from any node is chosen first.
@@ -26,7 +26,7 @@ pub const OUTBOX_ENTRIES_LIMIT: usize = 1_000_000;
 /// The most that [`OutboxBounds::bytes_max`] may be, for the same reason.
 pub const OUTBOX_BYTES_LIMIT: usize = 1 << 30;
 /// The most proposals that are in flight at a time.
-pub const DRAINED_AT_ONCE: usize = 256;
+pub const IN_FLIGHT_MAX: usize = 256;
 /// No further write is proposed while those in flight have this many bytes, because clients' rounds queue behind them.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// The delay before retrying a write that could not be proposed, or whose outcome is unknown.
@@ -83,7 +83,7 @@ struct InFlightWrite {
 
 /// A write that was superseded, though no newer row has arrived on this node. The caller has to hide it from local reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overtaken {
+pub struct SupersededWrite {
     pub address: Address,
     /// The version that it had.
     pub upd: Ballot,
@@ -109,7 +109,7 @@ pub struct Outbox {
 fn weight(address: &Address, write: &LocalWrite) -> usize {
     let Address { shard, key } = address;
     let names = shard.org.as_str().len() + shard.namespace.as_str().len() + key.as_str().len();
-    ENTRY_OVERHEAD_BYTES + names + write.op.weight()
+    ENTRY_OVERHEAD_BYTES + names + write.op.value_bytes()
 }
 
 impl Outbox {
@@ -239,8 +239,8 @@ impl Outbox {
 
     /// The oldest writes that are due, as many as may be proposed now. Each is to be followed by [`Outbox::on_proposed`].
     #[must_use]
-    pub fn next(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
-        let free_slots = DRAINED_AT_ONCE.saturating_sub(self.in_flight.len());
+    pub fn due_writes(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
+        let free_slots = IN_FLIGHT_MAX.saturating_sub(self.in_flight.len());
         let due = self.due.iter().take_while(|((due_at, _), _)| *due_at <= now).take(free_slots);
         let mut bytes = self.in_flight_bytes;
         let mut writes = Vec::new();
@@ -249,21 +249,21 @@ impl Outbox {
                 break;
             }
             let Some(write) = self.get(address) else { continue };
-            bytes += write.op.weight();
+            bytes += write.op.value_bytes();
             writes.push((address.clone(), write.clone()));
         }
         writes
     }
 
     /// Learns that the key's write is being proposed.
-    pub fn propose(&mut self, address: &Address, id: OpId) {
+    pub fn on_proposed(&mut self, address: &Address, id: OpId) {
         let Some(waiting) = self.waiting.get_mut(address) else { return };
         let upd = waiting.write.upd;
         waiting.proposal = Some(id);
         if let Some(due) = waiting.due.take() {
             self.due.remove(&(due, upd));
         }
-        let value_bytes = waiting.write.op.weight();
+        let value_bytes = waiting.write.op.value_bytes();
         self.in_flight_bytes += value_bytes;
         self.in_flight.insert(id, InFlightWrite { address: address.clone(), upd, value_bytes });
     }
@@ -272,7 +272,7 @@ impl Outbox {
     ///
     /// That is rare. The answer comes only after the key's chosen record is visible here, so `on_chosen` has usually removed the write
     /// already. But the newer version may have left no row, as with a deletion that has been garbage-collected.
-    pub fn decided(&mut self, now: Duration, id: OpId, decision: &Decision) -> Option<Overtaken> {
+    pub fn on_decided(&mut self, now: Duration, id: OpId, decision: &Decision) -> Option<SupersededWrite> {
         let InFlightWrite { address, upd, value_bytes } = self.in_flight.remove(&id)?;
         self.in_flight_bytes -= value_bytes;
         let waiting = self.waiting.get_mut(&address).filter(|waiting| waiting.proposal == Some(id))?;
@@ -291,7 +291,7 @@ impl Outbox {
         }
         self.remove(&address);
         self.counts.superseded += 1;
-        Some(Overtaken { address, upd })
+        Some(SupersededWrite { address, upd })
     }
 
     /// Every write, as entries to write again before the journal deletes its old segments.
@@ -333,6 +333,12 @@ impl Outbox {
     }
 }
 
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::IN_FLIGHT_MAX as DRAINED_AT_ONCE;
+#[doc(hidden)]
+pub use self::SupersededWrite as Overtaken;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -355,7 +361,7 @@ mod tests {
 
     /// The versions of the writes that may be proposed at `now`.
     fn due(outbox: &Outbox, now: Duration) -> Vec<i64> {
-        outbox.next(now).iter().map(|(_, write)| write.upd.0).collect()
+        outbox.due_writes(now).iter().map(|(_, write)| write.upd.0).collect()
     }
 
     #[test]
@@ -367,11 +373,11 @@ mod tests {
         assert!(due(&outbox, NOW).is_empty());
         assert!(outbox.on_durable(&address("b"), Ballot(2)) && outbox.on_durable(&address("a"), Ballot(1)));
         assert_eq!((due(&outbox, NOW), outbox.oldest()), (vec![1, 2], Some(Ballot(1))));
-        outbox.propose(&address("a"), OpId(1));
+        outbox.on_proposed(&address("a"), OpId(1));
         assert_eq!(due(&outbox, NOW), [2]);
         assert!(outbox.on_chosen(&address("a"), Ballot(1)));
         assert_eq!(
-            outbox.decided(NOW, OpId(1), &accept(Verdict::Written)),
+            outbox.on_decided(NOW, OpId(1), &accept(Verdict::Written)),
             None,
             "the write has already left the outbox"
         );
@@ -389,9 +395,9 @@ mod tests {
         for (key, upd) in [("a", 1), ("b", 2), ("c", 3)] {
             outbox.restore(&address(key), LocalWrite { upd: Ballot(upd), op: op.clone() });
         }
-        outbox.propose(&address("a"), OpId(1));
+        outbox.on_proposed(&address("a"), OpId(1));
         assert_eq!(due(&outbox, NOW), [2]);
-        outbox.decided(NOW, OpId(1), &Decision::Timeout);
+        outbox.on_decided(NOW, OpId(1), &Decision::Timeout);
         assert_eq!(due(&outbox, NOW), [2, 3]);
     }
 
@@ -404,14 +410,14 @@ mod tests {
         {
             let now = NOW * u32::try_from(id).unwrap();
             assert_eq!(due(&outbox, now), [1]);
-            outbox.propose(&address("a"), OpId(id as u64));
-            assert_eq!(outbox.decided(now, OpId(id as u64), decision), None);
+            outbox.on_proposed(&address("a"), OpId(id as u64));
+            assert_eq!(outbox.on_decided(now, OpId(id as u64), decision), None);
             assert!(due(&outbox, now).is_empty());
         }
         // A definite answer ends the write, even if its condition failed.
-        outbox.propose(&address("a"), OpId(7));
-        let overtaken = outbox.decided(NOW, OpId(7), &accept(Verdict::ConditionFailed));
-        assert_eq!(overtaken, Some(Overtaken { address: address("a"), upd: Ballot(1) }));
+        outbox.on_proposed(&address("a"), OpId(7));
+        let overtaken = outbox.on_decided(NOW, OpId(7), &accept(Verdict::ConditionFailed));
+        assert_eq!(overtaken, Some(SupersededWrite { address: address("a"), upd: Ballot(1) }));
         assert!(outbox.is_empty() && due(&outbox, NOW * 9).is_empty());
     }
 
@@ -419,12 +425,12 @@ mod tests {
     fn a_later_write_of_the_key_takes_the_place_of_the_earlier_and_waits_for_its_proposal() {
         let mut outbox = Outbox::default();
         outbox.restore(&address("a"), write(1));
-        outbox.propose(&address("a"), OpId(1));
+        outbox.on_proposed(&address("a"), OpId(1));
         outbox.put(address("a"), write(2), Ballot::ZERO);
         assert!(outbox.on_durable(&address("a"), Ballot(2)));
         assert!(due(&outbox, NOW).is_empty(), "version 2 waits while version 1 is in flight");
         assert!(!outbox.on_chosen(&address("a"), Ballot(1)));
-        assert_eq!(outbox.decided(NOW, OpId(1), &accept(Verdict::Written)), None);
+        assert_eq!(outbox.on_decided(NOW, OpId(1), &accept(Verdict::Written)), None);
         assert_eq!((due(&outbox, NOW), outbox.len()), (vec![2], 1));
         outbox.put(address("a"), write(1), Ballot::ZERO);
         assert_eq!(due(&outbox, NOW), [2], "an older write does not replace a newer one");

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::protocol::ProtocolLevel;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update};
 use crate::store::{Rejection, Subscriber};
 use crate::types::{Key, ShardId};
@@ -57,7 +57,7 @@ pub trait Replicator: Send + Sync + 'static {
         _shard: &ShardId,
         _transaction: Transaction,
         _timeout: Option<Duration>,
-    ) -> Decision<Transacted> {
+    ) -> Decision<TransactionOutcome> {
         Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
     }
 
@@ -69,7 +69,7 @@ pub trait Replicator: Send + Sync + 'static {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Decision<Transacted> {
+    ) -> Decision<TransactionOutcome> {
         self.transact(shard, transaction, timeout).await
     }
 

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::cluster::membership::majority;
-use crate::store::Seen;
+use crate::store::RowState;
 use crate::types::{Ballot, ShardId};
 
 /// The most shards whose digests are under suspicion at a time.
@@ -28,7 +28,7 @@ pub struct ReplicaReport {
     /// Its GC floor.
     pub floor: Ballot,
     /// The version and fingerprint of its row. `None` if it has no row.
-    pub seen: Option<Seen>,
+    pub seen: Option<RowState>,
 }
 
 // An alias for the name that this type had in an earlier release.
@@ -41,7 +41,7 @@ pub enum Verdict {
     /// The row stays: it is correct, or ordinary repair will fix it, or it is another node's row that needs repair.
     Stays,
     /// The row is not what a majority of the replicas holds, and is to be repaired to this. `None` removes it.
-    Mend(Option<Seen>),
+    Mend(Option<RowState>),
     /// No majority of all replicas agrees on the row.
     Unclear,
 }
@@ -51,7 +51,7 @@ pub enum Verdict {
 #[must_use]
 pub fn judge(
     floor: Ballot,
-    mine: Option<Seen>,
+    mine: Option<RowState>,
     others: &[ReplicaReport],
     replicas: usize,
     is_replica: bool,
@@ -62,7 +62,7 @@ pub fn judge(
     }
     // How many of the others hold exactly this row, under the same GC floor.
     let count_holding =
-        |row: Option<Seen>| others.iter().filter(|report| report.seen == row && report.floor == floor).count();
+        |row: Option<RowState>| others.iter().filter(|report| report.seen == row && report.floor == floor).count();
     let (own_vote, enough) = (usize::from(is_replica), majority(replicas));
     if count_holding(mine) + own_vote >= enough {
         return Verdict::Stays;
@@ -83,7 +83,7 @@ pub fn judge(
 }
 
 /// Whether this node's row and another replica's contradict each other, or differ in a way that ordinary repair may not fix.
-fn rows_conflict(floor: Ballot, mine: Option<Seen>, report: ReplicaReport) -> bool {
+fn rows_conflict(floor: Ballot, mine: Option<RowState>, report: ReplicaReport) -> bool {
     match (mine, report.seen) {
         (None, None) => false,
         // One version stands for one value, so the fingerprints must be equal.
@@ -95,7 +95,7 @@ fn rows_conflict(floor: Ballot, mine: Option<Seen>, report: ReplicaReport) -> bo
     }
 }
 
-fn is_newer(row: Option<Seen>, than: Option<Seen>) -> bool {
+fn is_newer(row: Option<RowState>, than: Option<RowState>) -> bool {
     row.zip(than).is_some_and(|(row, than)| row.upd > than.upd)
 }
 
@@ -114,7 +114,7 @@ struct Suspect {
 impl Suspects {
     /// Notes that a comparison ended with these shards still different. Returns those whose digest should be verified now. That takes a
     /// second difference, since the peer may merely be behind, and does not happen soon after the last verification.
-    pub fn differ(&mut self, now: Duration, shards: Vec<ShardId>) -> Vec<ShardId> {
+    pub fn note_differences(&mut self, now: Duration, shards: Vec<ShardId>) -> Vec<ShardId> {
         self.0.retain(|_, suspect| now < suspect.verified.unwrap_or(suspect.since) + VERIFY_AGAIN_AFTER);
         let mut due = Vec::new();
         for shard in shards {
@@ -144,21 +144,21 @@ mod tests {
 
     const FLOOR: Ballot = Ballot(100);
 
-    fn live(upd: i64, value: &'static str) -> Option<Seen> {
+    fn live(upd: i64, value: &'static str) -> Option<RowState> {
         let fingerprint = Fingerprint::of("k", Ballot(upd), &Value::from(value));
-        Some(Seen { upd: Ballot(upd), print: Some(fingerprint) })
+        Some(RowState { upd: Ballot(upd), print: Some(fingerprint) })
     }
 
-    fn tombstone(upd: i64) -> Option<Seen> {
-        Some(Seen { upd: Ballot(upd), print: None })
+    fn tombstone(upd: i64) -> Option<RowState> {
+        Some(RowState { upd: Ballot(upd), print: None })
     }
 
-    fn report(seen: Option<Seen>) -> ReplicaReport {
+    fn report(seen: Option<RowState>) -> ReplicaReport {
         ReplicaReport { floor: FLOOR, seen }
     }
 
     /// The verdict of one of three replicas, all with the same GC floor, on its own row.
-    fn of_three(mine: Option<Seen>, others: [Option<Seen>; 2]) -> Verdict {
+    fn of_three(mine: Option<RowState>, others: [Option<RowState>; 2]) -> Verdict {
         judge(FLOOR, mine, &others.map(report), 3, true)
     }
 
@@ -169,9 +169,17 @@ mod tests {
         assert_eq!(of_three(good, [bad, good]), Verdict::Stays, "the replica with the bad row repairs its own");
         assert_eq!(of_three(bad, [good, live(200, "worse")]), Verdict::Unclear);
         assert_eq!(judge(FLOOR, bad, &[report(good)], 2, true), Verdict::Unclear);
-        assert_eq!(judge(FLOOR, bad, &[report(good)], 3, true), Verdict::Stays, "no verdict while the third replica has not answered");
+        assert_eq!(
+            judge(FLOOR, bad, &[report(good)], 3, true),
+            Verdict::Stays,
+            "no verdict while the third replica has not answered"
+        );
         // A node that holds a copy without being a replica also follows the majority. So does a row that was corrupted into a tombstone.
-        assert_eq!(judge(FLOOR, bad, &[report(good), report(good)], 3, false), Verdict::Mend(good), "a copy follows the majority");
+        assert_eq!(
+            judge(FLOOR, bad, &[report(good), report(good)], 3, false),
+            Verdict::Mend(good),
+            "a copy follows the majority"
+        );
         assert_eq!(of_three(tombstone(200), [good, good]), Verdict::Mend(good), "a false tombstone is repaired");
     }
 
@@ -194,14 +202,18 @@ mod tests {
         assert_eq!(of_three(new, [None, None]), Verdict::Stays);
         assert_eq!(of_three(None, [new, new]), Verdict::Stays);
         // Three different versions mean that the key is being written. That must not be reported as corruption (`Unclear`).
-        assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "a key that is being written is not corrupted");
+        assert_eq!(
+            of_three(old, [new, live(400, "newer")]),
+            Verdict::Stays,
+            "a key that is being written is not corrupted"
+        );
         assert_eq!(of_three(new, [old, live(400, "newer")]), Verdict::Stays);
         // A majority has a newer version. The store applies this repair only if comparing versions cannot fetch that row.
         assert_eq!(of_three(old, [new, new]), Verdict::Mend(new));
     }
 
     /// A row near the GC floor, or none.
-    fn random_row() -> impl Strategy<Value = Option<Seen>> {
+    fn random_row() -> impl Strategy<Value = Option<RowState>> {
         // Each version has one value, and tombstones exist only above the floor.
         let healthy = (FLOOR.0 - 10..FLOOR.0 + 10, any::<bool>()).prop_map(|(version, is_live)| {
             let value = if version % 2 == 0 { "a" } else { "b" };
@@ -236,15 +248,15 @@ mod tests {
         let shard = |name: &str| ShardId::parse("acme", name).unwrap();
         let at = Duration::from_secs;
         let mut suspects = Suspects::default();
-        assert!(suspects.differ(at(0), vec![shard("a")]).is_empty(), "the first difference is not enough");
-        assert_eq!(suspects.differ(at(2), vec![shard("a"), shard("b")]), [shard("a")]);
-        assert_eq!(suspects.differ(at(4), vec![shard("a"), shard("b")]), [shard("b")]);
+        assert!(suspects.note_differences(at(0), vec![shard("a")]).is_empty(), "the first difference is not enough");
+        assert_eq!(suspects.note_differences(at(2), vec![shard("a"), shard("b")]), [shard("a")]);
+        assert_eq!(suspects.note_differences(at(4), vec![shard("a"), shard("b")]), [shard("b")]);
         // Shard "a" was verified at 2 s, and is exempt for 600 s. After that it again takes two differences.
-        assert!(suspects.differ(at(600), vec![shard("a")]).is_empty());
-        assert!(suspects.differ(at(603), vec![shard("a")]).is_empty(), "this is a first difference again");
-        assert_eq!(suspects.differ(at(604), vec![shard("a")]), [shard("a")]);
+        assert!(suspects.note_differences(at(600), vec![shard("a")]).is_empty());
+        assert!(suspects.note_differences(at(603), vec![shard("a")]).is_empty(), "this is a first difference again");
+        assert_eq!(suspects.note_differences(at(604), vec![shard("a")]), [shard("a")]);
         for n in 0..2 * SUSPECTS_MAX {
-            suspects.differ(at(604), vec![shard(&format!("s{n}"))]);
+            suspects.note_differences(at(604), vec![shard(&format!("s{n}"))]);
         }
         assert_eq!(suspects.0.len(), SUSPECTS_MAX);
     }

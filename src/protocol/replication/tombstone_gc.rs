@@ -26,7 +26,7 @@ const AHEAD_OF_TIME: Duration = Duration::from_secs(60);
 /// The most samples of the ceiling that are kept.
 const SAMPLES_MAX: usize = 64;
 /// How often one collection compares the replicas' digests (`Agreement::compare`) before it gives up.
-pub const LOOKS_MAX: usize = 6;
+pub const COMPARISONS_MAX: usize = 6;
 /// The most shards whose tombstones are counted at a time. A count reads every tombstone.
 const COUNTED_AT_ONCE_MAX: usize = 64;
 
@@ -73,7 +73,7 @@ impl Schedule {
     }
 
     /// Takes a sample of this node's ceiling, if ballots are ahead of the clock and a sample is due. May be called at any rate.
-    pub fn note(&mut self, now: Now, ceiling: Ballot) {
+    pub fn sample_ceiling(&mut self, now: Now, ceiling: Ballot) {
         let ahead = ceiling.nanos().saturating_sub(now.wall);
         if ahead <= nanos(AHEAD_OF_TIME) {
             return self.ceiling_samples.clear();
@@ -99,7 +99,7 @@ impl Schedule {
 
     /// Keeps only the shards in `summaries`, which are those that have tombstones. Returns a limited number of them whose tombstones have
     /// changed since they were last counted, or were never counted. The caller passes each to [`Schedule::record_count`].
-    pub fn keep(&mut self, summaries: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
+    pub fn retain_and_list_uncounted(&mut self, summaries: &BTreeMap<ShardId, Summary>) -> Vec<ShardId> {
         self.shards.retain(|shard, _| summaries.contains_key(shard));
         let is_counted = |shard: &ShardId, summary: &Summary| {
             let tombstone_checksum = summary.sum.dead;
@@ -111,7 +111,7 @@ impl Schedule {
 
     /// Stores the count of a shard's tombstones. `sum` is their checksum from before the count, so that a change meanwhile causes a
     /// recount.
-    pub fn count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
+    pub fn record_count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
         let not_before = self.shards.get(&shard).map_or(Duration::ZERO, |known| known.not_before);
         self.shards.insert(shard, ShardTombstones { sum, tombstones, not_before });
     }
@@ -129,7 +129,7 @@ impl Schedule {
     }
 
     /// Postpones the shard's next collection until this time of the monotonic clock.
-    pub fn put_off(&mut self, shard: &ShardId, until: Duration) {
+    pub fn postpone(&mut self, shard: &ShardId, until: Duration) {
         if let Some(known) = self.shards.get_mut(shard) {
             known.not_before = until;
         }
@@ -172,7 +172,7 @@ pub struct Agreement {
 
 impl Agreement {
     /// Compares one digest from each replica. Returns whether every bucket has now agreed, so that every replica holds everything.
-    pub fn look(&mut self, digests: &[Digest]) -> bool {
+    pub fn compare(&mut self, digests: &[Digest]) -> bool {
         let mut differing = Buckets::default();
         for (one, next) in digests.iter().zip(digests.iter().skip(1)) {
             differing = differing.or(&one.differing(next));
@@ -181,6 +181,10 @@ impl Agreement {
         self.agreed == Buckets::all()
     }
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::COMPARISONS_MAX as LOOKS_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -213,15 +217,15 @@ mod tests {
     #[test]
     fn a_shard_is_due_after_two_grace_periods_and_its_floor_is_one_period_old() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
-        assert_eq!(schedule.keep(&summaries(&[("a", 1)])), [shard("a")]);
-        schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(at(1_000).wall)) });
+        assert_eq!(schedule.retain_and_list_uncounted(&summaries(&[("a", 1)])), [shard("a")]);
+        schedule.record_count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(at(1_000).wall)) });
         assert_eq!((schedule.total(), schedule.age(at(1_050)).as_secs()), (2, 50));
         assert_eq!(schedule.due(at(1_190)).0, []);
         let (due, floor) = schedule.due(at(1_201));
         assert_eq!(due, [shard("a")]);
         assert!(floor.nanos() <= at(1_101).wall && floor.nanos() > at(1_100).wall);
         assert!(floor.0 & 1 == 1, "the floor must be odd, which no round's ballot is");
-        schedule.put_off(&shard("a"), Duration::from_secs(1_300));
+        schedule.postpone(&shard("a"), Duration::from_secs(1_300));
         assert_eq!((schedule.due(at(1_299)).0, schedule.due(at(1_300)).0.len()), (Vec::new(), 1));
     }
 
@@ -232,11 +236,11 @@ mod tests {
         let year = 31_536_000_000_000_000;
         // The nth ballot of a node whose ballots are a year ahead.
         let future_ballot = |n: i64| Ballot(at(1_000).wall + year + n * 4_096);
-        schedule.count(shard("a"), 1, Tombstones { count: 1, oldest: Some(future_ballot(5)) });
+        schedule.record_count(shard("a"), 1, Tombstones { count: 1, oldest: Some(future_ballot(5)) });
         for second in 1_000..1_230 {
             // The ceiling rises by ten ballots a second, and is sampled every 7 s. The first sample above the tombstone is that of second
             // 1,007, so the shard is due two grace periods later. The floor stays at least one grace period behind.
-            schedule.note(at(second), future_ballot((i64::try_from(second).unwrap() - 1_000) * 10));
+            schedule.sample_ceiling(at(second), future_ballot((i64::try_from(second).unwrap() - 1_000) * 10));
             let (due, floor) = schedule.due(at(second));
             assert_eq!(due.is_empty(), second < 1_207, "{second}");
             assert!(
@@ -246,7 +250,7 @@ mod tests {
         }
         assert!(schedule.ceiling_samples.len() <= SAMPLES_MAX);
         // Once the ceiling matches the clock again, the samples are dropped, and age goes by the clock.
-        schedule.note(at(1_230), Ballot(at(1_230).wall));
+        schedule.sample_ceiling(at(1_230), Ballot(at(1_230).wall));
         assert_eq!(schedule.due(at(1_230)).0, [], "by the clock, the tombstone is in the future and not due");
     }
 
@@ -254,14 +258,14 @@ mod tests {
     #[test]
     fn deletions_are_counted_again_once_they_have_changed() {
         let mut schedule = Schedule::new(Duration::from_secs(100));
-        schedule.count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(7)) });
-        assert_eq!(schedule.keep(&summaries(&[("a", 1)])), []);
-        assert_eq!(schedule.keep(&summaries(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
-        assert_eq!(schedule.keep(&summaries(&[("b", 5)])), [shard("b")]);
+        schedule.record_count(shard("a"), 1, Tombstones { count: 2, oldest: Some(Ballot(7)) });
+        assert_eq!(schedule.retain_and_list_uncounted(&summaries(&[("a", 1)])), []);
+        assert_eq!(schedule.retain_and_list_uncounted(&summaries(&[("a", 2), ("b", 5)])), [shard("a"), shard("b")]);
+        assert_eq!(schedule.retain_and_list_uncounted(&summaries(&[("b", 5)])), [shard("b")]);
         assert_eq!(schedule.total(), 0, "shard a was dropped with its count, and b has not been counted");
         let many: Vec<String> = (0..200).map(|n| format!("s{n}")).collect();
         let many: Vec<_> = many.iter().map(|name| (name.as_str(), 1)).collect();
-        assert_eq!(schedule.keep(&summaries(&many)).len(), COUNTED_AT_ONCE_MAX);
+        assert_eq!(schedule.retain_and_list_uncounted(&summaries(&many)).len(), COUNTED_AT_ONCE_MAX);
     }
 
     /// Rows that are replaced on one replica after another are never all equal at once.
@@ -272,16 +276,16 @@ mod tests {
         let without =
             |key: &str| digest(&[("k", 1), ("l", 2)].into_iter().filter(|row| row.0 != key).collect::<Vec<_>>());
         let mut agreement = Agreement::default();
-        assert!(!agreement.look(&[complete(), without("k"), complete()]));
-        assert!(!agreement.look(&[complete(), complete(), without("k")]), "the bucket of k has not agreed yet");
+        assert!(!agreement.compare(&[complete(), without("k"), complete()]));
+        assert!(!agreement.compare(&[complete(), complete(), without("k")]), "the bucket of k has not agreed yet");
         assert!(
-            agreement.look(&[complete(), without("l"), complete()]),
+            agreement.compare(&[complete(), without("l"), complete()]),
             "the bucket of l agreed before, and that of k does now"
         );
     }
 
     #[test]
     fn one_replica_agrees_with_itself() {
-        assert!(Agreement::default().look(&[digest(&[("k", 1)])]));
+        assert!(Agreement::default().compare(&[digest(&[("k", 1)])]));
     }
 }

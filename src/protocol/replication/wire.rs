@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::register::{BundleMessage, Message, PackedReader, PackedWriter, Record};
-use crate::cluster::timekeeping::Reading;
+use crate::cluster::timekeeping::ClockReading;
 use crate::messagepack::{self, at_most};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Summary};
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
@@ -154,18 +154,18 @@ pub enum Request {
     // Garbage collection of tombstones, in three steps. "The new floor" is `GcRound::floor`.
     /// Step 1 asks the peer to refuse every ballot up to the new floor from now on. Answered by [`Answer::Refused`] once that is on its
     /// disk and it has no open vote up to there.
-    Refuse(Collection),
+    Refuse(GcRound),
     /// Step 2 asks for the digest of the old rows: those with versions up to the new floor. Answered by one [`Answer::Digest`], and only by
     /// a replica that has done step 1.
     Old(
-        Collection,
+        GcRound,
         /// The highest floor that any replica already has. That replica has dropped the tombstones up to it, so all digests leave them out.
         Ballot,
     ),
     /// Step 3 tells the peer to set the new floor and to drop the tombstones up to it. Answered by [`Answer::Done`] once that is on its
     /// disk.
     Forget(
-        Collection,
+        GcRound,
         /// The disk whose rows were compared. A peer that runs on another disk by now declines.
         StorageId,
     ),
@@ -186,7 +186,7 @@ pub enum Request {
 
 /// One garbage collection of a shard's tombstones, on all its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Collection {
+pub struct GcRound {
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// The new floor: tombstones up to this ballot are collected. No round has this ballot.
@@ -267,7 +267,7 @@ pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
 }
 
 /// Appends a reading of the node's clock to an encoded handshake message or batch, as a second value. Older nodes ignore it.
-pub fn with_reading(encoded: &[u8], reading: Reading) -> Bytes {
+pub fn with_reading(encoded: &[u8], reading: ClockReading) -> Bytes {
     [encoded, &encode(&reading).unwrap_or_default()].concat().into()
 }
 
@@ -275,6 +275,10 @@ pub fn with_reading(encoded: &[u8], reading: Reading) -> Bytes {
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     messagepack::decode(bytes).map_err(Malformed::because)
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::GcRound as Collection;
 
 #[cfg(test)]
 mod tests {

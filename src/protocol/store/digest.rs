@@ -166,7 +166,7 @@ pub struct Root(pub u64);
 
 impl Root {
     /// Replaces a shard's summary `before` with `after`.
-    pub fn exchange(&mut self, shard: &ShardId, before: Option<&Summary>, after: Option<&Summary>) {
+    pub fn replace_summary(&mut self, shard: &ShardId, before: Option<&Summary>, after: Option<&Summary>) {
         if before != after {
             let adds = |summary: Option<&Summary>| summary.map_or(0, |summary| summary.root_contribution(shard));
             self.0 = self.0.wrapping_sub(adds(before)).wrapping_add(adds(after));
@@ -347,7 +347,7 @@ impl Buckets {
 
     /// Whether the key's bucket is in the set.
     #[must_use]
-    pub fn hold(&self, key: &Key) -> bool {
+    pub fn contains_key(&self, key: &Key) -> bool {
         self.contains(bucket_of(key.as_str()))
     }
 }

@@ -18,7 +18,7 @@ pub enum Op {
 impl Op {
     /// Bytes of its value.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn value_bytes(&self) -> usize {
         self.value().map_or(0, |value| value.as_bytes().len())
     }
 

@@ -53,14 +53,14 @@ impl Stored {
 /// Whether to fetch a row that a peer has in version `theirs`. If there is no local row, all versions up to the GC floor
 /// count as deleted and garbage-collected (rule 8 of docs/protocol.md).
 #[must_use]
-pub fn is_missed(theirs: Ballot, mine: Option<Ballot>, gc_floor: Ballot) -> bool {
+pub fn should_fetch(theirs: Ballot, mine: Option<Ballot>, gc_floor: Ballot) -> bool {
     mine.map_or(theirs > gc_floor, |mine| mine < theirs)
 }
 
 /// Whether a local row with ballot `mine` was deleted and garbage-collected by a peer with a higher GC floor, which has the
 /// key in version `theirs`. Up to its floor, the peer has every chosen row or a later one.
 #[must_use]
-pub fn is_forgotten(mine: Ballot, theirs: Option<Ballot>, floor: Ballot) -> bool {
+pub fn was_collected_by_peer(mine: Ballot, theirs: Option<Ballot>, floor: Ballot) -> bool {
     theirs.is_none() && mine <= floor
 }
 

@@ -6,14 +6,14 @@ use crate::types::{Ballot, Key};
 
 /// The state of a key that replicas compare in a scrub. A tombstone that the GC floor covers counts as no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct RowState {
     /// Its version.
     pub upd: Ballot,
     /// The fingerprint of a live row. `None` for a tombstone.
     pub print: Option<Fingerprint>,
 }
 
-impl Seen {
+impl RowState {
     /// The state of a stored row in a file with this GC floor.
     #[must_use]
     pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {

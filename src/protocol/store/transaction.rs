@@ -48,7 +48,7 @@ pub struct Transaction {
 
 /// The result of a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Transacted {
+pub struct TransactionOutcome {
     /// Whether all conditions held.
     #[serde(rename = "s")]
     pub succeeded: bool,
@@ -129,7 +129,7 @@ impl Transaction {
             Condition::ValueIs(value) | Condition::ValueIsNot(value) => value.as_bytes().len(),
             _ => 0,
         });
-        self.then.iter().chain(&self.otherwise).map(|(_, change)| change.weight()).chain(compared).sum()
+        self.then.iter().chain(&self.otherwise).map(|(_, change)| change.value_bytes()).chain(compared).sum()
     }
 
     /// Whether it can never write.
@@ -167,7 +167,12 @@ impl Transaction {
     /// Evaluates the transaction on the rows `before`, in the round of `ballot`. A key that is not among them has no
     /// value. See [`Update::evaluate`].
     #[must_use]
-    pub fn evaluate(&self, before: &BTreeMap<Key, Before>, ballot: Ballot, value_bytes_max: usize) -> Transacted {
+    pub fn evaluate(
+        &self,
+        before: &BTreeMap<Key, Before>,
+        ballot: Ballot,
+        value_bytes_max: usize,
+    ) -> TransactionOutcome {
         let evaluate = |key: &Key, condition: &Condition, change: &Change| {
             let (row, version) = before.get(key).cloned().unwrap_or_default();
             let update = Update { condition: condition.clone(), change: change.clone() };
@@ -186,11 +191,11 @@ impl Transaction {
                 outcome.after.clone_from(&outcome.before);
             }
         }
-        Transacted { succeeded, outcomes }
+        TransactionOutcome { succeeded, outcomes }
     }
 
     /// The writes that the result `transacted` calls for.
-    pub fn writes<'a>(&'a self, transacted: &'a Transacted) -> impl Iterator<Item = (&'a Key, Op)> {
+    pub fn writes<'a>(&'a self, transacted: &'a TransactionOutcome) -> impl Iterator<Item = (&'a Key, Op)> {
         let outcomes = self.branch(transacted.succeeded).iter().zip(&transacted.outcomes);
         let written = outcomes.filter(|(_, outcome)| outcome.verdict == Verdict::Written);
         written
@@ -201,6 +206,10 @@ impl Transaction {
         if succeeded { &self.then } else { &self.otherwise }
     }
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::TransactionOutcome as Transacted;
 
 #[cfg(test)]
 mod tests {

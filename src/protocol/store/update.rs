@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::op::Op;
 use crate::messagepack::at_most;
-use crate::types::{Ballot, Causes, Expiry, Value};
+use crate::types::{Ballot, Expiry, KeyspaceEvents, Value};
 
 /// The most versions that one condition names.
 pub const VERSIONS_MAX: usize = 100;
@@ -181,7 +181,7 @@ impl Change {
 
     /// The size of its value, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn value_bytes(&self) -> usize {
         self.value().map_or(0, |value| value.as_bytes().len())
     }
 }
@@ -272,7 +272,7 @@ impl Update {
 
     /// The least ballot that the chosen record must have before this update is answered: that of [`Update::read_above`], or else zero.
     #[must_use]
-    pub fn least(&self) -> Ballot {
+    pub fn min_chosen_ballot(&self) -> Ballot {
         match (&self.condition, &self.change) {
             (Condition::UpdIs(ballot), Change::Read) => *ballot,
             _ => Ballot::ZERO,
@@ -303,7 +303,7 @@ impl Update {
 
     /// The version that a local write keeps in every round (see [`Condition::Below`]). `None` for any other update.
     #[must_use]
-    pub fn kept_version(&self) -> Option<Ballot> {
+    pub fn local_write_version(&self) -> Option<Ballot> {
         match self.condition {
             Condition::Below(upd) => Some(upd),
             _ => None,
@@ -313,7 +313,7 @@ impl Update {
     /// The version of what it writes in the round of `ballot`.
     #[must_use]
     pub fn version(&self, ballot: Ballot) -> Ballot {
-        self.kept_version().unwrap_or(ballot)
+        self.local_write_version().unwrap_or(ballot)
     }
 
     /// Evaluates the update on the row `before`, in the round of `ballot`. `last_version` is that of the key's last change, even a
@@ -338,7 +338,7 @@ impl Update {
         let value = match &self.change {
             Change::Read => return unwritten(Verdict::Unchanged, before),
             // Deleting an absent key writes nothing. Only a local write leaves a tombstone even then, since an older one may yet arrive.
-            Change::Del if before.is_none() && self.kept_version().is_none() => {
+            Change::Del if before.is_none() && self.local_write_version().is_none() => {
                 return unwritten(Verdict::Unchanged, before);
             }
             Change::Del => return Outcome { verdict: Verdict::Written, before, after: None },
@@ -348,7 +348,7 @@ impl Update {
                 Some(row) if *to != expires => {
                     // The value carries the name of the Redis keyspace event that this change causes.
                     let event = if to.is_some() { "expire" } else { "persist" };
-                    Ok(row.value.clone().expiring(*to).caused_by(Causes::default().and(event)))
+                    Ok(row.value.clone().expiring(*to).with_keyspace_events(KeyspaceEvents::default().with(event)))
                 }
                 _ => return unwritten(Verdict::Unchanged, before),
             },

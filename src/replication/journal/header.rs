@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::segment::{checksum, sync_and_drop_cache};
 use super::{JournalError, full_or_io, io};
-use crate::cluster::memory::PeerMemory;
+use crate::cluster::memory::PeerDiskRecords;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::disk::{Disk, File};
 use crate::messagepack;
@@ -63,7 +63,7 @@ struct HeaderBody {
     caught_up_epoch: Option<u64>,
     /// What this node remembers of its peers' disks, to detect one that comes back with less than it had.
     #[serde(default)]
-    peers: PeerMemory,
+    peers: PeerDiskRecords,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     protocol_level: Option<ProtocolLevel>,
 }
@@ -141,7 +141,7 @@ impl Header {
             replaces_earlier_disk: replaces_earlier_disk.map(str::to_owned),
             needs_configuration: true,
             caught_up_epoch: Some(0),
-            peers: PeerMemory::default(),
+            peers: PeerDiskRecords::default(),
             protocol_level: None,
         };
         let mut header = Self { path: unfinished, file, generation: 0, body };
@@ -260,12 +260,12 @@ impl Header {
 
     /// What is remembered of the peers' disks.
     #[must_use]
-    pub fn peers(&self) -> &PeerMemory {
+    pub fn peers(&self) -> &PeerDiskRecords {
         &self.body.peers
     }
 
     /// Makes what is remembered of the peers' disks durable. `peers.required` is the protocol level, which is stored in a field of its own.
-    pub fn set_peers(&mut self, peers: PeerMemory) -> Result<(), JournalError> {
+    pub fn set_peers(&mut self, peers: PeerDiskRecords) -> Result<(), JournalError> {
         if let Some(level) = peers.required.if_raised() {
             (self.body.format, self.body.protocol_level) = (FORMAT, Some(level));
         }
@@ -413,7 +413,7 @@ mod tests {
     fn only_a_raised_protocol_level_shuts_earlier_builds_out() {
         let dir = tempfile::tempdir().unwrap();
         let reopened_at = |level| {
-            let mut peers = PeerMemory::default();
+            let mut peers = PeerDiskRecords::default();
             peers.required = level;
             open(&dir).unwrap().set_peers(peers).unwrap();
             open(&dir).map(|header| (header.body.format, header.peers().required))

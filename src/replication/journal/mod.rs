@@ -49,7 +49,7 @@ use crate::types::{Ballot, StorageId};
 pub const DIRECTORY: &str = ".outrigger";
 
 /// If the disk is too full for a new segment, creating it is retried with at most this size.
-pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
+pub const SEGMENT_BYTES_FALLBACK: u64 = 1024 * 1024;
 
 /// A new segment takes at most the free space divided by this: several segments exist at once, and the shard files need space too.
 const FREE_SPACE_DIVISOR: u64 = 12;
@@ -170,7 +170,7 @@ pub struct Journal {
     poisoned: Option<JournalError>,
     /// Whether the journal contained the expiry marker when it was opened. The marker keeps builds that know no expiry from starting on
     /// this data (`mark.rs`), so the driver must write it again before it drops old segments.
-    was_marked: bool,
+    had_expiry_marker: bool,
     _lock: Lock,
 }
 
@@ -204,7 +204,15 @@ impl Journal {
         // A segment is named after its first batch. So one that never got a complete batch will be overwritten by the next: leave it out.
         let segments = scanned.into_iter().filter(|segment| segment.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
-        Ok((Self { segments, next_number, was_marked, ..Self::empty(config, directory, header, lock) }, recovered))
+        Ok((
+            Self {
+                segments,
+                next_number,
+                had_expiry_marker: was_marked,
+                ..Self::empty(config, directory, header, lock)
+            },
+            recovered,
+        ))
     }
 
     fn empty(config: JournalConfig, directory: PathBuf, header: Header, lock: Lock) -> Self {
@@ -216,7 +224,7 @@ impl Journal {
             current: None,
             next_number: 1,
             poisoned: None,
-            was_marked: false,
+            had_expiry_marker: false,
             _lock: lock,
         }
     }
@@ -334,7 +342,7 @@ impl Journal {
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // A small segment lasts for a while, and leaves some of the remaining space to the shard files.
-            Err(JournalError::Full { .. }) => create(SEGMENT_BYTES_MIN.min(bytes).max(bytes_min as u64)),
+            Err(JournalError::Full { .. }) => create(SEGMENT_BYTES_FALLBACK.min(bytes).max(bytes_min as u64)),
             created => created,
         }?;
         self.header.begin_segment(self.next_number)?;
@@ -441,3 +449,7 @@ fn lock(disk: &dyn Disk, directory: &Path, data_dir: &Path) -> Result<Lock, Jour
     let path = directory.join("lock");
     disk.lock(&path).map_err(io("lock", &path))?.ok_or_else(|| JournalError::Locked(data_dir.to_owned()))
 }
+
+// The name under which this was released, kept for compatibility.
+#[doc(hidden)]
+pub use self::SEGMENT_BYTES_FALLBACK as SEGMENT_BYTES_MIN;

@@ -101,7 +101,7 @@ impl Segment {
 
     /// This segment with its file wrapped, so that a test can inject faults.
     #[cfg(test)]
-    pub(super) fn through(self, wrap: impl FnOnce(Box<dyn File>) -> Box<dyn File>) -> Self {
+    pub(super) fn with_wrapped_file(self, wrap: impl FnOnce(Box<dyn File>) -> Box<dyn File>) -> Self {
         Self { file: wrap(self.file), ..self }
     }
 

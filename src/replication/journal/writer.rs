@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::{Journal, JournalError};
 use crate::blocking::{self, Worker};
 use crate::clock::Clock;
-use crate::cluster::memory::PeerMemory;
+use crate::cluster::memory::PeerDiskRecords;
 use crate::replication::register::{Durable, Entry, Lsn};
 use crate::telemetry;
 
@@ -27,7 +27,7 @@ pub enum Submission {
     /// Delete every segment that begins before this batch.
     DropBefore(u64),
     /// Record durably what this node remembers of its peers' disks, by which it detects a peer that has lost data.
-    Remember(PeerMemory),
+    Remember(PeerDiskRecords),
     /// Fence this disk: record durably that it must not vote, and why.
     Bar(String),
     /// Record durably that this disk has replaced the one with which its node founded the cluster (in epoch 1), and why.
@@ -70,7 +70,7 @@ pub struct JournalWriter {
     submissions: mpsc::UnboundedSender<Submission>,
     _thread: Worker,
     /// The journal had the marker of format 2 (`mark.rs`) when it was opened.
-    pub(in crate::replication) was_marked: bool,
+    pub(in crate::replication) had_expiry_marker: bool,
 }
 
 struct WriterThread {
@@ -90,7 +90,7 @@ impl JournalWriter {
         events: mpsc::UnboundedSender<WriterEvent>,
     ) -> Result<Self, JournalError> {
         let (submissions, inbox) = mpsc::unbounded_channel();
-        let (directory, was_marked) = (journal.directory.clone(), journal.was_marked);
+        let (directory, was_marked) = (journal.directory.clone(), journal.had_expiry_marker);
         let writer = WriterThread {
             journal,
             clock,
@@ -100,7 +100,11 @@ impl JournalWriter {
             bytes: metrics::gauge!(telemetry::JOURNAL_BYTES),
         };
         let thread = Worker::start("journal", writer.run(inbox));
-        Ok(Self { submissions, was_marked, _thread: thread.map_err(super::io("start the thread of", &directory))? })
+        Ok(Self {
+            submissions,
+            had_expiry_marker: was_marked,
+            _thread: thread.map_err(super::io("start the thread of", &directory))?,
+        })
     }
 
     /// Submits work to the thread. Returns `false` if the thread has ended.
@@ -141,7 +145,7 @@ impl WriterThread {
         let started = self.clock.monotonic();
         let mut was_full = false;
         let done = loop {
-            match blocking::timed(|| self.carry_out(submission)).await {
+            match blocking::run_then_delay(|| self.carry_out(submission)).await {
                 Err(error @ JournalError::Full { .. }) => {
                     if !was_full {
                         self.report(WriterEvent::Full(error));

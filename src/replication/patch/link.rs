@@ -52,13 +52,13 @@ impl PatchLink {
         self.peer_supports_patches = peer_supports_patches;
     }
 
-    pub(in crate::replication) fn takes_patches(&self) -> bool {
+    pub(in crate::replication) fn accepts_patches(&self) -> bool {
         self.peer_supports_patches && self.tick >= self.paused_until
     }
 
     /// Marks the message at index `position` of the next batch to be sent as a patch, if it has one and the peer takes patches.
     pub(in crate::replication) fn offer(&mut self, position: usize, patched: Option<&Arc<PatchedMessage>>) {
-        let patched = patched.filter(|_| self.takes_patches());
+        let patched = patched.filter(|_| self.accepts_patches());
         self.queued.extend(patched.map(|patched| (position, Arc::clone(patched))));
     }
 
@@ -69,7 +69,7 @@ impl PatchLink {
     }
 
     /// Records that the peer may have missed a chosen record. The next batch tells it to compare rows, if its version has patches.
-    pub(in crate::replication) fn note_missed(&mut self) {
+    pub(in crate::replication) fn require_row_comparison(&mut self) {
         self.peer_must_compare_rows |= self.peer_supports_patches;
     }
 
@@ -108,13 +108,18 @@ impl PatchLink {
         // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
         let (mut patched_messages, mut patched_bundles) = (Vec::new(), Vec::new());
         for (position, patched) in std::mem::take(&mut self.queued) {
-            let positions = if matches!(patched.full, AnyMessage::OfKey(_)) { &mut patched_messages } else { &mut patched_bundles };
+            let positions = if matches!(patched.full, AnyMessage::SingleKey(_)) {
+                &mut patched_messages
+            } else {
+                &mut patched_bundles
+            };
             // The receiver needs the number of full messages before this one: its index, less the patches before it.
             prefix.patches.push((position - positions.len(), patched.patch.clone()));
             positions.push(position);
             self.keep(patched);
         }
-        let (messages, bundles) = (without(&batch.messages, &patched_messages), without(&batch.bundles, &patched_bundles));
+        let (messages, bundles) =
+            (without(&batch.messages, &patched_messages), without(&batch.bundles, &patched_bundles));
         let mut encoded = vec![MARKER];
         rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
         Ok((Batch { messages, bundles, ..*batch }.append_to(encoded)?, prefix.patches.len()))
@@ -157,7 +162,7 @@ impl PatchLink {
     }
 
     /// Handles a new epoch: queued messages go in full, and all kept ones are dropped, so that no vote of the old epoch is sent again.
-    pub(in crate::replication) fn drop_votes(&mut self) {
+    pub(in crate::replication) fn on_new_epoch(&mut self) {
         self.queued.clear();
         self.evict_while(|_, _| true);
     }
@@ -165,8 +170,8 @@ impl PatchLink {
 
 /// Whether the message announces a chosen bundle.
 fn announces_bundle(message: &AnyMessage) -> bool {
-    let AnyMessage::OfBundle(message) = message else { return false };
-    let is_request_or_vote = message.is_of_epoch();
+    let AnyMessage::Bundle(message) = message else { return false };
+    let is_request_or_vote = message.requires_same_epoch();
     !is_request_or_vote
 }
 

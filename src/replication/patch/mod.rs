@@ -47,28 +47,28 @@ const THOROUGH_BYTES_MIN: usize = 24 * 1024;
 /// A message about one key, or about a bundle: the records of one transaction.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum AnyMessage {
-    OfKey(Message),
-    OfBundle(BundleMessage),
+    SingleKey(Message),
+    Bundle(BundleMessage),
 }
 
 impl AnyMessage {
     fn shard(&self) -> &ShardId {
         match self {
-            Self::OfKey(message) => &message.address.shard,
-            Self::OfBundle(message) => &message.shard,
+            Self::SingleKey(message) => &message.address.shard,
+            Self::Bundle(message) => &message.shard,
         }
     }
 
     pub(in crate::replication) fn weight(&self) -> usize {
         match self {
-            Self::OfKey(message) => message.weight(),
-            Self::OfBundle(message) => message.weight(),
+            Self::SingleKey(message) => message.estimated_bytes(),
+            Self::Bundle(message) => message.transfer_cost(),
         }
     }
 
     /// The ballot of the bundle's round that this message answers with values. `None` for any other message.
     fn answered_round(&self) -> Option<Ballot> {
-        let Self::OfBundle(message) = self else { return None };
+        let Self::Bundle(message) = self else { return None };
         matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
     }
 
@@ -76,15 +76,15 @@ impl AnyMessage {
     fn encode(&self) -> Option<Bytes> {
         let mut batch = Batch { epoch: 0, wall: 0, correction: 0, messages: Vec::new(), bundles: Vec::new() };
         match self.clone() {
-            Self::OfKey(message) => batch.messages.push(message),
-            Self::OfBundle(message) => batch.bundles.push(message),
+            Self::SingleKey(message) => batch.messages.push(message),
+            Self::Bundle(message) => batch.bundles.push(message),
         }
         batch.encode(self.weight() + PATCHED_BYTES_MIN).ok()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let Batch { mut messages, mut bundles, .. } = Batch::decode(bytes).ok()?;
-        messages.pop().map(Self::OfKey).or_else(|| bundles.pop().map(Self::OfBundle))
+        messages.pop().map(Self::SingleKey).or_else(|| bundles.pop().map(Self::Bundle))
     }
 }
 
@@ -219,11 +219,11 @@ impl Patcher {
             let base =
                 |address: Address, upd| find_base(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
             match self.restore_one(patch, &mut budget, base) {
-                Some(AnyMessage::OfKey(message)) => {
+                Some(AnyMessage::SingleKey(message)) => {
                     proposed.add_message(&message);
                     messages.push((*position, message));
                 }
-                Some(AnyMessage::OfBundle(message)) => {
+                Some(AnyMessage::Bundle(message)) => {
                     proposed.add_bundle(&message);
                     bundles.push((*position, message));
                 }

@@ -33,14 +33,14 @@ fn version(number: usize, length: usize) -> Record {
 
 /// An `Accept` of the record for the key "k".
 fn accept(record: Record) -> AnyMessage {
-    AnyMessage::OfKey(Message { address: address("k"), body: Body::Accept { record, next: None } })
+    AnyMessage::SingleKey(Message { address: address("k"), body: Body::Accept { record, next: None } })
 }
 
 /// A message about a bundle that has only this record, for the key "k". `kind` is a variant of `BundleBody`.
 fn bundle_message(kind: fn(Bundle) -> BundleBody, record: Record) -> AnyMessage {
     let (Address { shard, key }, ballot) = (address("k"), record.ballot);
     let bundle = Bundle { shard: shard.clone(), id: ballot, ballot, records: vec![(key, record)] };
-    AnyMessage::OfBundle(BundleMessage { shard, body: kind(bundle) })
+    AnyMessage::Bundle(BundleMessage { shard, body: kind(bundle) })
 }
 
 /// The patch of `message` against `base`, or `None` if a patch would not save enough.
@@ -91,11 +91,11 @@ fn send(link: &mut PatchLink, all: &[Outgoing]) -> SentBatch {
     let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
     for Outgoing { message, patch } in all {
         match message.clone() {
-            AnyMessage::OfKey(message) => {
+            AnyMessage::SingleKey(message) => {
                 link.offer(batch.messages.len(), patch.as_ref());
                 batch.messages.push(message);
             }
-            AnyMessage::OfBundle(message) => {
+            AnyMessage::Bundle(message) => {
                 link.offer(batch.bundles.len(), patch.as_ref());
                 batch.bundles.push(message);
             }
@@ -139,7 +139,7 @@ proptest! {
             all.push(Outgoing { message, patch });
             if has_commit {
                 let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
-                all.push(Outgoing::in_full(AnyMessage::OfKey(commit)));
+                all.push(Outgoing::in_full(AnyMessage::SingleKey(commit)));
             }
         }
         let sent = send(&mut link(), &all);
@@ -200,7 +200,7 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
         let third = send(&mut link, &[patched_accept(600)]);
         assert!(Batch::decode(&third.bytes).is_ok(), "expected a batch without patches");
         (0..PAUSE_TICKS).for_each(|_| link.on_slow_tick());
-        assert!(link.takes_patches());
+        assert!(link.accepts_patches());
     }
 }
 
@@ -213,7 +213,7 @@ fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
     // The three ways in which a link drops the messages that it keeps.
     let by_age = |link: &mut PatchLink| (0..KEPT_TICKS).for_each(|_| link.on_slow_tick());
     let by_size = |link: &mut PatchLink| (0..=KEPT_BYTES_MAX / LARGE_BYTES).for_each(|_| drop(send(link, &large)));
-    let by_new_epoch = |link: &mut PatchLink| link.drop_votes();
+    let by_new_epoch = |link: &mut PatchLink| link.on_new_epoch();
     let ways_to_drop: [&dyn Fn(&mut PatchLink); 3] = [&by_age, &by_size, &by_new_epoch];
     for drop_kept_messages in ways_to_drop {
         // Patch 0 announces a settled bundle, and patch 1 is an `Accept`.
@@ -260,7 +260,7 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
         let votes = vec![Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }];
         // `Held` answers a read.
         let answer = BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } };
-        let sent = send(&mut link(), &[Outgoing::patched(AnyMessage::OfBundle(answer), &old)]);
+        let sent = send(&mut link(), &[Outgoing::patched(AnyMessage::Bundle(answer), &old)]);
         let received = receive_while_awaiting(&sent.bytes, &current, awaited_round).unwrap();
         assert_eq!(received.unrestored.len(), expected_requests);
     }

@@ -138,7 +138,7 @@ impl Reassembly {
     }
 
     /// Discards the unfinished message of a peer that has disconnected.
-    pub(super) fn forget(&self, from: &NodeId) {
+    pub(super) fn discard_unfinished(&self, from: &NodeId) {
         self.0.lock().remove(from);
     }
 }
@@ -150,8 +150,9 @@ mod tests {
     #[test]
     fn chunks_of_two_messages_are_never_joined() {
         let (reassembly, from) = (Reassembly::default(), NodeId::parse("b").unwrap());
-        let add =
-            |checksum, offset, is_last| reassembly.add(&from, &MessageChunk { checksum, offset, is_last, bytes: "ab".into() }).ok();
+        let add = |checksum, offset, is_last| {
+            reassembly.add(&from, &MessageChunk { checksum, offset, is_last, bytes: "ab".into() }).ok()
+        };
         // `add` takes the message's checksum, the offset and whether the chunk is the last. It gives `None` for a refused chunk, and
         // `Some(None)` while the message is incomplete. A chunk of another message or after a gap is refused; offset 0 starts over.
         assert_eq!([add(1, 0, false), add(2, 2, true)], [Some(None), None]);

@@ -69,15 +69,15 @@ pub(super) struct Copies {
 impl Copies {
     /// Returns whether the copy is complete, so that local reads may use it. Marks the shard as used, unless it has yet to be fetched for
     /// the first time.
-    pub(super) fn use_and_check_complete(&self, shard: &ShardId) -> bool {
+    pub(super) fn mark_used_and_is_complete(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             // Read first, so that a shard that many threads read is not written each time.
             if !copy.recently_used.load(Ordering::Relaxed) {
                 copy.recently_used.store(true, Ordering::Relaxed);
             }
-            return copy.is_complete || self.holds_every_shard();
+            return copy.is_complete || self.has_all_shards_complete();
         }
-        let is_complete = self.holds_every_shard();
+        let is_complete = self.has_all_shards_complete();
         if is_complete {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
@@ -88,19 +88,19 @@ impl Copies {
     }
 
     /// Whether this node replicates every shard, or its application uses this one. Does not count as a use.
-    pub(super) fn holds(&self, shard: &ShardId) -> bool {
+    pub(super) fn replicates_all_or_uses(&self, shard: &ShardId) -> bool {
         self.replicates_all.load(Ordering::Relaxed) || self.is_in_use(shard)
     }
 
     /// Whether this node replicates every shard and has caught up on all of them.
-    pub(super) fn holds_every_shard(&self) -> bool {
+    pub(super) fn has_all_shards_complete(&self) -> bool {
         self.replicates_all.load(Ordering::Relaxed) && !self.has_incomplete_shards()
     }
 
     /// Recomputes whether this node replicates every shard. Needed after a change of voters, or if its disk turns out to have no
     /// vote.
-    pub(super) fn set_replicates_all(&self, holders: &ShardHolders<'_>) {
-        let replicates_all = holders.me.is_some_and(|me| holders.replicates_all(me));
+    pub(super) fn update_replicates_all(&self, holders: &ShardHolders<'_>) {
+        let replicates_all = holders.own_slot.is_some_and(|me| holders.replicates_all(me));
         self.replicates_all.store(replicates_all, Ordering::Relaxed);
     }
 
@@ -131,15 +131,15 @@ impl Copies {
 
     /// Marks the shard as used. Returns true if this is its first use, and its copy has to be fetched. At the limit on used shards it
     /// marks nothing, and returns false.
-    pub(super) fn use_and_check_first(&self, shard: &ShardId) -> bool {
-        if self.use_and_check_complete(shard) || self.is_in_use(shard) {
+    pub(super) fn mark_used_and_needs_fetch(&self, shard: &ShardId) -> bool {
+        if self.mark_used_and_is_complete(shard) || self.is_in_use(shard) {
             return false;
         }
-        self.use_from_now_on(shard)
+        self.try_mark_used(shard)
     }
 
     /// Marks the shard as used. Returns false if the limit on used shards is reached.
-    pub(super) fn use_from_now_on(&self, shard: &ShardId) -> bool {
+    pub(super) fn try_mark_used(&self, shard: &ShardId) -> bool {
         let mut used = self.used.write();
         let has_capacity = used.len() < USED_MAX || used.contains_key(shard);
         if has_capacity {
@@ -174,7 +174,10 @@ impl Copies {
 
     /// Whether the peer follows at least one shard.
     pub(super) fn follows_any(&self, node: &NodeId) -> bool {
-        self.followed.read().get(node).is_some_and(|peer_follows| peer_follows.is_everything || !peer_follows.shards.is_empty())
+        self.followed
+            .read()
+            .get(node)
+            .is_some_and(|peer_follows| peer_follows.is_everything || !peer_follows.shards.is_empty())
     }
 
     /// Whether the peer follows the shard.
@@ -214,34 +217,34 @@ impl Copies {
 pub(super) struct ShardHolders<'a> {
     pub(super) membership: Membership,
     /// This node's slot, if it has one.
-    pub(super) me: Option<usize>,
+    pub(super) own_slot: Option<usize>,
     pub(super) copies: &'a Copies,
 }
 
 impl ShardHolders<'_> {
     /// Whether this node should have all rows of the shard. Every node holds the cluster's own (system) shard.
     pub(super) fn is_held_here(&self, shard: &ShardId) -> bool {
-        shard.is_system() || self.replicates(self.me, shard) || self.copies.is_in_use(shard)
+        shard.is_system() || self.replicates(self.own_slot, shard) || self.copies.is_in_use(shard)
     }
 
     /// Whether the peer should have all rows of the shard.
     pub(super) fn is_held_by(&self, peer: &NodeId, shard: &ShardId) -> bool {
-        let mut slots = self.membership.members_named(peer).iter().map(|member| member.replica());
+        let mut slots = self.membership.members_named(peer).iter().map(|member| member.slot_index());
         shard.is_system()
             || slots.any(|slot| self.membership.is_replica(shard, slot))
             || self.copies.is_followed_by(peer, shard)
     }
 
     /// Whether this node and the peer both replicate every shard.
-    pub(super) fn both_hold_all_shards(&self, peer: &NodeId) -> bool {
-        self.me.is_some_and(|me| self.replicates_all(me))
-            && self.membership.voters().any(|voter| voter.node == *peer && self.replicates_all(voter.replica()))
+    pub(super) fn both_replicate_all_shards(&self, peer: &NodeId) -> bool {
+        self.own_slot.is_some_and(|me| self.replicates_all(me))
+            && self.membership.voters().any(|voter| voter.node == *peer && self.replicates_all(voter.slot_index()))
     }
 
     /// Whether the member in `slot` replicates every shard. During a change of voters, that must be true both before and after it: a
     /// node that is just getting its vote has not compared its rows yet.
     fn replicates_all(&self, slot: usize) -> bool {
-        let voters_replicate_all = self.membership.is_everywhere();
+        let voters_replicate_all = self.membership.is_fully_replicated();
         let votes_before_change = self.membership.old_voters().contains(&slot);
         let votes_after_change = self.membership.will_vote(slot);
         voters_replicate_all && votes_before_change && votes_after_change
@@ -264,18 +267,18 @@ mod tests {
     #[test]
     fn a_copy_that_is_unused_between_two_checks_is_released() {
         let copies = Copies::default();
-        assert!(!copies.use_and_check_complete(&shard("a")) && !copies.is_in_use(&shard("a")));
-        copies.use_from_now_on(&shard("a"));
+        assert!(!copies.mark_used_and_is_complete(&shard("a")) && !copies.is_in_use(&shard("a")));
+        copies.try_mark_used(&shard("a"));
         assert!(
-            copies.is_in_use(&shard("a")) && !copies.use_and_check_complete(&shard("a")),
+            copies.is_in_use(&shard("a")) && !copies.mark_used_and_is_complete(&shard("a")),
             "a new copy must be incomplete"
         );
         copies.set_complete(&shard("a"));
-        assert!(copies.use_and_check_complete(&shard("a")));
+        assert!(copies.mark_used_and_is_complete(&shard("a")));
         // Each `release_unused` is one check, whose closure says whether the shard is watched.
         // Asking whether a copy is complete counts as a use.
         copies.release_unused(|_| false);
-        assert!(copies.use_and_check_complete(&shard("a")), "a copy that was used must outlast a check");
+        assert!(copies.mark_used_and_is_complete(&shard("a")), "a copy that was used must outlast a check");
         copies.release_unused(|_| false);
         copies.release_unused(|_| true);
         assert!(copies.is_in_use(&shard("a")), "a watched copy must outlast any check");
@@ -283,7 +286,7 @@ mod tests {
         assert!(!copies.is_in_use(&shard("a")));
         // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);
-        assert!(copies.use_and_check_complete(&shard("b")) && copies.is_in_use(&shard("b")));
+        assert!(copies.mark_used_and_is_complete(&shard("b")) && copies.is_in_use(&shard("b")));
     }
 
     #[test]

@@ -59,7 +59,8 @@ impl Driver {
         lag: Lag,
         idle: IdleTimer,
     ) -> Self {
-        let mut driver = Self { core, inbox, events, journal_events, status_tx, lag, idle, quiet_ticks: 0, inputs_in_batch: 0 };
+        let mut driver =
+            Self { core, inbox, events, journal_events, status_tx, lag, idle, quiet_ticks: 0, inputs_in_batch: 0 };
         driver.publish_status();
         driver
     }

@@ -17,7 +17,7 @@ const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 /// Reserves a margin of the disk for deletions: a quarter of a journal segment. With the usual segments of 32 MiB, that is 8 MiB.
 pub(super) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
-    let _ = blocking::spawn(move || store.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
+    let _ = blocking::spawn(move || store.reserve_deletion_space(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
 /// Measures the free space periodically, until the driver ends.
@@ -54,5 +54,5 @@ fn queue_all_once_space_is_tight(store: &Store, has_queued_all: bool) -> bool {
     if has_queued_all {
         return true;
     }
-    store.shrink_all_next().is_ok()
+    store.schedule_shrink_all().is_ok()
 }

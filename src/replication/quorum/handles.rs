@@ -42,7 +42,7 @@ pub(super) struct Handles {
     /// The voters with which this node has compared rows in a joint epoch.
     pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
-    pub(super) progress: watch::Sender<Option<ChangeStatus>>,
+    pub(super) change_status: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows, so that comparisons with different peers do not fetch the same rows.
     pub(super) fetch_lock: Arc<tokio::sync::Mutex<()>>,
     /// Limits how many comparisons with observers run at once.
@@ -50,9 +50,9 @@ pub(super) struct Handles {
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
-    pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
+    pub(super) lost_shards: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong, because comparisons keep finding them different.
-    pub(super) suspects: Arc<Mutex<Suspects>>,
+    pub(super) suspect_digests: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
     pub(super) reassembly: Arc<Reassembly>,
     /// The shared timer with which an idle node does its periodic work rarely.
@@ -78,12 +78,12 @@ impl Handles {
             membership: watch::Sender::new(membership),
             copies: Arc::default(),
             caught_up_with: Arc::default(),
-            progress: watch::Sender::default(),
+            change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             fetch_lock: Arc::default(),
             shards_being_fetched: watch::Sender::default(),
-            lost: watch::Sender::default(),
-            suspects: Arc::default(),
+            lost_shards: watch::Sender::default(),
+            suspect_digests: Arc::default(),
             reassembly: Arc::default(),
             idle: IdleTimer::default(),
         }
@@ -108,7 +108,7 @@ impl Handles {
     ) -> Result<(), HelperError> {
         match tokio::time::timeout(SETTLE_TIMEOUT, self.ask(input)).await {
             Ok(asked) => asked?.ok_or(if_dropped),
-            Err(_) => Err(HelperError::Unsettled),
+            Err(_) => Err(HelperError::SettleTimeout),
         }
     }
 
@@ -123,16 +123,16 @@ impl Handles {
     }
 
     /// Which node holds which shard, under the current configuration.
-    pub(super) fn holders(&self) -> ShardHolders<'_> {
-        ShardHolders { membership: self.membership.borrow().clone(), me: self.own_slot(), copies: &self.copies }
+    pub(super) fn shard_holders(&self) -> ShardHolders<'_> {
+        ShardHolders { membership: self.membership.borrow().clone(), own_slot: self.own_slot(), copies: &self.copies }
     }
 
     /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce
     /// their commits.
     pub(super) fn followed_shards(&self) -> Vec<ShardId> {
-        let holders = self.holders();
+        let holders = self.shard_holders();
         let used = self.copies.used.read();
-        used.keys().filter(|shard| !holders.replicates(holders.me, shard)).cloned().collect()
+        used.keys().filter(|shard| !holders.replicates(holders.own_slot, shard)).cloned().collect()
     }
 }
 
@@ -172,21 +172,21 @@ pub(super) enum HelperError {
     Peer(String),
     /// The peer's answer ended early, or was not of the kind that the request calls for.
     #[error("the answer broke off or was of another kind")]
-    Incomplete,
+    UnexpectedAnswer,
     /// During a change of voters, this node was asked about an epoch that it is not in, or a slot that is not its own.
     #[error("the node asked has not installed joint epoch {epoch}, or does not vote as slot {slot}")]
     OtherEpoch { epoch: u64, slot: usize },
     /// A change of the membership has failed, or is in the way.
     #[error("{0}")]
-    Change(String),
+    MembershipChange(String),
     #[error("the peer names more than {SHARDS_MAX} shards")]
     TooManyShards,
     /// The driver could not store rows that were fetched from a peer.
     #[error("what was fetched could not be taken in just now")]
-    NotInstalled,
+    RowsNotStored,
     /// An old voter's ceiling is too far in the future for this node to raise its promise floor to it.
     #[error("it may have promised ballots as far ahead as {0}: is one of the two clocks wrong?")]
-    Ahead(Ballot),
+    CeilingTooFarAhead(Ballot),
     #[error("this node is stopping")]
     Stopping,
     /// A request got no answer: the driver is stopping or has too many waiters, or the caller has hung up.
@@ -206,13 +206,13 @@ pub(super) enum HelperError {
     TooManyRows,
     /// Too few replicas have answered to make a majority.
     #[error("too few of the shard's replicas could be asked")]
-    TooFewAsked,
+    TooFewAnswers,
     /// A lost file cannot be restored, because its shard has no other replica.
     #[error("no other node replicates the shard; `outrigger cluster recover` has this one go on with what it has")]
     NoOtherReplica,
     /// The wait for undecided votes to be settled has timed out.
     #[error("records accepted before are still not settled after {SETTLE_TIMEOUT:?}: is there a quorum?")]
-    Unsettled,
+    SettleTimeout,
 }
 
 /// Runs work on the store's files on a blocking thread.

@@ -37,7 +37,7 @@ impl IdleTimer {
     }
 
     /// On an idle node, waits for the next tick or for work. Otherwise returns at once.
-    pub(super) async fn next_tick_if_idle(&self) {
+    pub(super) async fn delay_while_idle(&self) {
         let mut ticks = self.0.subscribe();
         if ticks.borrow_and_update().is_some() {
             let _ = ticks.changed().await;

@@ -4,7 +4,7 @@
 //! - A *comparison* is a helper task that compares this node's rows with a peer's, and fetches the newer ones.
 //! - A *root digest* is one hash over several shards. If two nodes' root digests keep differing, the driver starts a comparison.
 //! - A `usize` that names a node is its slot.
-//! - `on_loss` says whether a write that loses to other nodes' rounds is retried, or returned to the caller.
+//! - `on_conflict` says whether a write that loses to other nodes' rounds is retried, or returned to the caller.
 //! - `reply` and `done` carry the driver's answer. The driver drops them if it cannot do what is asked.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +15,13 @@ use tokio::sync::oneshot;
 use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::traces::{self, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -29,25 +29,25 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 #[derive(Debug)]
 pub(super) enum Input {
     /// A single-key update that needs a quorum.
-    Propose { proposal: Proposal, on_loss: OnLoss, reply: oneshot::Sender<Decision> },
+    Propose { proposal: Proposal, on_conflict: OnConflict, reply: oneshot::Sender<Decision> },
     /// A multi-key transaction.
     Transact {
         shard: ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_loss: OnLoss,
-        reply: oneshot::Sender<Decision<Transacted>>,
+        on_conflict: OnConflict,
+        reply: oneshot::Sender<Decision<TransactionOutcome>>,
     },
     /// A local write: journalled and answered here, and proposed later.
     WriteLocally { proposal: Proposal, reply: oneshot::Sender<Decision> },
     /// One of the three above, for a request that is traced.
     Traced(Box<(Input, TracedUpdate)>),
     /// A shard's file was read for tasks that waited for it.
-    ReadAhead { shard: ShardId, result: Result<(), store::Error> },
+    ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
-    Install { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
+    CommitFetchedRows { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
     /// A large message has arrived in chunks, outside the peer's normal send queue.
-    Chunked { from: NodeId, batch: Batch },
+    ReassembledBatch { from: NodeId, batch: Batch },
     /// First report of the comparison `task`: this node now has all that `peer` had. `rows` is how many rows it fetched.
     CaughtUp { peer: usize, task: tokio::task::Id, rows: u64 },
     /// Second and last report of the comparison `task`. `same` is true if the peer has missed nothing either.
@@ -65,7 +65,7 @@ pub(super) enum Input {
     /// During a change of voters: replies once the votes that this node cast before the joint `epoch` are decided. `slot` must be its own.
     AwaitOldEpochVotes { epoch: u64, slot: usize, done: oneshot::Sender<()> },
     /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
-    PromiseAbove { ballot: Ballot, done: oneshot::Sender<()> },
+    RaisePromiseFloor { ballot: Ballot, done: oneshot::Sender<()> },
     /// Raises the protocol level if this node has never had a peer, and replies whether it did.
     RaiseIfSingleNode(ProtocolLevel, oneshot::Sender<bool>),
     /// Asks for the slots of the connected members, this node included.
@@ -79,7 +79,7 @@ pub(super) enum Input {
     /// A step of the recovery from a lost file or disk.
     Recovery(RecoveryRequest),
     /// Asks which voters can vote now.
-    GetVoters { reply: oneshot::Sender<Voters> },
+    GetVoters { reply: oneshot::Sender<AvailableVoters> },
     /// The shard files were synced, so that the journal before this batch can be dropped, or the sync failed.
     ShardFilesSynced { before: u64, result: Result<(), store::Error> },
     /// Stops forwarding updates to these peers, which are leaving.
@@ -87,7 +87,7 @@ pub(super) enum Input {
     /// Sends the messages that are queued for this peer now.
     FlushTo(NodeId),
     /// Stops taking updates, and replies once those in flight have ended.
-    Retire(oneshot::Sender<()>),
+    Drain(oneshot::Sender<()>),
     /// Ends the driver, and replies once it has ended.
     Close(oneshot::Sender<()>),
 }
@@ -110,7 +110,7 @@ pub(super) enum GcRequest {
     GetReplicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
     /// Refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided. If an epoch
     /// is given, it must be the current one.
-    Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
+    RefuseOldBallots { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
     /// Replies if all ballots up to the floor are already refused and settled.
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards for which the driver still keeps a refusal.
@@ -143,7 +143,7 @@ pub(super) struct Replicas {
 
 /// The voters that are available for a majority, as the driver sees them now.
 #[derive(Debug)]
-pub(super) struct Voters {
+pub(super) struct AvailableVoters {
     /// This node's slot, if it can vote.
     pub(super) me: Option<usize>,
     /// The peers that can vote now.
@@ -151,11 +151,11 @@ pub(super) struct Voters {
     pub(super) membership: Membership,
 }
 
-impl Voters {
+impl AvailableVoters {
     /// The voters that cannot vote now.
     pub(super) fn unavailable(&self) -> BTreeSet<usize> {
         let can_vote = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
-        self.membership.voters().map(|voter| voter.replica()).filter(|slot| !can_vote(*slot)).collect()
+        self.membership.voters().map(|voter| voter.slot_index()).filter(|slot| !can_vote(*slot)).collect()
     }
 }
 

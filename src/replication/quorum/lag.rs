@@ -75,7 +75,16 @@ impl Lag {
         // The node is behind anyway until its driver runs, however long it replays its journal.
         let heartbeat = Arc::new(Heartbeat { clock, deadline: AtomicI64::new(i64::MAX) });
         let watch = LagWatch { heartbeat: heartbeat.clone(), is_behind: published };
-        (Self { heartbeat, connecting_until, distrust_connections_until: Duration::ZERO, was_joined: false, is_behind }, watch)
+        (
+            Self {
+                heartbeat,
+                connecting_until,
+                distrust_connections_until: Duration::ZERO,
+                was_joined: false,
+                is_behind,
+            },
+            watch,
+        )
     }
 
     /// Decides whether the node is behind, and publishes that. `has_to_compare` says that a reachable voter may have rows that this node

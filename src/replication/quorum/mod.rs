@@ -70,21 +70,23 @@ use self::input::Input;
 use self::lag::LagWatch;
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
-pub use self::voters::installed::{Installed, StartError};
+pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::Reconciler;
 use self::voters::{changes, protocol_level};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::{Rejection, Subscriber};
 use crate::types::{NodeId, ShardId, Slot};
 
-// Former names, kept because they were released.
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::InstalledMembership as Installed;
 #[doc(hidden)]
 pub use self::{handshake::NodeHandshake as Greeter, startup::DriverParts as Foundations};
 
@@ -99,9 +101,9 @@ pub struct QuorumReplicator {
     lag: LagWatch,
     membership: watch::Receiver<Membership>,
     /// The status of the current or last change of voters.
-    progress: watch::Receiver<Option<ChangeStatus>>,
+    change_status: watch::Receiver<Option<ChangeStatus>>,
     /// The shards whose files have failed here, and that are being restored from other replicas.
-    lost: watch::Receiver<BTreeSet<ShardId>>,
+    lost_shards: watch::Receiver<BTreeSet<ShardId>>,
     /// Requests to catch up with a majority. This and the other senders below lead to helper tasks.
     catch_up_tx: mpsc::Sender<on_demand::CatchUpRequest>,
     /// Requests to change the voters.
@@ -127,15 +129,15 @@ impl QuorumReplicator {
     /// Stops taking updates, from clients or forwarded by peers, and waits until those in flight have ended. Until
     /// [`Replicator::close`] the node still votes, and explicitly refuses forwarded updates: a peer that got no answer
     /// would not know the outcome of its update.
-    pub async fn retire(&self) {
+    pub async fn drain(&self) {
         let (done, retired) = oneshot::channel();
-        if self.inputs.send(Input::Retire(done)).await.is_ok() {
+        if self.inputs.send(Input::Drain(done)).await.is_ok() {
             // An error means that the driver has already ended.
             let _ = retired.await;
         }
     }
 
-    /// Removes this node from the member list if it is an observer. Call it after [`QuorumReplicator::retire`].
+    /// Removes this node from the member list if it is an observer. Call it after [`QuorumReplicator::drain`].
     pub(crate) async fn unregister(&self) {
         let (done, left) = oneshot::channel();
         if self.leave_tx.try_send(done).is_ok() {
@@ -146,14 +148,14 @@ impl QuorumReplicator {
 
     /// Stops forwarding updates to these peers, which are leaving or may have left. Such updates are proposed locally
     /// instead.
-    pub async fn avoid(&self, nodes: Vec<NodeId>) {
+    pub async fn stop_forwarding_to(&self, nodes: Vec<NodeId>) {
         // The send fails only during shutdown.
         let _ = self.inputs.send(Input::StopForwardingTo(nodes)).await;
     }
 
     /// Marks the shard as used and prefetches a copy: a client that got a result for a row may read the row here later.
     fn note_use(&self, shard: &ShardId) {
-        let is_first_use = self.copies.use_and_check_first(shard);
+        let is_first_use = self.copies.mark_used_and_needs_fetch(shard);
         if is_first_use {
             used_shards::prefetch(&self.first_copy_tx, shard);
         }
@@ -164,8 +166,8 @@ impl QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_loss: OnLoss,
-    ) -> Decision<Transacted> {
+        on_conflict: OnConflict,
+    ) -> Decision<TransactionOutcome> {
         if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
             && transaction.is_large()
             && let Err(why) = self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await
@@ -174,7 +176,7 @@ impl QuorumReplicator {
         }
         self.note_use(shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Transact { shard: shard.clone(), transaction, timeout, on_loss, reply }, decision).await
+        self.submit(Input::Transact { shard: shard.clone(), transaction, timeout, on_conflict, reply }, decision).await
     }
 
     /// Sends the input to the driver and waits for the decision.
@@ -210,14 +212,14 @@ impl QuorumReplicator {
     }
 
     /// A message about those findings of the last scrub that `ScrubStatus` has no field for.
-    pub(crate) fn scrub_note(&self) -> Option<String> {
+    pub(crate) fn scrub_warning(&self) -> Option<String> {
         self.altered_files.warning()
     }
 
     /// A message that says on how many shards this node does not vote because their files failed. `None` if it votes on
     /// all.
-    pub(crate) fn lost_note(&self) -> Option<String> {
-        let count = self.lost.borrow().len();
+    pub(crate) fn lost_shards_warning(&self) -> Option<String> {
+        let count = self.lost_shards.borrow().len();
         (count > 0).then(|| {
             format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them. If those are lost too, see `outrigger cluster recover --help`")
         })
@@ -249,7 +251,7 @@ impl QuorumReplicator {
     }
 
     /// Stops voting until the next start: the journal's files are gone.
-    pub(crate) async fn lose_journal(&self, why: String) {
+    pub(crate) async fn report_journal_lost(&self, why: String) {
         // The send fails only during shutdown.
         let _ = self.inputs.send(Input::Recovery(input::RecoveryRequest::JournalGone { why })).await;
     }
@@ -275,7 +277,7 @@ impl QuorumReplicator {
     /// The status of the current or last change of voters that this node drives.
     #[must_use]
     pub fn change_status(&self) -> Option<ChangeStatus> {
-        self.progress.borrow().clone()
+        self.change_status.borrow().clone()
     }
 
     /// Subscribes to the status.
@@ -290,13 +292,13 @@ impl Replicator for QuorumReplicator {
     async fn propose(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Propose { proposal, on_loss: OnLoss::Retry, reply }, decision).await
+        self.submit(Input::Propose { proposal, on_conflict: OnConflict::Retry, reply }, decision).await
     }
 
     async fn propose_unless_contended(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Propose { proposal, on_loss: OnLoss::Return, reply }, decision).await
+        self.submit(Input::Propose { proposal, on_conflict: OnConflict::ReturnToCaller, reply }, decision).await
     }
 
     async fn transact(
@@ -304,8 +306,8 @@ impl Replicator for QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Decision<Transacted> {
-        self.submit_transaction(shard, transaction, timeout, OnLoss::Retry).await
+    ) -> Decision<TransactionOutcome> {
+        self.submit_transaction(shard, transaction, timeout, OnConflict::Retry).await
     }
 
     async fn transact_unless_contended(
@@ -313,8 +315,8 @@ impl Replicator for QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Decision<Transacted> {
-        self.submit_transaction(shard, transaction, timeout, OnLoss::Return).await
+    ) -> Decision<TransactionOutcome> {
+        self.submit_transaction(shard, transaction, timeout, OnConflict::ReturnToCaller).await
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {
@@ -349,12 +351,12 @@ impl Replicator for QuorumReplicator {
     }
 
     fn has_copy(&self, shard: &ShardId) -> bool {
-        self.copies.use_and_check_complete(shard)
+        self.copies.mark_used_and_is_complete(shard)
     }
 
     fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
         let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
-        self.copies.holds(shard) || self.handshake.slot().is_some_and(is_replica)
+        self.copies.replicates_all_or_uses(shard) || self.handshake.slot().is_some_and(is_replica)
     }
 
     fn flush_to(&self, peer: &NodeId) {
@@ -383,7 +385,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn holds_every_shard(&self) -> bool {
-        self.copies.holds_every_shard()
+        self.copies.has_all_shards_complete()
     }
 
     async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {

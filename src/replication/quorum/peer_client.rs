@@ -16,8 +16,8 @@ use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
 use crate::cluster::membership::Membership;
 use crate::replication::register::Record;
-use crate::replication::wire::{self, Answer, Collection as GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
-use crate::store::Seen;
+use crate::replication::wire::{self, Answer, GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
+use crate::store::RowState;
 use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
 use crate::telemetry;
 use crate::transport::CallError;
@@ -52,14 +52,18 @@ impl<'a> PeerClient<'a> {
                 Answer::SamePrints(floor) => reported = ReplicaAnswer { floor, rows: None },
                 Answer::Prints(floor, listed_rows) => {
                     let rows = reported.rows.get_or_insert_default();
-                    rows.extend(listed_rows.into_iter().map(|(key, upd, fingerprint)| (key, Seen { upd, print: fingerprint })));
+                    rows.extend(
+                        listed_rows
+                            .into_iter()
+                            .map(|(key, upd, fingerprint)| (key, RowState { upd, print: fingerprint })),
+                    );
                     // The bound allows as many tombstones as live rows.
                     if rows.len() > 2 * FINGERPRINTS_MAX {
                         return Err(HelperError::TooManyRows);
                     }
                     reported.floor = floor;
                 }
-                _ => return Err(HelperError::Incomplete),
+                _ => return Err(HelperError::UnexpectedAnswer),
             }
         }
         Ok(reported)
@@ -69,7 +73,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn rows_of(&self, shard: &ShardId, keys: Vec<Key>) -> Result<Vec<(Key, Record)>, HelperError> {
         let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
         while let Some(answer) = answers.next().await? {
-            let Answer::Rows(part) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Rows(part) = answer else { return Err(HelperError::UnexpectedAnswer) };
             rows.extend(part);
         }
         Ok(rows)
@@ -91,7 +95,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
         match self.ask_once(&Request::Inherited { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -99,7 +103,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
             Answer::Scanned(epoch, old_voters) => Ok(CaughtUpWith { epoch, old_voters }),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -118,7 +122,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn root(&self) -> Result<Root, HelperError> {
         match self.ask_once(&Request::Root).await? {
             Answer::Root(root) => Ok(Root(root)),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -128,7 +132,7 @@ impl<'a> PeerClient<'a> {
     }
 
     /// Asks the peer to enter this node, with this disk, into the configuration as a member.
-    pub(super) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
+    pub(super) async fn request_slot(&self, disk: StorageId) -> Result<(), HelperError> {
         self.send_acked(&Request::Register(disk)).await
     }
 
@@ -136,7 +140,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn disk_of(&self, node: &NodeId) -> Result<Option<StorageId>, HelperError> {
         match self.ask_once(&Request::DiskOf(node.clone())).await? {
             Answer::Disk(disk) => Ok(disk),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -145,7 +149,7 @@ impl<'a> PeerClient<'a> {
         let mut theirs = BTreeMap::new();
         let mut answers = self.ask(&Request::Shards).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Shards(part) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Shards(part) = answer else { return Err(HelperError::UnexpectedAnswer) };
             theirs.extend(part);
             if theirs.len() > SHARDS_MAX {
                 return Err(HelperError::TooManyShards);
@@ -158,7 +162,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn refuse_old_ballots(&self, gc_round: &GcRound) -> Result<Refused, HelperError> {
         match self.ask_once(&Request::Refuse(gc_round.clone())).await? {
             Answer::Refused(refused) => Ok(refused),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -181,7 +185,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
         match self.ask_once(request).await? {
             Answer::Digest(digest) => Ok(digest),
-            _ => Err(HelperError::Incomplete),
+            _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
@@ -193,7 +197,7 @@ impl<'a> PeerClient<'a> {
     /// Sends a request whose answer has exactly one part.
     async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
         let mut answers = self.ask(request).await?;
-        let answer = answers.next().await?.ok_or(HelperError::Incomplete)?;
+        let answer = answers.next().await?.ok_or(HelperError::UnexpectedAnswer)?;
         answers.end().await?;
         Ok(answer)
     }
@@ -214,12 +218,12 @@ pub(super) struct PeerAnswers {
 impl PeerAnswers {
     /// Waits for the answer's end marker, and fails if another part comes first.
     async fn end(mut self) -> Result<(), HelperError> {
-        self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
+        self.next().await?.map_or(Ok(()), |_| Err(HelperError::UnexpectedAnswer))
     }
 
     /// The next part of the answer, or `None` after its end marker. A missing end marker is an error.
     pub(super) async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
-        let part = self.parts.recv().await.ok_or(HelperError::Incomplete)??;
+        let part = self.parts.recv().await.ok_or(HelperError::UnexpectedAnswer)??;
         self.bytes.increment(part.len() as u64);
         match wire::decode(&part)? {
             Answer::Done => Ok(None),
@@ -234,5 +238,5 @@ impl PeerAnswers {
 pub(super) struct ReplicaAnswer {
     pub(super) floor: Ballot,
     /// `None` if its rows are the same as this node's.
-    pub(super) rows: Option<BTreeMap<Key, Seen>>,
+    pub(super) rows: Option<BTreeMap<Key, RowState>>,
 }

@@ -33,9 +33,9 @@ use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
-use crate::store::{self, Shard, Store};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
 use crate::store::digest::{Buckets, Fingerprint, Root};
+use crate::store::{self, Shard, Store};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, NodeId, ShardId, Value};
 
@@ -142,7 +142,7 @@ async fn answer(
 }
 
 fn change_failed(why: impl std::fmt::Display) -> HelperError {
-    HelperError::Change(why.to_string())
+    HelperError::MembershipChange(why.to_string())
 }
 
 /// Sends the summary, one checksum, of each shard that this node stores.
@@ -232,7 +232,7 @@ async fn receive_chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> R
     let (reassembly, from) = (handles.reassembly.clone(), call.node.clone());
     let add = move || -> Result<Option<Input>, HelperError> {
         let Some(complete) = reassembly.add(&from, &chunk)? else { return Ok(None) };
-        Ok(Some(Input::Chunked { from, batch: wire::decode(&complete)? }))
+        Ok(Some(Input::ReassembledBatch { from, batch: wire::decode(&complete)? }))
     };
     match crate::blocking::spawn(add).await.map_err(|_| HelperError::Stopping)?? {
         Some(input) => handles.inputs.send(input).await.map_err(|_| HelperError::Stopping),
@@ -280,7 +280,7 @@ async fn send_raised_ballots(call: &Call, store: &Store, shard: &ShardId) -> Res
     let mut after = None;
     loop {
         let (shard, from) = (copy.clone(), after.take());
-        let pairs = blocking(move || shard.raised(from.as_ref(), PAIRS_PER_ANSWER_MAX)).await?;
+        let pairs = blocking(move || shard.keys_with_raised_ballot(from.as_ref(), PAIRS_PER_ANSWER_MAX)).await?;
         let Some((last, _)) = pairs.last() else { return Ok(()) };
         after = Some(last.clone());
         send_part(call, &Answer::Pairs(pairs)).await?;
@@ -354,11 +354,11 @@ async fn read_live_rows(
     copy: &Arc<Shard>,
     mut after: Option<Key>,
     upto: Option<Key>,
-) -> Result<Vec<store::Agreed>, HelperError> {
+) -> Result<Vec<store::CommittedChunk>, HelperError> {
     let (mut chunks, mut row_count) = (Vec::new(), 0);
     loop {
         let (copy, upto) = (Arc::clone(copy), upto.clone());
-        let read_chunk = move || copy.agreed(after.as_ref(), upto.as_ref(), CHUNK_ROWS_MAX, CHUNK_BYTES_MAX);
+        let read_chunk = move || copy.committed_chunk(after.as_ref(), upto.as_ref(), CHUNK_ROWS_MAX, CHUNK_BYTES_MAX);
         let chunk = blocking(read_chunk).await?;
         row_count += chunk.rows.len();
         if row_count > FINGERPRINTS_MAX {
@@ -378,7 +378,7 @@ async fn read_tombstones(
     after: Option<Key>,
     upto: Option<Key>,
 ) -> Result<Vec<(Key, Ballot)>, HelperError> {
-    blocking(move || copy.deleted(after.as_ref(), upto.as_ref(), PAIRS_PER_ANSWER_MAX)).await
+    blocking(move || copy.tombstones_in_range(after.as_ref(), upto.as_ref(), PAIRS_PER_ANSWER_MAX)).await
 }
 
 /// Sends the caller one part of the answer.

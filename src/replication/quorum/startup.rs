@@ -14,11 +14,11 @@ use super::handles::Handles;
 use super::lag::{Lag, LagWatch};
 use super::voters::{changes, protocol_level, registrar, scan};
 use super::{
-    INPUTS_MAX, Installed, NodeHandshake, QuorumConfig, QuorumReplicator, QuorumStatus, ScrubConfig, StartError,
-    clock_offset, free_space, scrub, serve,
+    INPUTS_MAX, InstalledMembership, NodeHandshake, QuorumConfig, QuorumReplicator, QuorumStatus, ScrubConfig,
+    StartError, clock_offset, free_space, scrub, serve,
 };
 use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
-use crate::cluster::placement::Electorate;
+use crate::cluster::placement::ReplicaLookup;
 use crate::cluster::status::ScrubStatus;
 use crate::replication::journal::{Journal, JournalWriter, Recovered};
 use crate::replication::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
@@ -44,7 +44,7 @@ pub struct DriverParts {
     /// The state that was recovered from the journal.
     pub recovered: Recovered,
     /// The configuration to begin with.
-    pub installed: Installed,
+    pub installed: InstalledMembership,
 }
 
 /// The helpers' ends of the channels of a [`QuorumReplicator`].
@@ -78,7 +78,8 @@ impl QuorumReplicator {
         } = parts;
         // 1. The clock, which must pass every ballot that may have been promised.
         let ceiling = recovered.restored.ceiling;
-        let (clock_offset, clock_offsets) = watch::channel(crate::blocking::timed(|| store.saved_clock_offset()).await);
+        let (clock_offset, clock_offsets) =
+            watch::channel(crate::blocking::run_then_delay(|| store.saved_clock_offset()).await);
         let system_clock = clock;
         let clock = SteadyClock::new(system_clock.clone(), *clock_offsets.borrow());
         let time = Time::new(system_clock, clock_offset, config.max_skew);
@@ -145,8 +146,8 @@ impl QuorumReplicator {
             status,
             lag,
             membership: handles.membership.subscribe(),
-            progress: handles.progress.subscribe(),
-            lost: handles.lost.subscribe(),
+            change_status: handles.change_status.subscribe(),
+            lost_shards: handles.lost_shards.subscribe(),
             catch_up_tx,
             voter_change_tx,
             handshake: handles.handshake.clone(),
@@ -230,7 +231,7 @@ impl QuorumReplicator {
 fn acceptor_and_proposer(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
     // A non-member proposes nothing, so its slot number does not matter.
     let slot = handles.handshake.slot().unwrap_or_default();
-    let electorate = Electorate::of(&handles.membership.borrow());
+    let electorate = ReplicaLookup::of(&handles.membership.borrow());
     let mut proposer_config = ProposerConfig::new(slot.replica(), electorate, config.seed);
     proposer_config.value_bytes_max = config.value_bytes_max;
     // A direct round skips the Prepare, and takes its ballot from the key's last one. Limit that ballot's age: one older than the

@@ -94,7 +94,7 @@ impl QuorumStatus {
 
     /// `Ok` once this node is caught up and, as a voter, votes with its current disk. Otherwise says what it waits for.
     pub fn ready(&self) -> Result<(), String> {
-        self.level()?;
+        self.caught_up()?;
         self.not_replaced.clone().map_or(Ok(()), Err)
     }
 
@@ -127,7 +127,7 @@ impl QuorumStatus {
     }
 
     /// `Ok` once this node is caught up with the others. Otherwise says what it waits for.
-    pub(super) fn level(&self) -> Result<(), String> {
+    pub(super) fn caught_up(&self) -> Result<(), String> {
         self.health()?;
         if self.unsettled > 0 {
             return Err(format!("{} keys written before the restart are being settled", self.unsettled));

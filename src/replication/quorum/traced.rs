@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::RoundMessageKind::{Phase, Refused};
-use crate::cluster::placement::Electors;
+use crate::cluster::placement::ReplicaSet;
 use crate::replication::Decision;
 use crate::replication::register::{Address, Body, BundleBody, BundleMessage, Message, OpId, Refusal};
 use crate::store::Rejection;
@@ -45,7 +45,7 @@ pub(super) struct TracedUpdate {
 struct PhaseTally {
     ballot: Ballot,
     phase: RoundPhase,
-    electors: Arc<Electors>,
+    electors: Arc<ReplicaSet>,
     agreed: BTreeSet<usize>,
 }
 
@@ -203,11 +203,13 @@ impl TracedRounds {
         &mut self,
         now: Duration,
         request: RoundMessage<'_>,
-        electors: &Arc<Electors>,
+        electors: &Arc<ReplicaSet>,
         replicas: impl Fn() -> Vec<AskedReplica>,
     ) {
         let RoundMessage { shard, key: Some(key), ballot, kind: Phase(phase) } = request else { return };
-        for (_, update) in self.updates.iter_mut().filter(|(_, update)| update.keys.contains(key) && update.shard == *shard) {
+        for (_, update) in
+            self.updates.iter_mut().filter(|(_, update)| update.keys.contains(key) && update.shard == *shard)
+        {
             // A request is repeated while its answers are missing.
             if update.tally.as_ref().is_some_and(|tally| (tally.ballot, tally.phase) == (ballot, phase)) {
                 continue;

@@ -30,7 +30,7 @@ const MARGINS_PER_DISK: u64 = 16;
 /// A value is in the journal, in its shard's write-ahead log (WAL) and in its shard's file at once.
 const COPIES_PER_VALUE: u64 = 3;
 /// What a row takes beside its value, roughly.
-pub(in crate::store) const ROW_BYTES: u64 = 256;
+pub(in crate::store) const ROW_DISK_OVERHEAD_BYTES: u64 = 256;
 /// Before a write of this size, the free space is always measured: that is cheap compared with the write.
 const LARGE_BYTES: u64 = 256 * 1024;
 
@@ -148,7 +148,7 @@ impl DiskBudget {
 
     /// Reserves space for a client's write of `bytes` of values, to a file that has `reusable_bytes` of free pages.
     pub(crate) fn admit(&self, bytes: usize, reusable_bytes: u64) -> Result<Admitted<'_>, Rejection> {
-        let bytes = (bytes as u64 + ROW_BYTES) * COPIES_PER_VALUE;
+        let bytes = (bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE;
         let in_flight_bytes = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let admitted = Admitted { budget: self, bytes };
         // A small write draws on what the last measurement found free, which saves a system call.

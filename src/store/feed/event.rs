@@ -25,7 +25,7 @@ impl Event {
     /// Bytes of its key and value.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.key.as_str().len() + self.op.weight()
+        self.key.as_str().len() + self.op.value_bytes()
     }
 
     /// The memory that it takes in the ring, in bytes.
@@ -45,7 +45,7 @@ pub(in crate::store) enum Previous {
 
 /// Why a watcher is given no further event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Cut {
+pub enum WatchEnd {
     /// Events were evicted before the watcher had read them.
     #[error("this watcher was overrun: it reads more slowly than its keys change, and what it had not read is gone")]
     Overrun,
@@ -59,7 +59,7 @@ pub enum Cut {
 
 /// The events that one read returns, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
+pub struct EventBatch {
     /// At most as many as asked for; empty if nothing concerns the watcher.
     pub events: Vec<Event>,
     /// Everything up to this number has been read.

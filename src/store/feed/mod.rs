@@ -35,10 +35,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(in crate::store) use self::event::Previous;
-pub use self::event::{Cut, Event, Taken};
+pub use self::event::{Event, EventBatch, WatchEnd};
 use self::key_watches::KeyWatchId;
 use self::prefix_index::WatcherId;
-use self::ring::{Bounds, Full, Ring};
+use self::ring::{Bounds, ExceededLimit, Ring};
 use super::error::Error;
 use super::update::Op;
 use super::{Frame, Rejection};
@@ -201,7 +201,7 @@ impl Feed {
 
     /// Returns a function that records frames that were committed together. Call it under the lock of their shard's overlay.
     /// No watcher gets any of them until the function is dropped.
-    pub(super) fn push(&self) -> impl FnMut(&Frame, Previous) {
+    pub(super) fn recorder(&self) -> impl FnMut(&Frame, Previous) {
         let mut ring = None;
         move |frame, before| {
             if self.is_recording.load(Ordering::Acquire) && !frame.key.is_internal() {
@@ -212,8 +212,8 @@ impl Feed {
     }
 
     /// Withholds the shard's events from its watchers from now on if `is_withheld`, and releases them otherwise.
-    pub(super) fn hold(&self, shard: &ShardId, is_withheld: bool) {
-        let notifiers = self.ring.lock().hold(shard, is_withheld);
+    pub(super) fn set_withheld(&self, shard: &ShardId, is_withheld: bool) {
+        let notifiers = self.ring.lock().set_withheld(shard, is_withheld);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
@@ -260,8 +260,8 @@ impl Feed {
     }
 }
 
-fn busy(full: Full) -> Error {
-    let Full { what, max } = full;
+fn busy(full: ExceededLimit) -> Error {
+    let ExceededLimit { what, max } = full;
     Rejection::Busy(format!("this node has all of the {max} {what} that it may have; try again later")).into()
 }
 
@@ -299,8 +299,8 @@ impl Watch {
 
     /// Restarts the watch at this moment, skipping all earlier events. Call it at the moment at which a snapshot is
     /// taken.
-    pub fn begin_now(&self) -> EventId {
-        let number = self.feed.ring.lock().begin_now(self.id);
+    pub fn skip_to_latest(&self) -> EventId {
+        let number = self.feed.ring.lock().skip_to_latest(self.id);
         self.feed.id(number)
     }
 
@@ -318,13 +318,13 @@ impl Watch {
     }
 
     /// Fails if the node is ending all watches. Takes no events.
-    pub fn check_open(&self) -> Result<(), Cut> {
-        if self.feed.ring.lock().is_closed() { Err(Cut::Stopping) } else { Ok(()) }
+    pub fn check_open(&self) -> Result<(), WatchEnd> {
+        if self.feed.ring.lock().is_closed() { Err(WatchEnd::Stopping) } else { Ok(()) }
     }
 
     /// The next events: at most `events_max`, and none further once they have `bytes_max` bytes together. After an error
     /// there are no more.
-    pub fn take(&self, events_max: usize, bytes_max: usize) -> Result<Taken, Cut> {
+    pub fn take(&self, events_max: usize, bytes_max: usize) -> Result<EventBatch, WatchEnd> {
         let taken = self.feed.ring.lock().take(self.id, events_max, bytes_max);
         match &taken {
             Ok(taken) => self.feed.events.increment(taken.events.len() as u64),
@@ -340,18 +340,24 @@ impl Watch {
     }
 }
 
-fn reason(cut: Cut) -> &'static str {
+fn reason(cut: WatchEnd) -> &'static str {
     match cut {
-        Cut::Overrun => "overrun",
-        Cut::Lost => "lost",
-        Cut::Stopping => "stopping",
+        WatchEnd::Overrun => "overrun",
+        WatchEnd::Lost => "lost",
+        WatchEnd::Stopping => "stopping",
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
         let now = self.feed.clock.monotonic();
-        self.feed.ring.lock().leave(self.id, now);
+        self.feed.ring.lock().remove_watcher(self.id, now);
         self.feed.watchers.decrement(1.0);
     }
 }
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::EventBatch as Taken;
+#[doc(hidden)]
+pub use self::WatchEnd as Cut;

@@ -15,7 +15,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use super::event::{Cut, Event, Previous, Taken};
+use super::event::{Event, EventBatch, Previous, WatchEnd};
 use super::key_watches::{KeyWatchId, KeyWatches};
 use super::prefix_index::{PrefixIndex, WatcherId};
 use crate::store::Frame;
@@ -45,7 +45,7 @@ pub(super) struct Bounds {
 
 /// The limit that a new watch would exceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Full {
+pub(super) struct ExceededLimit {
     pub(super) what: &'static str,
     pub(super) max: usize,
 }
@@ -226,7 +226,7 @@ impl<Notifier: Clone> Ring<Notifier> {
 
     /// Withholds the shard's new events from its watchers, or releases them. A release returns the notifiers of the watchers that have
     /// unread events.
-    pub(super) fn hold(&mut self, shard: &ShardId, is_withheld: bool) -> Vec<Notifier> {
+    pub(super) fn set_withheld(&mut self, shard: &ShardId, is_withheld: bool) -> Vec<Notifier> {
         if is_withheld {
             self.withheld_after.insert(shard.clone(), self.last_number);
             return Vec::new();
@@ -240,7 +240,9 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     fn drop_oldest(&mut self) {
-        let Some(channel) = self.eviction_order.pop_front().and_then(|shard| self.channels.get_mut(&shard)) else { return };
+        let Some(channel) = self.eviction_order.pop_front().and_then(|shard| self.channels.get_mut(&shard)) else {
+            return;
+        };
         let Some(event) = channel.events.pop_front() else { return };
         self.bytes -= event.cost();
         channel.floor = event.number;
@@ -311,18 +313,24 @@ impl<Notifier: Clone> Ring<Notifier> {
         prefixes: Vec<String>,
         since: Option<u64>,
         notifier: Notifier,
-    ) -> Result<(WatcherId, bool), Full> {
+    ) -> Result<(WatcherId, bool), ExceededLimit> {
         if self.watchers.len() >= self.bounds.watchers_max {
-            return Err(Full { what: "watchers", max: self.bounds.watchers_max });
+            return Err(ExceededLimit { what: "watchers", max: self.bounds.watchers_max });
         }
         let floor = self.enter_channel(shard)?;
         self.last_watcher_id += 1;
         let id = WatcherId(self.last_watcher_id);
-        let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next_unread: None, has_missed_change: false, notifier };
+        let watcher = Watcher {
+            shard: shard.clone(),
+            prefixes: Vec::new(),
+            next_unread: None,
+            has_missed_change: false,
+            notifier,
+        };
         self.watchers.insert(id, watcher);
         let resumed = since.filter(|since| (floor..=self.last_number).contains(since));
         if let Err(full) = self.set_prefixes(id, prefixes) {
-            self.leave(id, Duration::ZERO);
+            self.remove_watcher(id, Duration::ZERO);
             return Err(full);
         }
         if let Some(since) = resumed {
@@ -332,12 +340,20 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Adds a key watch: `notifier` is returned with every change of the key.
-    pub(super) fn add_key_watch(&mut self, shard: &ShardId, key: &Key, notifier: Notifier) -> Result<KeyWatchId, Full> {
+    pub(super) fn add_key_watch(
+        &mut self,
+        shard: &ShardId,
+        key: &Key,
+        notifier: Notifier,
+    ) -> Result<KeyWatchId, ExceededLimit> {
         if self.key_watches.len_of(&shard.org) >= self.bounds.key_watches_max / 2 {
-            return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.key_watches_max / 2 });
+            return Err(ExceededLimit {
+                what: "keys with blocked clients of one org",
+                max: self.bounds.key_watches_max / 2,
+            });
         }
         if self.key_watches.len() >= self.bounds.key_watches_max {
-            return Err(Full { what: "keys with blocked clients", max: self.bounds.key_watches_max });
+            return Err(ExceededLimit { what: "keys with blocked clients", max: self.bounds.key_watches_max });
         }
         self.enter_channel(shard)?;
         Ok(self.key_watches.add(shard, key, notifier))
@@ -349,7 +365,7 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Counts one more watcher or key watch of the shard. Returns the channel's floor.
-    fn enter_channel(&mut self, shard: &ShardId) -> Result<u64, Full> {
+    fn enter_channel(&mut self, shard: &ShardId) -> Result<u64, ExceededLimit> {
         if !self.channels.contains_key(shard) {
             if self.channels.len() >= self.bounds.shards_max {
                 self.drop_longest_idle()?;
@@ -357,8 +373,10 @@ impl<Notifier: Clone> Ring<Notifier> {
             // No watcher may resume from a time when changes were not recorded.
             self.skip_event_number();
         }
-        let channel =
-            self.channels.entry(shard.clone()).or_insert_with(|| Channel { floor: self.last_number, ..Channel::default() });
+        let channel = self
+            .channels
+            .entry(shard.clone())
+            .or_insert_with(|| Channel { floor: self.last_number, ..Channel::default() });
         channel.watchers += 1;
         Ok(channel.floor)
     }
@@ -379,12 +397,12 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Replaces a watcher's prefixes.
-    pub(super) fn set_prefixes(&mut self, id: WatcherId, prefixes: Vec<String>) -> Result<(), Full> {
+    pub(super) fn set_prefixes(&mut self, id: WatcherId, prefixes: Vec<String>) -> Result<(), ExceededLimit> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Some(channel) = self.channels.get_mut(&watcher.shard) else { return Ok(()) };
         let new_total = self.prefixes - watcher.prefixes.len() + prefixes.len();
         if new_total > self.bounds.prefixes_max {
-            return Err(Full { what: "watched prefixes", max: self.bounds.prefixes_max });
+            return Err(ExceededLimit { what: "watched prefixes", max: self.bounds.prefixes_max });
         }
         self.prefixes = new_total;
         // Usually only one of many prefixes is added or removed, so those that both lists begin and end with stay in the index.
@@ -399,7 +417,7 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Restarts a watcher at this moment, skipping what it has missed. Returns the number of the latest event.
-    pub(super) fn begin_now(&mut self, id: WatcherId) -> u64 {
+    pub(super) fn skip_to_latest(&mut self, id: WatcherId) -> u64 {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.next_unread = None;
             watcher.has_missed_change = false;
@@ -410,28 +428,31 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Whether [`Ring::take`] has events or an error to return.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
         let has_visible_event = |watcher: &Watcher<Notifier>| {
-            watcher.next_unread.is_some_and(|next| self.withheld_after.get(&watcher.shard).is_none_or(|last_visible| next <= *last_visible))
+            watcher.next_unread.is_some_and(|next| {
+                self.withheld_after.get(&watcher.shard).is_none_or(|last_visible| next <= *last_visible)
+            })
         };
-        self.is_closed || self.watchers.get(&id).is_none_or(|watcher| has_visible_event(watcher) || watcher.has_missed_change)
+        self.is_closed
+            || self.watchers.get(&id).is_none_or(|watcher| has_visible_event(watcher) || watcher.has_missed_change)
     }
 
     /// The next events that concern a watcher: at most `events_max`, and no further one once they have `bytes_max` bytes
     /// of keys and values together.
-    pub(super) fn take(&mut self, id: WatcherId, events_max: usize, bytes_max: usize) -> Result<Taken, Cut> {
+    pub(super) fn take(&mut self, id: WatcherId, events_max: usize, bytes_max: usize) -> Result<EventBatch, WatchEnd> {
         if self.is_closed {
-            return Err(Cut::Stopping);
+            return Err(WatchEnd::Stopping);
         }
-        let Some(watcher) = self.watchers.get_mut(&id) else { return Err(Cut::Lost) };
-        let Some(channel) = self.channels.get(&watcher.shard) else { return Err(Cut::Lost) };
+        let Some(watcher) = self.watchers.get_mut(&id) else { return Err(WatchEnd::Lost) };
+        let Some(channel) = self.channels.get(&watcher.shard) else { return Err(WatchEnd::Lost) };
         if watcher.has_missed_change {
-            return Err(Cut::Lost);
+            return Err(WatchEnd::Lost);
         }
         let Some(next) = watcher.next_unread else {
-            return Ok(Taken { events: Vec::new(), upto: self.last_number, more: false });
+            return Ok(EventBatch { events: Vec::new(), upto: self.last_number, more: false });
         };
         // The watcher's next event has been evicted.
         if next <= channel.floor {
-            return Err(Cut::Overrun);
+            return Err(WatchEnd::Overrun);
         }
         let start = channel.events.partition_point(|event| event.number < next);
         let (mut events, mut bytes) = (Vec::new(), 0);
@@ -455,11 +476,11 @@ impl<Notifier: Clone> Ring<Notifier> {
         if watcher.next_unread.is_none() {
             upto = self.last_number;
         }
-        Ok(Taken { events, upto, more })
+        Ok(EventBatch { events, upto, more })
     }
 
     /// Removes a watcher at `now`.
-    pub(super) fn leave(&mut self, id: WatcherId, now: Duration) {
+    pub(super) fn remove_watcher(&mut self, id: WatcherId, now: Duration) {
         // Removing prefixes cannot exceed their limit.
         let _ = self.set_prefixes(id, Vec::new());
         if let Some(watcher) = self.watchers.remove(&id) {
@@ -470,18 +491,20 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Drops the events of shards that nobody has watched for long.
     pub(super) fn expire(&mut self, now: Duration) {
         let kept_for = self.bounds.kept_for;
-        let is_expired = |channel: &Channel| channel.watchers == 0 && now.saturating_sub(channel.idle_since) >= kept_for;
-        let expired: Vec<_> = self.channels.iter().filter(|(_, channel)| is_expired(channel)).map(|(shard, _)| shard.clone()).collect();
+        let is_expired =
+            |channel: &Channel| channel.watchers == 0 && now.saturating_sub(channel.idle_since) >= kept_for;
+        let expired: Vec<_> =
+            self.channels.iter().filter(|(_, channel)| is_expired(channel)).map(|(shard, _)| shard.clone()).collect();
         for shard in expired {
             self.drop_channel(&shard);
         }
     }
 
     /// Drops the channel that has been without watchers for the longest time. Fails if all are watched.
-    fn drop_longest_idle(&mut self) -> Result<(), Full> {
+    fn drop_longest_idle(&mut self) -> Result<(), ExceededLimit> {
         let idle = self.channels.iter().filter(|(_, channel)| channel.watchers == 0);
         let longest = idle.min_by_key(|(shard, channel)| (channel.idle_since, *shard)).map(|(shard, _)| shard.clone());
-        let shard = longest.ok_or(Full { what: "watched shards", max: self.bounds.shards_max })?;
+        let shard = longest.ok_or(ExceededLimit { what: "watched shards", max: self.bounds.shards_max })?;
         self.drop_channel(&shard);
         Ok(())
     }
@@ -513,7 +536,11 @@ impl<Notifier> Ring<Notifier> {
         let cost = events().map(Event::cost).sum();
         assert_eq!((self.eviction_order.len(), self.bytes), (events().count(), cost));
         let latest: usize = self.channels.values().map(|channel| channel.latest.len()).sum();
-        assert!(latest <= self.eviction_order.len(), "{latest} keys remembered of {} events", self.eviction_order.len());
+        assert!(
+            latest <= self.eviction_order.len(),
+            "{latest} keys remembered of {} events",
+            self.eviction_order.len()
+        );
         RingTotals { events: self.eviction_order.len(), bytes: cost }
     }
 }

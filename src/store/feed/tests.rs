@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::event::{Cut, Previous};
+use super::event::{Previous, WatchEnd};
 use super::prefix_index::WatcherId;
 use super::ring::{Bounds, Ring};
 use super::{EventId, InvalidEventId};
@@ -77,7 +77,7 @@ fn bounds() -> Bounds {
 }
 
 /// Takes the watcher's unread events and returns their versions, or why the watcher was cut off.
-fn take_versions(ring: &mut Ring<u32>, id: WatcherId) -> Result<Vec<i64>, Cut> {
+fn take_versions(ring: &mut Ring<u32>, id: WatcherId) -> Result<Vec<i64>, WatchEnd> {
     Ok(ring.take(id, 100, 1 << 20)?.events.iter().map(|event| event.upd.0).collect())
 }
 
@@ -148,7 +148,7 @@ fn changes_under_other_prefixes_do_not_overrun_a_watcher() {
     }
     assert!(!ring.is_pending(idle) && ring.is_pending(slow));
     assert_eq!(take_versions(&mut ring, idle), Ok(vec![]));
-    assert_eq!(take_versions(&mut ring, slow), Err(Cut::Overrun));
+    assert_eq!(take_versions(&mut ring, slow), Err(WatchEnd::Overrun));
     ring.push(&put(KEY_B, 21), NEVER_WRITTEN);
     assert_eq!(take_versions(&mut ring, idle), Ok(vec![21]));
     assert_eq!(ring.audit().events, 8);
@@ -179,12 +179,12 @@ fn an_unknown_previous_version_makes_the_keys_watchers_start_over() {
     ring.push(&put(KEY_A, 1), NEVER_WRITTEN);
     let since = ring.take(affected, 10, 1000).unwrap().upto;
     ring.push(&put(KEY_AB, 2), Previous::Unknown);
-    assert_eq!(take_versions(&mut ring, affected), Err(Cut::Lost));
+    assert_eq!(take_versions(&mut ring, affected), Err(WatchEnd::Lost));
     assert_eq!(take_versions(&mut ring, unaffected), Ok(vec![]));
     // A new watcher cannot resume from before the gap. It starts at the present, and gets the later changes.
     let (new_watcher, resumed) = ring.watch(&shard("one"), vec!["a".to_owned()], Some(since), 0).unwrap();
     assert!(!resumed, "a watcher must not resume across a gap");
-    ring.begin_now(new_watcher);
+    ring.skip_to_latest(new_watcher);
     ring.push(&put(KEY_AB, 3), NEVER_WRITTEN);
     assert_eq!(take_versions(&mut ring, new_watcher), Ok(vec![3]));
     ring.audit();
@@ -203,7 +203,7 @@ fn every_limit_is_enforced_and_capacity_is_released() {
     let third = ShardId::parse("", "three").unwrap();
     assert_eq!(ring.watch(&third, prefixes(1), None, 0).unwrap_err().what, "watched shards");
     ring.push(&put(KEY_IN_OTHER_SHARD, 1), NEVER_WRITTEN);
-    ring.leave(second, Duration::from_secs(1));
+    ring.remove_watcher(second, Duration::from_secs(1));
     // The event outlives its watcher, so that a client that reconnects can resume.
     assert_eq!(ring.audit().events, 1, "the event must be kept");
     // The unwatched shard's events are dropped to make space for the third shard.
@@ -226,11 +226,11 @@ fn every_limit_is_enforced_and_capacity_is_released() {
 fn an_event_id_can_be_resumed_from_only_while_its_events_are_kept() {
     let mut ring = Ring::new(bounds(), 0);
     let id = watch(&mut ring, "");
-    let since = ring.begin_now(id);
-    ring.leave(id, Duration::ZERO);
+    let since = ring.skip_to_latest(id);
+    ring.remove_watcher(id, Duration::ZERO);
     let resumes = |ring: &mut Ring<u32>| {
         let (id, resumed) = ring.watch(&shard("one"), vec![String::new()], Some(since), 0).unwrap();
-        ring.leave(id, Duration::ZERO);
+        ring.remove_watcher(id, Duration::ZERO);
         resumed
     };
     ring.push(&put(KEY_A, 1), NEVER_WRITTEN);
@@ -378,7 +378,7 @@ impl Model {
     /// Returns the watcher's new position.
     fn skip_to_present(&mut self, id: WatcherId) -> usize {
         let position = self.changes.len();
-        self.issued_ids.push(IssuedId { number: self.ring.begin_now(id), position });
+        self.issued_ids.push(IssuedId { number: self.ring.skip_to_latest(id), position });
         position
     }
 
@@ -388,10 +388,10 @@ impl Model {
         let watcher = self.watchers[index];
         let taken = match self.ring.take(watcher.id, events_max, 1 << 20) {
             Ok(taken) => taken,
-            Err(Cut::Stopping) => panic!("the ring was never closed"),
-            Err(Cut::Overrun | Cut::Lost) => {
+            Err(WatchEnd::Stopping) => panic!("the ring was never closed"),
+            Err(WatchEnd::Overrun | WatchEnd::Lost) => {
                 assert!(watcher.position < self.changes.len(), "only an unread change may cut a watcher off");
-                self.ring.leave(watcher.id, self.now);
+                self.ring.remove_watcher(watcher.id, self.now);
                 self.watchers.remove(index);
                 return;
             }
@@ -428,7 +428,7 @@ impl Model {
             }
             Step::Leave { watcher } => {
                 if let Some(index) = watcher.checked_rem(self.watchers.len()) {
-                    self.ring.leave(self.watchers.remove(index).id, self.now);
+                    self.ring.remove_watcher(self.watchers.remove(index).id, self.now);
                 }
             }
             Step::AdvanceTime { seconds } => {

@@ -17,7 +17,7 @@ impl Store {
     /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
     /// with pages is due once it has changed since its last sweep.
     pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
-        std::mem::take(&mut *self.context.sweeps.lock())
+        std::mem::take(&mut *self.context.shards_to_sweep.lock())
     }
 
     /// The orgs that have a shard, sorted.
@@ -70,7 +70,7 @@ impl Store {
     }
 
     /// Whether a shard has a key with a value. Blocking.
-    pub(crate) fn is_filled(&self, id: &ShardId) -> bool {
+    pub(crate) fn is_non_empty(&self, id: &ShardId) -> bool {
         let has_pending = self.loaded_shard(id).is_some_and(|shard| shard.has_pending());
         if let Some(summary) = self.context.summaries.get(id)
             && !has_pending
@@ -91,15 +91,15 @@ impl Store {
     /// The shards of an org that have a key with a value, sorted. Empty shards keep their files, whose GC floor records up to when
     /// everything was deleted. An unreadable shard counts as non-empty. Blocking: it opens the shards of which nothing is known since
     /// the start.
-    pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
+    pub fn non_empty_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
         let mut shards = self.shards_of(org)?;
-        shards.retain(|id| self.is_filled(id));
+        shards.retain(|id| self.is_non_empty(id));
         Ok(shards)
     }
 
     /// Whether any shard of the org has a key with a value.
-    pub fn has_filled_shards(&self, org: &Org) -> Result<bool, Error> {
-        Ok(self.shards_of(org)?.iter().any(|id| self.is_filled(id)))
+    pub fn has_non_empty_shards(&self, org: &Org) -> Result<bool, Error> {
+        Ok(self.shards_of(org)?.iter().any(|id| self.is_non_empty(id)))
     }
 
     /// The approximate bytes on disk of an org's shards. Blocking but cheap: it counts the used pages of an open shard, and
@@ -110,7 +110,7 @@ impl Store {
 
     /// One shard's part of [`Store::stored_bytes`].
     pub(crate) fn shard_bytes(&self, id: &ShardId) -> Result<u64, Error> {
-        if let Some(open) = self.context.open.get(id) {
+        if let Some(open) = self.context.open_files.get(id) {
             let used = open.used_bytes();
             if !open.is_closed() {
                 return used;
@@ -143,7 +143,7 @@ impl Store {
         let summaries = &self.context.summaries;
         // Whether the file alone holds all of the shard. Only then may its statistics be cached.
         let is_flushed = || self.loaded_shard(id).is_none_or(|shard| !shard.has_pending() && !shard.is_poisoned());
-        let (was_open, was_flushed) = (self.context.open.has(id), is_flushed());
+        let (was_open, was_flushed) = (self.context.open_files.has(id), is_flushed());
         // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired since.
         if let Some(cached) = summaries.figures(id)
             && !was_open
@@ -160,7 +160,7 @@ impl Store {
         let shard = self.open(id)?;
         // Take the cache entry before counting: a write in the meantime detaches it, so a stale result is never kept.
         let cache_entry = summaries.figures_cache_entry(id);
-        let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
+        let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.last_scrub_time()? };
         if was_flushed && is_flushed() {
             *cache_entry.lock() = Some(figures);
         }

@@ -38,20 +38,20 @@ impl Store {
         self.context.check_open()?;
         let shard = self.shard(id);
         // Note the overlay's latest frame before asking `may_discard`. If that changes, a frame was committed in between.
-        let last_frame_before = shard.state.overlay.last();
+        let last_frame_before = shard.state.overlay.last_frame_seq();
         if !may_discard() {
             return Ok(false);
         }
         let _open_close_lock = shard.state.open_close_lock.lock();
         shard.check_not_poisoned()?;
         // Frames that arrived after `may_discard` was asked must not be discarded, even if they are in the file by now.
-        let has_new_frames = || shard.state.overlay.last() != last_frame_before;
+        let has_new_frames = || shard.state.overlay.last_frame_seq() != last_frame_before;
         let is_needed = || has_new_frames() || shard.has_pending() || self.context.feed.is_watched(id);
         // Closing a file does not interrupt a reader, so its connection may outlive the close, and even the next opening. Such a file
         // still counts in `connected_file_count`. SQLite does not tolerate a file being removed under a connection.
         let has_no_earlier_readers = || shard.connected_file_count() == 1;
         shard.close_file(CloseMode::Sync, |open| !open.is_held() && has_no_earlier_readers() && !is_needed())?;
-        let is_fully_closed = !self.context.open.has(id) && shard.connected_file_count() == 0;
+        let is_fully_closed = !self.context.open_files.has(id) && shard.connected_file_count() == 0;
         if !is_fully_closed || is_needed() {
             return Ok(false);
         }
@@ -73,8 +73,8 @@ impl Store {
         // Take the shard off the list of expected files first, or the removed file would count as lost.
         self.context.expected_files.remove(shard.id()).inspect_err(poison_if_fatal)?;
         // From here on the rows may be gone. So a concurrent commit must not trust what it read from them, nor a read the row cache.
-        shard.state.discards.fetch_add(1, Ordering::SeqCst);
-        shard.state.overlay.file_changed();
+        shard.state.discard_count.fetch_add(1, Ordering::SeqCst);
+        shard.state.overlay.invalidate_cached_rows();
         files::remove(&*self.context.config.disk, shard.path()).inspect_err(poison_if_fatal)?;
         shard.file_gone();
         Ok(())
@@ -82,7 +82,7 @@ impl Store {
 
     /// Whether this node's copy of a shard was [marked](Store::mark_complete) as complete on this disk; false if there is no file.
     /// Blocking, and creates nothing.
-    pub fn is_whole(&self, id: &ShardId, disk_id: StorageId) -> Result<bool, Error> {
+    pub fn is_complete(&self, id: &ShardId, disk_id: StorageId) -> Result<bool, Error> {
         self.with_file_writer(id, |writer| writer.is_complete(disk_id)).map(|is_complete| is_complete.unwrap_or(false))
     }
 
@@ -94,7 +94,7 @@ impl Store {
     ///
     /// The caller must hold the shard from before it checked that the copy is complete. Otherwise it might mark a new file
     /// that was created after a [`Store::discard`].
-    pub fn mark_whole(&self, id: &ShardId, disk_id: StorageId) -> Result<(), Error> {
+    pub fn mark_complete(&self, id: &ShardId, disk_id: StorageId) -> Result<(), Error> {
         // A simulation has no applier threads to wait for.
         self.apply_inline();
         if let Some(shard) = self.loaded_shard(id) {
@@ -114,7 +114,7 @@ impl Store {
         let shard = self.shard(id);
         let _open_close_lock = shard.state.open_close_lock.lock();
         shard.check_not_poisoned()?;
-        let result = match self.context.open.get(id) {
+        let result = match self.context.open_files.get(id) {
             Some(open) => open.with_writer(work)?,
             None if self.has_file(id) => shard.with_temporary_writer(work),
             None => return Ok(None),

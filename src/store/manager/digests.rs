@@ -26,7 +26,7 @@ impl Store {
     /// The summaries of the shard files that hold tombstones. Covers only shards that were opened or compared since the
     /// start.
     #[must_use]
-    pub fn remembering(&self) -> BTreeMap<ShardId, Summary> {
+    pub fn summaries_with_tombstones(&self) -> BTreeMap<ShardId, Summary> {
         self.context.summaries.with_tombstones()
     }
 
@@ -62,7 +62,7 @@ impl Store {
             match self.summarize(&id) {
                 Ok(summary) => drop(summaries.insert(id, summary)),
                 // The file is damaged or lost, so leave the shard out. `is_transient` means that a retry may succeed.
-                Err(error) if !self.is_passing(&error) && !self.context.is_closed() => {
+                Err(error) if !self.is_transient(&error) && !self.context.is_closed() => {
                     self.shard(&id).poison_if_fatal(&error);
                 }
                 // The file is unavailable until another program unlocks it, or an operator corrects its permissions. Leaving the shard out
@@ -84,9 +84,9 @@ impl Store {
     /// If the shard's file is closed, waits until its committed frames are in it. After a start, many shards have such frames. An open file
     /// cannot be closed while frames wait for it, so opening these shards without waiting would soon reach `open_shards_max`.
     fn wait_until_applied(&self, id: &ShardId) {
-        let Some(shard) = self.loaded_shard(id).filter(|_| !self.context.open.has(id)) else { return };
+        let Some(shard) = self.loaded_shard(id).filter(|_| !self.context.open_files.has(id)) else { return };
         let check_can_continue = || shard.check_can_apply_frames().and_then(|()| self.context.check_open());
         // If the frames cannot be applied, opening the shard reports why.
-        let _ = shard.state.overlay.wait_until_applied(shard.state.overlay.last(), check_can_continue);
+        let _ = shard.state.overlay.wait_until_applied(shard.state.overlay.last_frame_seq(), check_can_continue);
     }
 }

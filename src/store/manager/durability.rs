@@ -50,7 +50,7 @@ impl Store {
         let may_skip = |shard: &Shard| {
             carried.contains(shard.id())
                 && shard.is_restoring()
-                && shard.check_not_poisoned().is_err_and(|error| !error.is_of_disk())
+                && shard.check_not_poisoned().is_err_and(|error| !error.affects_whole_disk())
         };
         let mut synced_wals = Vec::new();
         let synced = self
@@ -117,7 +117,7 @@ impl Store {
 
     /// Closes every shard, even after an error, and returns the first error.
     fn close_all(&self) -> Result<(), Error> {
-        self.context.queue.stop();
+        self.context.apply_queue.stop();
         // An applier ends once it has nothing left to apply.
         self.workers.lock().clear();
         self.apply_inline();
@@ -126,7 +126,7 @@ impl Store {
             let _open_close_lock = shard.state.open_close_lock.lock();
             let closed = shard.force_close_file(CloseMode::Sync).and_then(|()| shard.check_not_poisoned());
             // Frames that could not be written, as on a full disk, are an error too.
-            let stuck = shard.stuck().filter(|_| !shard.state.overlay.is_empty());
+            let stuck = shard.stuck_reason().filter(|_| !shard.state.overlay.is_empty());
             let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
             result = result.and(closed).and(unapplied);
         }
@@ -150,7 +150,7 @@ impl Drop for Store {
             tracing::warn!(%error, "a store that was dropped without being closed did not write everything out");
         }
         // A shard left in the queue or among the open files would form a reference cycle with the context.
-        self.context.queue.clear();
-        self.context.open.clear();
+        self.context.apply_queue.clear();
+        self.context.open_files.clear();
     }
 }

@@ -41,7 +41,7 @@ impl Store {
         let interval = (context.config.idle_evict_after / 10).clamp(EVICT_EVERY_MIN, EVICT_EVERY_MAX);
         let evictor = Worker::start("evict", async move {
             loop {
-                context.queue.back_off(interval).await;
+                context.apply_queue.sleep_unless_stopped(interval).await;
                 if context.is_closed() {
                     return;
                 }
@@ -82,13 +82,13 @@ fn evict_idle(context: &StoreContext, loaded_shards: &LoadedShards) {
     let are_too_many = shards.len() > LOADED_SHARDS_SOFT_MAX;
     drop(shards);
     // Close the files that appliers have opened beyond the limit on open files.
-    context.open.trim();
+    context.open_files.trim();
     // Drop the state of closed shards. Keeping it saves reads of the file, so a shard that is not idle goes only if there are too many.
     let can_drop = |shard: &Shard| {
         // The state records the free pages in the file. While disk space is short, writes are admitted on the strength of that record.
-        let has_needed_free_pages =
-            context.budget.free_space() != FreeSpace::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
-        shard.is_idle() && (are_too_many || (is_past_idle_time(shard) && !has_needed_free_pages))
+        let has_needed_free_pages = context.disk_budget.free_space() != FreeSpace::Plenty
+            && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
+        shard.can_unload() && (are_too_many || (is_past_idle_time(shard) && !has_needed_free_pages))
     };
     let has_other_handles = |shard: &Shard| Arc::strong_count(&shard.state) > 1;
     loaded_shards.write().retain(|_, shard| has_other_handles(shard) || !can_drop(shard));
@@ -114,7 +114,7 @@ mod tests {
         for is_kept in [true, false] {
             system.touch();
             store.evict_idle();
-            assert_eq!(store.context.cache.get(generation, &key).known().is_some(), is_kept);
+            assert_eq!(store.context.cache.get(generation, &key).into_hit().is_some(), is_kept);
             clock.advance(store.context.config.idle_evict_after);
         }
     }

@@ -21,8 +21,8 @@ const STEPS_MAX: usize = 32;
 impl Store {
     /// Reserves a margin of the disk for deletions from now on. The caller must keep calling [`Store::check_free_space`].
     /// Blocking.
-    pub(crate) fn keep_margin(&self, bytes_max: u64) {
-        self.context.budget.begin(bytes_max);
+    pub(crate) fn reserve_deletion_space(&self, bytes_max: u64) {
+        self.context.disk_budget.begin(bytes_max);
     }
 
     /// Brings [`Store::free_space`] up to date. Blocking.
@@ -35,26 +35,26 @@ impl Store {
         // `is_stuck`: some shard's frames wait for disk space. `reusable`: the most bytes of free SQLite pages in any one file.
         let is_stuck = shards.iter().any(|shard| shard.waits_for_space());
         let reusable = shards.iter().map(|shard| shard.state.reusable_bytes.load(Ordering::Relaxed)).max();
-        self.context.budget.check(is_stuck, reusable.unwrap_or(0));
+        self.context.disk_budget.check(is_stuck, reusable.unwrap_or(0));
     }
 
     /// The state of the disk space at the last check.
     pub(crate) fn free_space(&self) -> FreeSpace {
-        self.context.budget.free_space()
+        self.context.disk_budget.free_space()
     }
 
     /// The free bytes at the last check.
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.context.budget.free_bytes()
+        self.context.disk_budget.free_bytes()
     }
 
     /// Records that the journal found the disk full.
     pub(crate) fn on_disk_full(&self) {
-        self.context.budget.on_request_hit_full_disk();
+        self.context.disk_budget.on_request_hit_full_disk();
     }
 
     /// Makes [`Store::shrink`] check every file, recently written or not. Blocking.
-    pub(crate) fn shrink_all_next(&self) -> Result<(), Error> {
+    pub(crate) fn schedule_shrink_all(&self) -> Result<(), Error> {
         let shards = self.all_shards()?;
         self.context.shrinkable.lock().extend(shards);
         Ok(())
@@ -69,7 +69,7 @@ impl Store {
             // `None` if every step made progress, and there is still more to free.
             let end = (0..STEPS_MAX).map(|_| self.shrink_once(&shard)).find(|step| *step != ShrinkOutcome::Partly);
             has_more |= end.is_none();
-            if matches!(end, None | Some(ShrinkOutcome::NotNow)) {
+            if matches!(end, None | Some(ShrinkOutcome::RetryLater)) {
                 self.context.shrinkable.lock().insert(id);
             }
         }
@@ -79,17 +79,17 @@ impl Store {
     /// An open file is always shrunk. A closed one is opened for that only if it is large enough and space is no longer plenty.
     fn is_worth_checking(&self, id: &ShardId) -> bool {
         let bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
-        self.context.open.has(id) || (self.free_space() != FreeSpace::Plenty && bytes() >= CLOSED_BYTES_MIN)
+        self.context.open_files.has(id) || (self.free_space() != FreeSpace::Plenty && bytes() >= CLOSED_BYTES_MIN)
     }
 
     /// Does one step of shrinking. After a transient error it is tried later. A missing file or a fatal error counts as done.
     fn shrink_once(&self, shard: &Shard) -> ShrinkOutcome {
-        match self.with_file_writer(shard.id(), |writer| writer.shrink(&self.context.budget)) {
+        match self.with_file_writer(shard.id(), |writer| writer.shrink(&self.context.disk_budget)) {
             Ok(Some((shrunk, reusable_bytes))) => {
                 shard.state.reusable_bytes.store(reusable_bytes, Ordering::Relaxed);
                 shrunk
             }
-            Err(error) if self.is_passing(&error) => ShrinkOutcome::NotNow,
+            Err(error) if self.is_transient(&error) => ShrinkOutcome::RetryLater,
             Ok(None) | Err(_) => ShrinkOutcome::Fully,
         }
     }

@@ -43,15 +43,15 @@ impl Store {
     /// A description of what is wrong, such as a disk that is too full to apply frames, or `None` if all is well. It is shown
     /// at the admin port and to other clients, so it does not name the shard. The log does.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let fatal_error = self.failure().map(|error| error.without_path());
-        fatal_error.or_else(|| self.find_map_shards(|shard| shard.stuck().map(|stuck| stuck.why)))
+        fatal_error.or_else(|| self.find_map_shards(|shard| shard.stuck_reason().map(|stuck| stuck.why)))
     }
 
     /// The reason, if a shard is stuck because the disk is full.
     #[must_use]
-    pub fn full(&self) -> Option<String> {
-        self.find_map_shards(|shard| shard.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
+    pub fn disk_full_reason(&self) -> Option<String> {
+        self.find_map_shards(|shard| shard.stuck_reason().filter(|stuck| stuck.is_disk_full).map(|stuck| stuck.why))
     }
 
     /// The first error of a poisoned shard: a write or sync failed, or its file cannot be read. The contents of the
@@ -63,7 +63,7 @@ impl Store {
 
     /// Whether the error is transient, so that a retry may succeed: a full disk, overload, or another program's lock.
     #[must_use]
-    pub fn is_passing(&self, error: &Error) -> bool {
+    pub fn is_transient(&self, error: &Error) -> bool {
         FileFault::of(&*self.context.config.disk, error) != FileFault::Fatal
     }
 

@@ -22,7 +22,7 @@ impl InconsistencyFlag {
     /// Sets or clears the flag. If that changes it, the change feed begins to withhold the shard's events, or releases them.
     pub(crate) fn set(&self, is_inconsistent: bool) {
         if self.shard.state.inconsistent.set(is_inconsistent) {
-            self.feed.hold(self.shard.id(), is_inconsistent);
+            self.feed.set_withheld(self.shard.id(), is_inconsistent);
         }
     }
 

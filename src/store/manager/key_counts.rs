@@ -77,7 +77,7 @@ impl Store {
     /// `None` for an open file whose digest is not known, because its rows may change while its size stays the same.
     fn rows_fingerprint(&self, id: &ShardId, file_bytes: u64) -> Option<RowsFingerprint> {
         let from_digest = self.digest_fingerprint(id);
-        let is_closed = !self.context.open.has(id);
+        let is_closed = !self.context.open_files.has(id);
         from_digest.or(is_closed.then_some(RowsFingerprint::FileBytes(file_bytes)))
     }
 
@@ -93,7 +93,7 @@ impl Store {
             let fingerprint = self.digest_fingerprint(id);
             Ok(ShardKeyCount { keys: open_shard.key_count_in_file()?, fingerprint })
         };
-        if let Some(open_shard) = self.context.open.get(id) {
+        if let Some(open_shard) = self.context.open_files.get(id) {
             return count_in(&open_shard);
         }
         let count = self.open(id).and_then(|open_shard| count_in(&open_shard));

@@ -55,18 +55,18 @@ impl Store {
     }
 
     /// Poisons a shard because its file is damaged, so that the file is no longer read or written.
-    pub fn give_up(&self, id: &ShardId, damage: String) {
+    pub fn poison_as_damaged(&self, id: &ShardId, damage: String) {
         let source = io::Error::new(io::ErrorKind::InvalidData, damage);
         self.shard(id).poison(&Error::io("checking", &self.shard_path(id), source));
     }
 
     /// Marks the shard as restoring: its local reads are [`Error::Unsettled`], until [`Store::end_restoring`].
-    pub fn lacks(&self, id: &ShardId) {
+    pub fn begin_restoring(&self, id: &ShardId) {
         self.shard(id).set_restoring(true);
     }
 
     /// Ends the restoring state, because all rows of the lost file are back.
-    pub fn has_all_again(&self, id: &ShardId) {
+    pub fn end_restoring(&self, id: &ShardId) {
         if let Some(shard) = self.loaded_shard(id) {
             shard.set_restoring(false);
         }
@@ -77,7 +77,7 @@ impl Store {
     /// Blocking.
     ///
     /// Fails as busy if the old file is still in use.
-    pub fn renew(&self, id: &ShardId) -> Result<bool, Error> {
+    pub fn replace_failed_file(&self, id: &ShardId) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
         let _open_close_lock = shard.state.open_close_lock.lock();
@@ -97,7 +97,7 @@ impl Store {
         // Clear the failure. The frames that are still in memory go into the new file.
         shard.clear_failure();
         if !shard.state.overlay.is_empty() {
-            self.context.queue.push(&shard, || self.context.next_apply_at());
+            self.context.apply_queue.push(&shard, || self.context.next_apply_at());
         }
         Ok(true)
     }
@@ -105,7 +105,7 @@ impl Store {
     /// Drops all that memory knows of a file that was set aside.
     fn forget_old_file(&self, shard: &Shard) {
         let id = shard.id();
-        shard.state.discards.fetch_add(1, Ordering::SeqCst);
+        shard.state.discard_count.fetch_add(1, Ordering::SeqCst);
         shard.file_gone();
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
@@ -120,9 +120,9 @@ impl Store {
             return Ok(true);
         }
         let opened = shard.with_temporary_writer(|_writer| Ok(()));
-        // `is_transient` means transient. Such an error says nothing about the file.
+        // A transient error says nothing about the file.
         match opened {
-            Err(error) if !self.is_passing(&error) => {
+            Err(error) if !self.is_transient(&error) => {
                 shard.poison(&error);
                 Ok(false)
             }
@@ -134,7 +134,7 @@ impl Store {
     /// open again.
     pub(crate) fn replace_file_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
         self.poison_if_damaged(id);
-        self.renew(id)
+        self.replace_failed_file(id)
     }
 
     /// Reads all pages of all clients' shards, and poisons those whose files are damaged. Blocking.
@@ -147,7 +147,7 @@ impl Store {
         // An error has either poisoned the shard already, or says nothing about the file.
         let checked = self.shard(id).damage_on_disk();
         if let Ok(Some(damage)) = checked {
-            self.give_up(id, damage);
+            self.poison_as_damaged(id, damage);
         }
     }
 

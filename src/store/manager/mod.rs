@@ -103,7 +103,7 @@ impl Store {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
         // Remove the unfinished backup copies of an earlier process.
-        backup::clear(&*config.disk, root);
+        backup::remove_unfinished_copies(&*config.disk, root);
         let context = Arc::new(StoreContext::new(config, clock, memory));
         let workers = Mutex::new(applier::start(&context)?);
         Ok(Arc::new_cyclic(|weak_self| Self {
@@ -138,7 +138,7 @@ impl Store {
     /// Opens the shard, and creates its file if there is none. All callers get the same handle.
     pub async fn get(&self, id: &ShardId) -> Result<Arc<Shard>, Error> {
         self.context.check_open()?;
-        match self.cached(id) {
+        match self.get_if_open(id) {
             Some(open) => Ok(open),
             None => self.shard(id).opened().await,
         }
@@ -157,15 +157,15 @@ impl Store {
 
     /// The shard if it is open now. Cheap. It counts as a use, which delays the shard's eviction.
     #[must_use]
-    pub fn cached(&self, id: &ShardId) -> Option<Arc<Shard>> {
-        self.context.open.get(id).filter(|_| !self.context.is_closed()).inspect(|open| open.touch())
+    pub fn get_if_open(&self, id: &ShardId) -> Option<Arc<Shard>> {
+        self.context.open_files.get(id).filter(|_| !self.context.is_closed()).inspect(|open| open.touch())
     }
 
     /// Whether anything was ever stored for this shard: a file, or frames on their way into one.
     #[must_use]
     pub fn exists(&self, id: &ShardId) -> bool {
         // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
-        self.context.open.has(id)
+        self.context.open_files.has(id)
             || self.loaded_shard(id).is_some_and(|shard| shard.has_unwritten())
             || self.has_file(id)
     }
@@ -184,7 +184,7 @@ impl Store {
     /// How many shards are open.
     #[must_use]
     pub fn open_shard_count(&self) -> usize {
-        self.context.open.count()
+        self.context.open_files.count()
     }
 
     /// The change feed, for watchers.

@@ -15,7 +15,7 @@ use crate::types::{Ballot, Key, ShardId};
 impl Store {
     /// The key's committed row, which may be a tombstone, and the GC floor, the ballot up to which tombstones may have been removed.
     /// Returns `None` if a file would have to be opened for that.
-    pub fn known(&self, id: &ShardId, key: &Key) -> Result<Option<Stored>, Error> {
+    pub fn committed_row_without_opening(&self, id: &ShardId, key: &Key) -> Result<Option<Stored>, Error> {
         if self.context.is_closed() {
             return Ok(None);
         }
@@ -28,12 +28,12 @@ impl Store {
         };
         shard.check_not_poisoned()?;
         shard.touch();
-        shard.known_without_opening(key)
+        shard.committed_row_without_opening(key)
     }
 
     /// The size of the key's committed value, expired or not; 0 if it has none. `None` if finding out would mean opening the file, or
     /// reading it while the disk is slow.
-    pub(crate) fn value_bytes(&self, id: &ShardId, key: &Key) -> Option<usize> {
+    pub(crate) fn value_size(&self, id: &ShardId, key: &Key) -> Option<usize> {
         match self.loaded_shard(id) {
             Some(shard) => shard.value_bytes_without_waiting(key),
             None if self.has_file(id) => None,
@@ -42,7 +42,7 @@ impl Store {
     }
 
     /// Whether file reads are slow at the moment, and one of the keys would have to be read from the file.
-    pub fn has_to_wait(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
+    pub fn would_block(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
         self.context.read_latency.is_slow()
             && self
                 .loaded_shard(id)
@@ -50,7 +50,7 @@ impl Store {
     }
 
     /// Enlarges the row cache for a while, for a transaction with very many keys.
-    pub(crate) fn expect_many_rows(&self) {
+    pub(crate) fn enlarge_row_cache(&self) {
         self.context.cache.enlarge(self.memory().cache_extra, self.context.clock.monotonic());
     }
 
@@ -61,27 +61,27 @@ impl Store {
         let read = move || {
             // Open the file, so that the lookups can read it and fill the row cache.
             shard.file()?;
-            keys.iter().try_for_each(|key| shard.known_without_opening(key).map(drop))
+            keys.iter().try_for_each(|key| shard.committed_row_without_opening(key).map(drop))
         };
         blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
     }
 
     /// Marks a key whose last write before a restart may or may not have been acknowledged: local reads of it fail
     /// with [`Error::Unsettled`] until [`Store::mark_settled`]. Opens no file.
-    pub fn unsettle(&self, id: &ShardId, key: &Key) {
-        self.shard(id).unsettle([key.clone()]);
+    pub fn mark_unsettled(&self, id: &ShardId, key: &Key) {
+        self.shard(id).mark_unsettled([key.clone()]);
     }
 
     /// Allows local reads of the key again.
-    pub fn settle(&self, id: &ShardId, key: &Key) {
+    pub fn mark_settled(&self, id: &ShardId, key: &Key) {
         if let Some(shard) = self.loaded_shard(id) {
-            shard.settle(key);
+            shard.mark_settled(key);
         }
     }
 
     /// Makes a local write with version `upd` visible to clients and watchers, until this or a higher
     /// version is committed. The file must not hold this version of the key, or a newer one. Opens no file.
-    pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
+    pub fn add_local_write(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
         let notify_watchers = || self.context.feed.push_local_write(id, key, op, upd);
         shard.state.overlay.add_local_write(key, op.clone(), upd, notify_watchers);
@@ -89,7 +89,7 @@ impl Store {
 
     /// Removes the key's local write of version `upd`. This is needed if it has lost to a write that no frame will bring, such as a
     /// deletion whose tombstone was garbage-collected. The key's watchers start over.
-    pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
+    pub fn remove_local_write(&self, id: &ShardId, key: &Key, upd: Ballot) {
         if let Some(shard) = self.loaded_shard(id) {
             shard.state.overlay.remove_local_write(key, upd, || self.context.feed.invalidate_key(id, key));
         }
@@ -103,7 +103,7 @@ impl Store {
     /// Invalidates the shard's cached rows, as if they had been evicted.
     #[cfg(test)]
     pub(crate) fn forget_cached(&self, id: &ShardId) {
-        self.shard(id).state.overlay.file_changed();
+        self.shard(id).state.overlay.invalidate_cached_rows();
     }
 
     /// Makes files count as slow until enough quick reads show otherwise.

@@ -51,7 +51,7 @@ impl Store {
 
     /// Adjusts the expiry clock: `correction_nanos` is added to each reading, and no reading is earlier than the timestamp in
     /// `highest_ballot`. A node passes no correction. It is for programs that use the store directly, and for tests.
-    pub fn set_time(&self, correction_nanos: i64, highest_ballot: Ballot) {
+    pub fn adjust_expiry_clock(&self, correction_nanos: i64, highest_ballot: Ballot) {
         self.context.expiry_clock.correction_nanos.store(correction_nanos, Ordering::Relaxed);
         self.context.expiry_clock.highest_ballot_nanos.store(highest_ballot.nanos(), Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// With this many waiting frames, or this many bytes, frames are applied without further delay.
-pub const GATHERED_FRAMES_MAX: u64 = 32_768;
+pub const BUFFERED_FRAMES_MAX: u64 = 32_768;
 const GATHERED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The totals of all overlays of a store.
@@ -31,7 +31,7 @@ pub(crate) struct ApplyBacklog {
 impl ApplyBacklog {
     /// A backlog for overlays that may hold this many bytes. Writers are slowed once the overlays hold a quarter of that,
     /// so applying becomes urgent at an eighth at the latest.
-    pub(crate) fn within(bytes_max: u64) -> Self {
+    pub(crate) fn with_limit(bytes_max: u64) -> Self {
         Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(bytes_max / 8)), ..Self::default() }
     }
 
@@ -42,7 +42,7 @@ impl ApplyBacklog {
     /// Whether frames are to be applied at once: a caller waits for that, or there are many.
     pub(crate) fn is_urgent(&self) -> bool {
         self.waiter_count.load(Ordering::SeqCst) > 0
-            || self.frames.load(Ordering::Relaxed) >= GATHERED_FRAMES_MAX
+            || self.frames.load(Ordering::Relaxed) >= BUFFERED_FRAMES_MAX
             || self.bytes.load(Ordering::Relaxed) >= self.gathered_bytes_max()
     }
 
@@ -52,7 +52,7 @@ impl ApplyBacklog {
             let before = count.fetch_add(more, Ordering::Relaxed);
             before < max && before + more >= max
         };
-        let are_many = reaches(GATHERED_FRAMES_MAX, &self.frames, frames);
+        let are_many = reaches(BUFFERED_FRAMES_MAX, &self.frames, frames);
         if reaches(self.gathered_bytes_max(), &self.bytes, bytes) || are_many {
             self.became_urgent.notify_waiters();
         }

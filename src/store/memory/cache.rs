@@ -70,7 +70,7 @@ impl CacheLookup {
 
     /// `None` after a miss, and otherwise the row, if there is one.
     #[cfg(test)]
-    pub(crate) fn known(self) -> Option<Option<StoredRow>> {
+    pub(crate) fn into_hit(self) -> Option<Option<StoredRow>> {
         self.or_read(|| Err(())).ok()
     }
 }
@@ -103,7 +103,7 @@ struct RowWeigher;
 
 impl Weighter<CacheKey, Option<StoredRow>> for RowWeigher {
     fn weight(&self, CacheKey(_, key): &CacheKey, row: &Option<StoredRow>) -> u64 {
-        let value = row.as_ref().map_or(0, |row| row.op.weight());
+        let value = row.as_ref().map_or(0, |row| row.op.value_bytes());
         u64::try_from(ENTRY_OVERHEAD_BYTES + key.as_str().len() + value).unwrap_or(u64::MAX)
     }
 }
@@ -207,7 +207,8 @@ fn new_entries(bytes_max: usize, partitions: usize) -> Entries {
 fn with_copied_value(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
-            let unshared = Value::from(copy_value(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
+            let unshared =
+                Value::from(copy_value(value.as_bytes())).with_type(value.value_type()).expiring(value.expires());
             StoredRow { op: Op::Put(unshared), ..row }
         }
         Op::Del => row,
@@ -218,7 +219,8 @@ fn with_copied_value(row: StoredRow) -> StoredRow {
 /// pipelined reads take a seventh less time.
 fn copy_value(value: &[u8]) -> Bytes {
     // Use the smallest of five fixed sizes that fits. A value above 480 bytes gets an ordinary allocation.
-    let up_to_160 = || copy_inline::<32>(value).or_else(|| copy_inline::<96>(value)).or_else(|| copy_inline::<160>(value));
+    let up_to_160 =
+        || copy_inline::<32>(value).or_else(|| copy_inline::<96>(value)).or_else(|| copy_inline::<160>(value));
     let up_to_480 = || copy_inline::<288>(value).or_else(|| copy_inline::<480>(value));
     up_to_160().or_else(up_to_480).unwrap_or_else(|| Bytes::copy_from_slice(value))
 }
@@ -262,7 +264,7 @@ mod tests {
         let key = Key::parse("own").unwrap();
         cache.insert(generation, &key, None);
         cache.clear();
-        assert!(cache.get(generation, &key).known().is_some());
+        assert!(cache.get(generation, &key).into_hit().is_some());
     }
 
     #[test]
@@ -295,7 +297,7 @@ mod tests {
         keys().for_each(|key| cache.insert(generation, &key, None));
         let kept_at = |now| {
             cache.shrink_if_due(now);
-            keys().filter_map(|key| cache.get(generation, &key).known()).count()
+            keys().filter_map(|key| cache.get(generation, &key).into_hit()).count()
         };
         assert_eq!(kept_at(ENLARGED_FOR / 2), 2_000);
         assert!(kept_at(ENLARGED_FOR) <= 64 * 1024 / ENTRY_OVERHEAD_BYTES);

@@ -42,7 +42,7 @@ impl DigestState {
 
     /// Raises the GC floor and subtracts the rows of `removed`. A build in progress has to start over, because it used the old
     /// floor.
-    pub(crate) fn raise(&mut self, floor: Ballot, removed: &Digest) {
+    pub(crate) fn raise_gc_floor(&mut self, floor: Ballot, removed: &Digest) {
         match self {
             Self::Known(digest) => digest.raise(floor, removed),
             Self::Unknown | Self::Building(_) => *self = Self::Unknown,
@@ -102,7 +102,7 @@ impl Summaries {
             None => by_shard.insert(shard.clone(), summary).flatten(),
         };
         *unknown += usize::from(summary.is_none());
-        root.exchange(shard, before.as_ref(), summary.as_ref());
+        root.replace_summary(shard, before.as_ref(), summary.as_ref());
     }
 
     /// Removes a shard that this node no longer has.
@@ -111,7 +111,7 @@ impl Summaries {
         let mut all = self.all.lock();
         if let Some(before) = all.by_shard.remove(shard) {
             all.unknown -= usize::from(before.is_none());
-            all.root.exchange(shard, before.as_ref(), None);
+            all.root.replace_summary(shard, before.as_ref(), None);
         }
     }
 

@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Shard;
-use crate::store::directory::disk_budget::{Admitted, DISK_FULL_MESSAGE, ROW_BYTES};
+use crate::store::directory::disk_budget::{Admitted, DISK_FULL_MESSAGE, ROW_DISK_OVERHEAD_BYTES};
 use crate::store::directory::files;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Writes};
@@ -20,7 +20,7 @@ impl Shard {
     pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
         self.check_usable()?;
         self.check_sizes(key, change)?;
-        let value_bytes = change.weight();
+        let value_bytes = change.value_bytes();
         Ok(self.reserve_space(change.may_write(), value_bytes)?)
     }
 
@@ -33,7 +33,7 @@ impl Shard {
         }
         // Only one branch runs, `then` or `otherwise`. A reservation includes the overhead of one row, so add that of the others.
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
-        let bytes = transaction.weight() + further_rows * ROW_BYTES as usize;
+        let bytes = transaction.weight() + further_rows * ROW_DISK_OVERHEAD_BYTES as usize;
         Ok(self.reserve_space(transaction.may_write(), bytes)?)
     }
 
@@ -54,7 +54,7 @@ impl Shard {
         if bytes > max {
             return Err(InvalidInput::KeyTooLarge { bytes, max });
         }
-        let (bytes, max) = (change.weight(), self.config().value_bytes_max);
+        let (bytes, max) = (change.value_bytes(), self.config().value_bytes_max);
         if bytes > max && !change.value().is_some_and(|value| value.is_paged()) {
             return Err(InvalidInput::ValueTooLarge { bytes, max });
         }
@@ -82,14 +82,14 @@ impl Shard {
         }
         // Free pages inside the shard's file count as space for this write.
         let reusable_bytes = self.state.reusable_bytes.load(Ordering::Relaxed);
-        self.context().budget.admit(bytes, reusable_bytes).map(Some)
+        self.context().disk_budget.admit(bytes, reusable_bytes).map(Some)
     }
 
     /// If the shard is *stuck*, which means that committed frames cannot be written to its file for now, decides whether one more write
     /// may wait in memory.
     fn check_not_stuck(&self, needs_space: bool) -> Result<(), Rejection> {
-        let Some(stuck) = self.stuck() else { return Ok(()) };
-        if stuck.is_full {
+        let Some(stuck) = self.stuck_reason() else { return Ok(()) };
+        if stuck.is_disk_full {
             if self.context().has_no_journal() {
                 return Err(Rejection::DiskFull(stuck.why));
             }

@@ -111,8 +111,8 @@ impl Applier {
         let pause = failed.due_at.saturating_sub(context.clock.monotonic());
         tokio::select! {
             biased;
-            () = context.queue.back_off(pause), if has_failures => NextWork::Retry,
-            queued = context.queue.pop(&*context.clock, &context.backlog) => match queued {
+            () = context.apply_queue.sleep_unless_stopped(pause), if has_failures => NextWork::Retry,
+            queued = context.apply_queue.pop(&*context.clock, &context.backlog) => match queued {
                 Some(shard) => NextWork::Apply(shard),
                 // The store stops, and the queue is empty. Failed shards get a last try.
                 None if has_failures => NextWork::Retry,
@@ -124,10 +124,10 @@ impl Applier {
     /// Applies one batch, and queues the shard again or sets it aside for a retry.
     async fn apply_and_requeue(&self, shard: Shard, failed: &mut FailedShards) {
         let context = &self.context;
-        match blocking::timed(|| self.apply_batch(&shard)).await {
+        match blocking::run_then_delay(|| self.apply_batch(&shard)).await {
             AfterBatch::Done => {}
-            AfterBatch::More => context.queue.push_again(shard, context.next_apply_at()),
-            AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.monotonic()),
+            AfterBatch::More => context.apply_queue.push_again(shard, context.next_apply_at()),
+            AfterBatch::MoreAtOnce => context.apply_queue.push_again(shard, context.clock.monotonic()),
             AfterBatch::Failed => failed.shards.push(shard),
         }
         context.report_backlog();

@@ -28,7 +28,7 @@ use crate::store::sqlite::upserts::apply_overlay;
 use crate::store::{Error, Rejection};
 
 /// A copy is not begun if it would leave less than this free on the disk, in bytes: the shards need space to grow.
-pub const COPY_ROOM_KEPT_BYTES: u64 = 64 * 1024 * 1024;
+pub const COPY_FREE_BYTES_MIN: u64 = 64 * 1024 * 1024;
 /// How many pages are copied before the copier checks whether the copy is still wanted.
 const PAGES_PER_STEP: i32 = 256;
 /// The directory of copies in progress.
@@ -64,12 +64,14 @@ impl ShardCopy {
 
     /// Fills `buffer` from `at` on. Blocking.
     pub fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<(), Error> {
-        self.file.read_at(buffer, at).map_err(|source| Error::io("reading a copy in", Path::new(TEMP_DIRECTORY), source))
+        self.file
+            .read_at(buffer, at)
+            .map_err(|source| Error::io("reading a copy in", Path::new(TEMP_DIRECTORY), source))
     }
 }
 
 /// Removes the unfinished copies of an earlier process.
-pub(in crate::store) fn clear(disk: &dyn Disk, root: &Path) {
+pub(in crate::store) fn remove_unfinished_copies(disk: &dyn Disk, root: &Path) {
     let directory = root.join(TEMP_DIRECTORY);
     if disk.is_link(&directory).unwrap_or(true) {
         return;
@@ -115,7 +117,8 @@ pub(in crate::store) fn copy(shard: &Shard, should_continue: &dyn Fn() -> bool) 
         Ok((!was_inconsistent).then_some(snapshot))
     };
     let snapshot = shard.retry_until_consistent(snapshot_if_consistent)?;
-    let format = write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
+    let format =
+        write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
     drop(snapshot);
     temp.into_copy(format)
 }
@@ -133,7 +136,8 @@ pub(super) fn copy_even_if_inconsistent(
     let temp = TempCopy::with_space_for(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(temp.disk, shard.path())?;
     let (snapshot, was_inconsistent) = open_snapshot(shard, &from)?;
-    let format = write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
+    let format =
+        write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
     Ok((temp.into_copy(format)?, was_inconsistent))
 }
 
@@ -144,7 +148,7 @@ fn open_snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot
     // Copy all committed frames of the overlay, and read the inconsistency flag under the same lock.
     let copy_overlay = || {
         let read_flag = || was_inconsistent = shard.state.inconsistent.is_set();
-        all_keys.copy_overlay(Visibility::Protocol, &shard.state.overlay, usize::MAX, read_flag)
+        all_keys.copy_overlay(Visibility::Committed, &shard.state.overlay, usize::MAX, read_flag)
     };
     let snapshot = Snapshot::open(from, shard.path(), BEFORE_ANY_EXPIRY, copy_overlay)?;
     Ok((snapshot, was_inconsistent))
@@ -161,11 +165,11 @@ pub(super) fn map_disk_full(error: Error) -> Error {
 fn check_free_space(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
     let bytes = files::bytes_on_disk(disk, path);
     let free = disk.free_bytes(root).map_err(|source| Error::io("looking for room in", root, source))?;
-    if free >= bytes.saturating_add(COPY_ROOM_KEPT_BYTES) {
+    if free >= bytes.saturating_add(COPY_FREE_BYTES_MIN) {
         return Ok(());
     }
     let why = format!(
-        "a copy of {} takes {bytes} bytes beside it for a while, and {COPY_ROOM_KEPT_BYTES} are to stay free; there are {free}",
+        "a copy of {} takes {bytes} bytes beside it for a while, and {COPY_FREE_BYTES_MIN} are to stay free; there are {free}",
         path.display()
     );
     Err(Rejection::DiskFull(why).into())

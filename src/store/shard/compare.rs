@@ -140,7 +140,7 @@ impl Shard {
                 self.next_pairs(buckets, position, limit)
             }
             ScanPosition::Key(after) => {
-                let pairs = self.pairs(buckets, after.as_ref(), limit)?;
+                let pairs = self.key_versions(buckets, after.as_ref(), limit)?;
                 *position = match pairs.last() {
                     Some((key, _)) if pairs.len() == limit => ScanPosition::Key(Some(key.clone())),
                     _ => ScanPosition::End,
@@ -149,7 +149,7 @@ impl Shard {
             }
             ScanPosition::Row(table, from) => {
                 // Only one such scan runs at a time, so that the file's other connections stay free for reads.
-                let _one_scan_at_a_time = self.file()?.comparing.lock();
+                let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
                 let table = *table;
                 let (pairs, next) =
                     self.query("listing", |conn| queries::pairs_by_rowid(conn, table, *from, buckets, limit))?;
@@ -182,8 +182,13 @@ impl Shard {
 
     /// Up to `limit` keys of these buckets after `after` with their versions, deletions included, in key order.
     /// Blocking: it looks at every key.
-    pub fn pairs(&self, buckets: &Buckets, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
-        let _one_scan_at_a_time = self.file()?.comparing.lock();
+    pub fn key_versions(
+        &self,
+        buckets: &Buckets,
+        after: Option<&Key>,
+        limit: usize,
+    ) -> Result<Vec<(Key, Ballot)>, Error> {
+        let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
         let mut pairs: Vec<(Key, Ballot)> = Vec::new();
         let mut range = KeyRange::new("", after);
         while pairs.len() < limit {
@@ -204,7 +209,7 @@ impl Shard {
     /// a later round chooses the same value again. The digest covers only versions, so a peer that needs ballots asks for this list.
     ///
     /// The first call, without `after`, waits until all earlier commits are in the file. Blocking.
-    pub fn raised(&self, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
+    pub fn keys_with_raised_ballot(&self, after: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
         if after.is_none() {
             self.flush()?;
         }
@@ -242,7 +247,7 @@ impl Shard {
     /// Builds the digest from the rows, one builder at a time. The writer is locked only while a snapshot is taken. It then tracks its
     /// changes in an empty digest, to which the snapshot's digest is added at the end.
     fn build_digest(&self) -> Result<(), Error> {
-        let _one_scan_at_a_time = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
         let reader = self.file()?.scanner()?;
         let failed = || Error::sqlite("comparing the rows of", self.path());
         let built = reader.run(|conn| {

@@ -10,7 +10,7 @@ use metrics::Gauge;
 use parking_lot::{Mutex, RwLock};
 
 use super::open_files::OpenFiles;
-use super::queue::{ApplyQueue, APPLY_DELAY};
+use super::queue::{APPLY_DELAY, ApplyQueue};
 use crate::clock::{Clock, ClockOffset, SteadyClock};
 use crate::memory::MemoryBounds;
 use crate::store::Error;
@@ -48,23 +48,23 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) backlog: Arc<ApplyBacklog>,
     backlog_gauge: Gauge,
     /// The free disk space, and how much of it admitted writes have reserved.
-    pub(in crate::store) budget: DiskBudget,
+    pub(in crate::store) disk_budget: DiskBudget,
     /// The record of which shard files should exist.
     pub(in crate::store) expected_files: ExpectedFiles,
     /// Shards whose files may be able to shrink.
     pub(in crate::store) shrinkable: Mutex<BTreeSet<ShardId>>,
-    pub(in crate::store) queue: ApplyQueue,
+    pub(in crate::store) apply_queue: ApplyQueue,
     pub(in crate::store) feed: Arc<Feed>,
     /// Each shard's checksum, for comparisons with peers.
     pub(in crate::store) summaries: Summaries,
     pub(in crate::store) expiries: Expiries,
     pub(in crate::store) expiry_clock: ExpiryClock,
     /// The shards that may hold pages of a large collection whose key is gone.
-    pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
+    pub(in crate::store) shards_to_sweep: Mutex<BTreeSet<ShardId>>,
     /// Measures how slow the reads of single rows are.
     pub(in crate::store) read_latency: ReadLatency,
     pub(in crate::store) cache: Arc<RowCache>,
-    pub(in crate::store) open: OpenFiles,
+    pub(in crate::store) open_files: OpenFiles,
     /// One value that the store keeps for the layers above it, and never looks at.
     pub(in crate::store) attachment: Attachment,
     /// Frames are durable elsewhere by the time they are committed.
@@ -75,13 +75,13 @@ pub(in crate::store) struct StoreContext {
 impl StoreContext {
     pub(in crate::store) fn new(config: StoreConfig, clock: Arc<dyn Clock>, memory: MemoryBounds) -> Self {
         let row_bytes_max = config.key_bytes_max.saturating_add(config.value_bytes_max);
-        let backlog = Arc::new(ApplyBacklog::within(memory.overlay as u64));
+        let backlog = Arc::new(ApplyBacklog::with_limit(memory.overlay as u64));
         Self {
-            budget: DiskBudget::new(&config, Arc::clone(&backlog)),
+            disk_budget: DiskBudget::new(&config, Arc::clone(&backlog)),
             expected_files: ExpectedFiles::new(&config),
             shrinkable: Mutex::default(),
             cache: Arc::new(RowCache::new(config.cache_bytes_max, row_bytes_max)),
-            open: OpenFiles::new(config.open_shards_max),
+            open_files: OpenFiles::new(config.open_shards_max),
             config,
             feed: Feed::new(Arc::clone(&clock), memory.feed),
             memory,
@@ -89,11 +89,11 @@ impl StoreContext {
             clock,
             backlog,
             backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),
-            queue: ApplyQueue::default(),
+            apply_queue: ApplyQueue::default(),
             summaries: Summaries::default(),
             expiries: Expiries::default(),
             expiry_clock: ExpiryClock::default(),
-            sweeps: Mutex::default(),
+            shards_to_sweep: Mutex::default(),
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -128,7 +128,7 @@ impl StoreContext {
     pub(in crate::store) fn is_overloaded(&self) -> bool {
         // On a full disk the limits are doubled. The values that wait for space may have reached them, and must not block the deletions
         // that would free it. Only deletions use the second half, since no further values are accepted.
-        let limit_factor = if self.budget.free_space() == FreeSpace::Exhausted { 2 } else { 1 };
+        let limit_factor = if self.disk_budget.free_space() == FreeSpace::Exhausted { 2 } else { 1 };
         self.backlog.frames.load(Ordering::Relaxed) >= limit_factor * APPLY_BACKLOG_FRAMES_MAX
             || self.backlog.bytes.load(Ordering::Relaxed) >= limit_factor * self.memory.overlay as u64
     }
@@ -142,7 +142,7 @@ impl StoreContext {
 
     /// Marks a written shard as a candidate for shrinking its file, if the store keeps a margin of free disk space for deletions.
     pub(super) fn schedule_shrink(&self, shard: &ShardId) {
-        if self.budget.margin_bytes() > 0 {
+        if self.disk_budget.margin_bytes() > 0 {
             self.shrinkable.lock().insert(shard.clone());
         }
     }
@@ -207,7 +207,7 @@ pub(in crate::store) struct Expiries {
 
 impl Expiries {
     /// Records that the shard holds a value with this expiry.
-    pub(super) fn note(&self, shard: &ShardId, expires: Expiry) {
+    pub(super) fn record(&self, shard: &ShardId, expires: Expiry) {
         self.has_seen_any.store(true, Ordering::Relaxed);
         let mut earliest_by_shard = self.earliest_by_shard.lock();
         match earliest_by_shard.get_mut(shard) {

@@ -30,7 +30,7 @@ const SEARCH_KEYS: usize = 1_024;
 
 /// One page of a walk over a shard's keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Walked {
+pub struct KeyPage {
     /// The keys, in no particular order.
     pub keys: Vec<Key>,
     /// The cursor to go on from; zero at the end.
@@ -56,12 +56,12 @@ impl LiveKeyFilter {
 
 impl Shard {
     /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none if values have expired. Blocking.
-    pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<KeyPage, Error> {
         self.walk_keys_of(None, cursor, limit)
     }
 
     /// [`Shard::walk_keys`], limited to keys of the type `only`.
-    pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<KeyPage, Error> {
         let time = self.check_usable()?.time();
         let filter = LiveKeyFilter { only, time };
         let limit = limit.max(1);
@@ -77,19 +77,21 @@ impl Shard {
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
             let pending_frames = overlay.copy_all(Visibility::Client).frames;
-            let live = pending_frames.into_iter().filter(|(key, frame)| !key.is_internal() && filter.matches(&frame.op));
+            let live =
+                pending_frames.into_iter().filter(|(key, frame)| !key.is_internal() && filter.matches(&frame.op));
             keys.extend(live.map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { decode_cursor(cursor) };
         let version_before_query = overlay.file_version();
         let (rows, next_rowid) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
         for (key, expires, value_type) in rows {
-            let matches_in_file = filter.allows_type(value_type) && expires.is_none_or(|expires| !expires.is_past(time));
+            let matches_in_file =
+                filter.allows_type(value_type) && expires.is_none_or(|expires| !expires.is_past(time));
             if self.matches_now(&key, filter, matches_in_file, version_before_query)? {
                 keys.insert(key);
             }
         }
-        Ok(Walked { keys: keys.into_iter().collect(), cursor: next_rowid.map_or(0, encode_cursor) })
+        Ok(KeyPage { keys: keys.into_iter().collect(), cursor: next_rowid.map_or(0, encode_cursor) })
     }
 
     /// Whether a key that a query has found in the file passes the filter once the overlay is taken into account. The key is read again
@@ -115,7 +117,7 @@ impl Shard {
 
     /// A random key that has a value, chosen by `random`. The choice is about uniform, except for keys next to gaps that
     /// deletions left in the row numbers. Blocking.
-    pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
+    pub fn random_key(&self, random: u64) -> Result<Option<Key>, Error> {
         let mut page = self.random_sample(random)?;
         // The choice within a page uses the upper half of the random bits.
         let random_offset = usize::try_from(random >> 32).unwrap_or_default();
@@ -136,7 +138,7 @@ impl Shard {
     }
 
     /// A few neighbouring keys from a random position in the shard.
-    fn random_sample(&self, random: u64) -> Result<Walked, Error> {
+    fn random_sample(&self, random: u64) -> Result<KeyPage, Error> {
         let first_page = self.walk_keys(0, SAMPLE_KEYS)?;
         // The keys are not counted. Row numbers start at 1 and the walk goes downward, so the number at which it would continue
         // estimates how many keys follow the first page.
@@ -162,7 +164,7 @@ impl Shard {
     }
 
     /// All keys in one reply, for a file that has no row numbers to continue from.
-    fn all_keys(&self, only: Option<ValueType>) -> Result<Walked, Error> {
+    fn all_keys(&self, only: Option<ValueType>) -> Result<KeyPage, Error> {
         let mut keys = Vec::new();
         let query = ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() };
         self.walk(&query, |item| {
@@ -171,7 +173,7 @@ impl Shard {
             }
             std::ops::ControlFlow::Continue(())
         })?;
-        Ok(Walked { keys, cursor: 0 })
+        Ok(KeyPage { keys, cursor: 0 })
     }
 }
 
@@ -253,7 +255,7 @@ mod tests {
     #[tokio::test]
     async fn a_walk_of_an_empty_shard_ends_at_once_and_deleted_keys_are_left_out() {
         let (_dir, _store, shard) = opened();
-        assert_eq!(shard.walk_keys(0, 10).unwrap(), Walked::default());
+        assert_eq!(shard.walk_keys(0, 10).unwrap(), KeyPage::default());
         shard.put("k", "v").await.unwrap();
         shard.put("gone", "v").await.unwrap();
         shard.del("gone").await.unwrap();
@@ -261,7 +263,7 @@ mod tests {
         assert_eq!((walked.keys.len(), walked.cursor), (1, 0));
         // Cursors that a client made up: the first stands for the highest row number, the second for the most negative one.
         assert_eq!(shard.walk_keys(u64::MAX - 1, 10).unwrap().keys.len(), 1, "above all rows that there are");
-        assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), Walked::default(), "below all of them");
+        assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), KeyPage::default(), "below all of them");
     }
 
     /// A walk that went upwards would never end if others wrote new keys faster than it read.

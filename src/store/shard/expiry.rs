@@ -27,7 +27,7 @@ impl Shard {
         // After an error, check again later too.
         let next = found.as_ref().map_or(Some(recheck_time(time)), |(_, next)| *next);
         if let Some(next) = next {
-            context.expiries.note(self.id(), next);
+            context.expiries.record(self.id(), next);
         }
         found.map(|(expired, _)| expired)
     }

@@ -32,7 +32,7 @@ pub(in crate::store) struct ShardFile {
     readers: Readers,
     writer: Mutex<Option<Writer>>,
     /// Held during a scan that compares all rows with a peer's, so that connections stay free for other reads.
-    pub(super) comparing: Mutex<()>,
+    pub(super) full_scan_lock: Mutex<()>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
     /// Its reference count shows that this file may still have connections, and so must not be removed. It is the last field, so that it
@@ -48,7 +48,7 @@ impl ShardFile {
         // A file that existed before and is gone now must be reported as lost, not silently created anew.
         context.expected_files.check_exists(id, path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
-        shard.check_wal_not_lost(meta.batch)?;
+        shard.check_wal_not_lost(meta.last_batch_number)?;
         context.expected_files.add(id);
         // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is
         // still due if the file has none.
@@ -56,7 +56,7 @@ impl ShardFile {
         if meta.is_digest_saved && is_leftover_wal_synced() {
             meta.is_synced = true;
         }
-        shard.state.overlay.resume_batch_numbers(meta.batch);
+        shard.state.overlay.resume_batch_numbers(meta.last_batch_number);
         Self::schedule_cleanup(shard, &conn).map_err(Error::sqlite("reading", path))?;
         let gc_floor = meta.gc_floor;
         let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
@@ -67,7 +67,7 @@ impl ShardFile {
         Ok(Self {
             readers: Readers::new(Arc::clone(disk), path.to_owned(), context.memory.reader_cache),
             writer: Mutex::new(Some(writer)),
-            comparing: Mutex::default(),
+            full_scan_lock: Mutex::default(),
             closed: OnceLock::new(),
             _file_user: Arc::clone(&shard.state.file_users),
         })
@@ -76,7 +76,7 @@ impl ShardFile {
     /// Reports to the garbage collector when the file's first value expires, and whether it has large collections, stored in pages.
     fn schedule_cleanup(shard: &Shard, conn: &Connection) -> rusqlite::Result<()> {
         if let Some(earliest) = queries::first_expiry_from(conn, i64::MIN)? {
-            shard.context().expiries.note(shard.id(), earliest);
+            shard.context().expiries.record(shard.id(), earliest);
         }
         if queries::has_paged_collections(conn)? {
             shard.mark_has_paged_collections();

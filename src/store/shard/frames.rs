@@ -57,25 +57,25 @@ impl Shard {
         }
         // Watchers need each key's previous version. Those versions are invalid if the file is discarded before the insert below, which a
         // change of `discard_count` shows.
-        let discards_before = state.discards.load(Ordering::SeqCst);
+        let discards_before = state.discard_count.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
         // A large collection is stored in pages. A read of one that is in progress still needs the pages that these frames replace.
         self.count_deletions(frames);
         self.save_pages_for_long_reads(frames);
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
-        let mut record_event = context.feed.push();
+        let mut record_event = context.feed.recorder();
         let notify_watchers = move |index, frame: &Frame| {
-            let is_same_file = state.discards.load(Ordering::SeqCst) == discards_before;
+            let is_same_file = state.discard_count.load(Ordering::SeqCst) == discards_before;
             record_event(frame, if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown });
         };
         let has_inserted = state.overlay.insert(frames, notify_watchers);
         if has_inserted {
-            context.queue.push(self, || context.next_apply_at());
+            context.apply_queue.push(self, || context.next_apply_at());
         }
         // Record expiries only after the insert: a concurrent scan for expired values clears that record, and must then find
         // these frames.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
-            context.expiries.note(self.id(), expires);
+            context.expiries.record(self.id(), expires);
             *state.last_ttl_commit.lock() = Some(context.clock.monotonic());
         }
         // The frames may have replaced a large collection, whose pages then have to be garbage-collected.
@@ -96,7 +96,7 @@ impl Shard {
     /// The version that clients see of a key: the newer of its committed row and a local write that is not yet agreed on. A missing row
     /// counts as deleted at the GC floor. `Unknown` if neither is known without waiting.
     fn visible_version(&self, key: &Key) -> Previous {
-        let committed = self.known_without_opening(key).ok().flatten();
+        let committed = self.committed_row_without_opening(key).ok().flatten();
         let local_version = self.state.overlay.local_write_version(key);
         let (ballot, upd, expires) = match committed {
             Some(Stored { row: Some(row), .. }) => (row.ballot, row.upd, row.op.value().and_then(Value::expires)),
@@ -119,15 +119,15 @@ impl Shard {
         } else {
             (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)
         };
-        let Some(batch) = self.state.overlay.take(frames_max, bytes_max) else {
+        let Some(batch) = self.state.overlay.take_batch(frames_max, bytes_max) else {
             return self.dequeue();
         };
         if let Err(error) = write(&batch) {
-            self.state.overlay.put_back(&batch);
+            self.state.overlay.requeue_batch(&batch);
             return self.on_failed_batch(&error);
         }
         self.set_stuck(None);
-        self.state.overlay.finish(&batch);
+        self.state.overlay.finish_batch(&batch);
         if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce }
     }
 
@@ -140,16 +140,16 @@ impl Shard {
         }
         let is_full = fault == FileFault::Full;
         if is_full {
-            self.context().budget.on_disk_full();
+            self.context().disk_budget.on_disk_full();
         }
         let why = error.without_path();
         let why = if is_full { format!("disk full: {why}") } else { why };
-        if self.stuck().is_none() {
+        if self.stuck_reason().is_none() {
             tracing::warn!(shard = %self.id(), %error, is_full, "committed frames wait in memory for their shard file");
         }
-        self.set_stuck(Some(Stuck { is_full, why }));
+        self.set_stuck(Some(Stuck { is_disk_full: is_full, why }));
         // There is no retry during shutdown. What is in the journal is applied after the next start.
-        if self.context().queue.stopping.is_cancelled() { AfterBatch::Done } else { AfterBatch::Failed }
+        if self.context().apply_queue.stopping.is_cancelled() { AfterBatch::Done } else { AfterBatch::Failed }
     }
 
     /// Takes the shard out of the apply queue, as there is nothing to write now.
@@ -157,7 +157,7 @@ impl Shard {
         self.state.is_queued.store(false, Ordering::Release);
         // Check again: a frame or a new file that came just before the flag was cleared did not queue the shard.
         if !self.state.overlay.is_empty() && !self.is_poisoned() {
-            self.context().queue.push(self, || self.context().next_apply_at());
+            self.context().apply_queue.push(self, || self.context().next_apply_at());
         }
         AfterBatch::Done
     }
@@ -168,7 +168,7 @@ impl Shard {
         let must_sync = self.context().has_no_journal();
         let mut writer = self.file.get()?.writer().ok()?;
         let lookup_cached_row = self.state.overlay.cache_lookup_for_applier(batch);
-        let budget = &self.context().budget;
+        let budget = &self.context().disk_budget;
         // If the last try failed too, do not wait for another program's lock again.
         let lock_timeout = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
@@ -191,7 +191,7 @@ impl Shard {
 
     /// Waits until an applier has written everything committed before the call. Holds no file open for that.
     pub(in crate::store) fn wait_for_applier(&self) -> Result<(), Error> {
-        self.state.overlay.wait_until_applied(self.state.overlay.last(), || self.check_can_apply_frames())
+        self.state.overlay.wait_until_applied(self.state.overlay.last_frame_seq(), || self.check_can_apply_frames())
     }
 
     /// In a simulation, which has no applier threads, applies the waiting frames on the caller's thread.
@@ -206,9 +206,11 @@ impl Shard {
     }
 
     /// The async form of `wait_for_applier`, with a timeout. Without a journal, the frames are also synced when it returns.
-    pub(crate) async fn applied(&self, timeout: Option<Duration>) -> Result<(), Error> {
-        let applied =
-            self.state.overlay.wait_until_applied_async(self.state.overlay.last(), || self.check_not_poisoned());
+    pub(crate) async fn wait_for_applier_async(&self, timeout: Option<Duration>) -> Result<(), Error> {
+        let applied = self
+            .state
+            .overlay
+            .wait_until_applied_async(self.state.overlay.last_frame_seq(), || self.check_not_poisoned());
         tokio::time::timeout(timeout.unwrap_or(DURABLE_TIMEOUT_DEFAULT), applied).await.unwrap_or(Err(Error::Timeout))
     }
 }

@@ -154,11 +154,11 @@ impl Shard {
 
     /// The shared handle, if the file is open now.
     pub(crate) fn if_open(&self) -> Option<Arc<Self>> {
-        self.context().open.get(self.id())
+        self.context().open_files.get(self.id())
     }
 
     pub(in crate::store) fn is_open(&self) -> bool {
-        self.context().open.has(self.id())
+        self.context().open_files.has(self.id())
     }
 
     /// Whether the file that this handle holds has been closed anyway.
@@ -181,7 +181,7 @@ impl Shard {
             if let Some(open) = self.try_open(opener)? {
                 return Ok(open);
             }
-            if !self.context().open.flush_lru() {
+            if !self.context().open_files.flush_lru() {
                 break;
             }
         }
@@ -204,15 +204,15 @@ impl Shard {
             return Ok(Some(open));
         }
         self.check_not_poisoned()?;
-        if !context.open.reserve(opener) {
+        if !context.open_files.reserve(opener) {
             return Ok(None);
         }
         let file = ShardFile::open(self).map_err(|error| {
-            context.open.release();
+            context.open_files.release();
             self.on_failed_open(error, opener)
         })?;
         let open = Arc::new(Self { file: Arc::new(file).into(), ..self.clone_without_file() });
-        context.open.shards.write().insert(self.id().clone(), Arc::clone(&open));
+        context.open_files.shards.write().insert(self.id().clone(), Arc::clone(&open));
         if opener == OpenedBy::Client && context.is_closed() {
             // The store closed meanwhile and may not have seen this one.
             self.force_close_file(CloseMode::Sync)?;
@@ -224,7 +224,7 @@ impl Shard {
     fn on_failed_open(&self, error: Error, opener: OpenedBy) -> Error {
         match FileFault::of(&*self.config().disk, &error) {
             FileFault::Full if opener == OpenedBy::Client => {
-                self.context().budget.on_request_hit_full_disk();
+                self.context().disk_budget.on_request_hit_full_disk();
                 Rejection::DiskFull(error.to_string()).into()
             }
             // Poison the shard now, so that its file is replaced. Otherwise reads would fail until a round detects the failure.
@@ -272,7 +272,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let Some(file) = self.take_file(may_close) else { return Ok(()) };
         let closed = self.check_fatal(file.close(mode)).map(|log| *self.state.leftover_wal.lock() = log);
-        self.context().open.release();
+        self.context().open_files.release();
         closed
     }
 
@@ -280,13 +280,13 @@ impl Shard {
     pub(in crate::store) fn abandon_file(&self) {
         if let Some(file) = self.take_file(|_| true) {
             file.abandon();
-            self.context().open.release();
+            self.context().open_files.release();
         }
     }
 
     /// Removes the file from the open files, if `may_close` allows it.
     fn take_file(&self, may_close: impl Fn(&Arc<Self>) -> bool) -> Option<Arc<ShardFile>> {
-        let mut open = self.context().open.shards.write();
+        let mut open = self.context().open_files.shards.write();
         if !open.get(self.id()).is_some_and(may_close) {
             return None;
         }

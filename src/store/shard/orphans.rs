@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use super::Shard;
-use crate::collections::paged::{ANCHORS_PREFIX, Generation, life_of};
+use crate::collections::paged::{ANCHORS_PREFIX, Generation, generation_of};
 use crate::store::error::Error;
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
 use crate::store::{Item, StoredRow};
@@ -27,16 +27,16 @@ pub(super) struct Anchor {
 impl Anchor {
     /// `None` if the row is a trim marker, or is unreadable.
     pub(super) fn parse(key: &Key, value: &Value) -> Option<Self> {
-        let (generation, trimmed_page) = Generation::of_anchor(key)?;
+        let (generation, trimmed_page) = Generation::of_anchor_or_marker(key)?;
         if trimmed_page.is_some() {
             return None;
         }
-        Some(Self { generation, owner: owner_in(value)? })
+        Some(Self { generation, owner: parse_anchor_owner(value)? })
     }
 
     /// Whether the owner's row still holds a collection of this generation.
     pub(super) fn is_used_by(&self, owner_row: Option<&StoredRow>) -> bool {
-        owner_row.and_then(|row| row.op.value()).and_then(life_of) == Some(self.generation)
+        owner_row.and_then(|row| row.op.value()).and_then(generation_of) == Some(self.generation)
     }
 }
 
@@ -52,14 +52,18 @@ impl Shard {
     pub(super) fn schedule_orphan_sweep(&self) {
         let pages = &self.state.pages;
         if pages.has_pages.load(Ordering::Relaxed) && !pages.is_sweep_scheduled.swap(true, Ordering::SeqCst) {
-            self.context().sweeps.lock().insert(self.id().clone());
+            self.context().shards_to_sweep.lock().insert(self.id().clone());
         }
     }
 
     /// Performs the scheduled sweep: finds the orphans among the committed rows. The next write schedules another. Blocking.
     ///
     /// Returns at most `limit` orphans that pass `is_wanted`, and whether any orphan was left out, be it for the limit or for `is_wanted`.
-    pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
+    pub(crate) fn find_orphans(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_sweep_scheduled.store(false, Ordering::SeqCst);
         let mut orphans = Vec::new();
         let mut has_left_out = false;
@@ -117,6 +121,6 @@ impl Shard {
 }
 
 /// The key that an anchor names.
-pub(crate) fn owner_in(anchor: &Value) -> Option<Key> {
+pub(crate) fn parse_anchor_owner(anchor: &Value) -> Option<Key> {
     Key::parse_stored(std::str::from_utf8(anchor.as_bytes()).ok()?).ok()
 }

@@ -134,7 +134,7 @@ impl Shard {
 
     /// The key's committed value, if it has one that can be read without opening the file.
     fn committed_bytes(&self, key: &Key) -> Option<Bytes> {
-        let committed = self.known_without_opening(key).ok().flatten()?;
+        let committed = self.committed_row_without_opening(key).ok().flatten()?;
         Some(committed.row?.into_row()?.value.into_bytes())
     }
 }

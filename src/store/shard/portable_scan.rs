@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use super::Shard;
-use super::cursor::Walked;
+use super::cursor::KeyPage;
 use super::list::ListQuery;
 use crate::store::Error;
 use crate::types::{Key, ValueType};
@@ -60,7 +60,12 @@ impl Shard {
     }
 
     /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
-    pub(crate) fn scan_keys(&self, type_filter: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub(crate) fn scan_keys(
+        &self,
+        type_filter: Option<ValueType>,
+        cursor: u64,
+        limit: usize,
+    ) -> Result<KeyPage, Error> {
         let (position, tag) = split_cursor(cursor);
         let own_tag = self.state.file_tag.get();
         if cursor != 0 && tag != own_tag {
@@ -73,7 +78,7 @@ impl Shard {
             return Ok(page);
         }
         match join_cursor(page.cursor, own_tag) {
-            Some(cursor) => Ok(Walked { cursor, ..page }),
+            Some(cursor) => Ok(KeyPage { cursor, ..page }),
             // The row number is too large for a cursor, so another program has numbered the rows.
             None => self.page_by_hash(type_filter, 0, PAGE_BYTES_SOFT_MAX),
         }
@@ -81,7 +86,7 @@ impl Shard {
 
     /// The keys with the lowest hashes `from` this one on, up to about `bytes_max`. Reads all keys, and drops those with the highest hash
     /// whenever it holds too many. `next_page_hash`, the lowest hash dropped, is where the next page begins.
-    fn page_by_hash(&self, type_filter: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
+    fn page_by_hash(&self, type_filter: Option<ValueType>, from: u32, bytes_max: usize) -> Result<KeyPage, Error> {
         let memory_bytes = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
         let mut by_hash = BTreeMap::<u32, Vec<Key>>::new();
         let mut bytes = 0;
@@ -107,7 +112,7 @@ impl Shard {
             ControlFlow::Continue(())
         })?;
         let cursor = next_page_hash.and_then(|hash| join_cursor(hash.into(), BY_HASH)).unwrap_or(0);
-        Ok(Walked { keys: by_hash.into_values().flatten().collect(), cursor })
+        Ok(KeyPage { keys: by_hash.into_values().flatten().collect(), cursor })
     }
 }
 
@@ -144,6 +149,10 @@ mod tests {
             seen.extend(page.keys);
             (from, pages) = (u32::try_from(split_cursor(page.cursor).0).unwrap(), pages + 1);
         }
-        assert_eq!((BTreeSet::from_iter(&seen).len(), seen.len(), pages), (40, 40, 6), "each key must come once, in six pages");
+        assert_eq!(
+            (BTreeSet::from_iter(&seen).len(), seen.len(), pages),
+            (40, 40, 6),
+            "each key must come once, in six pages"
+        );
     }
 }

@@ -108,7 +108,7 @@ impl ApplyQueue {
     }
 
     /// Waits before a worker's next try; cut short by [`ApplyQueue::stop`].
-    pub(in crate::store) async fn back_off(&self, pause: Duration) {
+    pub(in crate::store) async fn sleep_unless_stopped(&self, pause: Duration) {
         if pause.is_zero() {
             return;
         }

@@ -32,7 +32,7 @@ use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, Value};
 
 /// A visible row's value and version, if there is one.
-pub type Shown<'a> = Option<(&'a Value, Ballot)>;
+pub type VisibleValue<'a> = Option<(&'a Value, Ballot)>;
 
 /// Reads many keys of one shard on one connection, in one SQLite read transaction. See [`super::Shard::with_reads`].
 ///
@@ -65,7 +65,7 @@ impl Shard {
 
     /// Whether `key` has a local write that is not agreed on yet. [`Shard::read`] returns such a write.
     #[must_use]
-    pub fn has_own(&self, key: &Key) -> bool {
+    pub fn has_local_write(&self, key: &Key) -> bool {
         self.state.overlay.local_write_version(key).is_some()
     }
 
@@ -95,8 +95,8 @@ impl Shard {
 
     /// Reads `key` as [`Shard::read`] does. If the disk is slow, the read runs on another thread, so that other tasks can
     /// continue.
-    pub async fn read_elsewhere(self: &Arc<Self>, key: &Key) -> Result<Option<Row>, Error> {
-        if !self.has_to_wait(key) {
+    pub async fn read_without_blocking(self: &Arc<Self>, key: &Key) -> Result<Option<Row>, Error> {
+        if !self.would_block(key) {
             return self.read(key);
         }
         let (open, key) = (Arc::clone(self), key.clone());
@@ -106,23 +106,23 @@ impl Shard {
     /// The committed row of `key` as the protocol sees it: deletions included, settled or not.
     pub fn stored(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
         self.check_usable()?;
-        self.row(Visibility::Protocol, key)
+        self.row(Visibility::Committed, key)
     }
 
     /// The committed row of `key`, and the GC floor, which gives meaning to a missing row.
-    pub fn known(&self, key: &Key) -> Result<Stored, Error> {
+    pub fn committed_row(&self, key: &Key) -> Result<Stored, Error> {
         // Read the row first: if it was garbage-collected, the floor that removed it is visible by then.
         let row = self.stored(key)?;
         Ok(Stored { row, floor: self.gc_floor() })
     }
 
     /// [`Shard::committed_row`] without opening the file. Returns `None` if the row is only in a closed file.
-    pub(in crate::store) fn known_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
+    pub(in crate::store) fn committed_row_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
         if let Some(known) = self.committed_in_memory(key) {
             return Ok(Some(known));
         }
         let Some(open) = self.if_open() else { return Ok(None) };
-        match open.known(key) {
+        match open.committed_row(key) {
             Err(_) if open.is_closed() => Ok(None),
             known => known.map(Some),
         }
@@ -133,7 +133,7 @@ impl Shard {
     }
 
     /// Whether file reads are slow at the moment, and the key would have to be read from the file.
-    pub(crate) fn has_to_wait(&self, key: &Key) -> bool {
+    pub(crate) fn would_block(&self, key: &Key) -> bool {
         self.context().read_latency.is_slow() && self.committed_in_memory(key).is_none()
     }
 
@@ -164,7 +164,7 @@ impl Shard {
 
     /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.
     /// It may hold one of the few read connections meanwhile, so use it only for work that takes microseconds.
-    pub fn reading<T>(&self, work: impl FnOnce(&mut Reads<'_>) -> T) -> Result<T, Error> {
+    pub fn with_reads<T>(&self, work: impl FnOnce(&mut Reads<'_>) -> T) -> Result<T, Error> {
         self.check_usable()?;
         Ok(work(&mut Reads::new(self)))
     }
@@ -178,11 +178,11 @@ impl<'a> Reads<'a> {
     /// Whether [`Reads::get`] would wait for a slow disk. If so, [`Shard::read_without_blocking`] avoids blocking other tasks.
     #[must_use]
     pub fn would_wait(&self, key: &Key) -> bool {
-        self.shard.has_to_wait(key)
+        self.shard.would_block(key)
     }
 
     /// Passes to `visit` the value and version of `key`, if it has a value, as [`super::Shard::read`] would return them at this moment.
-    pub fn get<T>(&mut self, key: &Key, visit: impl FnOnce(Shown<'_>) -> T) -> Result<T, Error> {
+    pub fn get<T>(&mut self, key: &Key, visit: impl FnOnce(VisibleValue<'_>) -> T) -> Result<T, Error> {
         if !self.shard.is_settled(key) {
             return Err(Error::Unsettled);
         }

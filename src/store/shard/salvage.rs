@@ -164,11 +164,11 @@ fn read_frame(source: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, Pend
     let upd = Ballot(row.get(2).ok()?);
     let expires =
         || source.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);
-    let type_column = |row: &rusqlite::Row<'_>| row.get_ref(0).map(queries::kind);
+    let type_column = |row: &rusqlite::Row<'_>| row.get_ref(0).map(queries::decode_value_type);
     let kind = source.prepare_cached(TYPE).and_then(|mut find| find.query_row((key.as_str(), upd.0), type_column));
     let is_live: bool = row.get(3).ok()?;
     let op = if is_live {
-        Op::Put(queries::value(row.get_ref(4).ok()?).of_kind(kind.unwrap_or_default()).expiring(expires()))
+        Op::Put(queries::value(row.get_ref(4).ok()?).with_type(kind.unwrap_or_default()).expiring(expires()))
     } else {
         Op::Del
     };

@@ -109,10 +109,11 @@ impl Shard {
     /// Computes the shard's statistics. Blocking, and reads all of it.
     pub fn stats(&self) -> Result<ShardStats, Error> {
         let range = KeyRange::for_clients("", None);
-        let (keys, last_upd) =
-            self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?;
+        let (keys, last_upd) = self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| {
+            snapshot.live_keys_and_highest_version()
+        })?;
         let bytes = files::bytes_on_disk(&*self.config().disk, self.path());
-        Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
+        Ok(ShardStats { keys, bytes, last_upd, tombstones: self.count_tombstones()?.count })
     }
 
     /// Counts the keys. Blocking: it reads the index of keys, and the times of those that expire.
@@ -165,8 +166,8 @@ impl Shard {
         on_snapshot: &mut dyn FnMut(),
         mut emit: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<ScanEnd, Error> {
-        if scan_for.visibility() == Visibility::Protocol {
-            return self.snapshot(Visibility::Protocol, range, frames_max, on_snapshot, |snapshot| {
+        if scan_for.visibility() == Visibility::Committed {
+            return self.snapshot(Visibility::Committed, range, frames_max, on_snapshot, |snapshot| {
                 snapshot.scan(range, scan_for, emit)
             });
         }

@@ -25,7 +25,7 @@ use crate::types::{Ballot, Key};
 
 /// One live row with its fingerprint, as replicas exchange it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Printed {
+pub struct FingerprintedRow {
     /// Its key.
     pub key: Key,
     /// Its version.
@@ -36,16 +36,16 @@ pub struct Printed {
 
 /// One chunk of committed live rows, in key order. Local writes that the replicas have not agreed on are left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Agreed {
+pub struct CommittedChunk {
     /// The rows.
-    pub rows: Vec<Printed>,
+    pub rows: Vec<FingerprintedRow>,
     /// Bytes of their keys and values.
     pub bytes: u64,
     /// The last key that was read, if the range continues after it.
     pub next: Option<Key>,
 }
 
-impl Agreed {
+impl CommittedChunk {
     /// The sum of the rows' fingerprints.
     #[must_use]
     pub fn sum(&self) -> Fingerprint {
@@ -55,7 +55,7 @@ impl Agreed {
 
 impl Shard {
     /// The first thing that SQLite finds wrong with the file, if anything. Blocking: it reads all of it, indexes too.
-    pub fn damage(&self) -> Result<Option<String>, Error> {
+    pub fn check_integrity(&self) -> Result<Option<String>, Error> {
         self.check_usable()?;
         let reader = self.file()?.scanner()?;
         // Report the damage without poisoning the shard, so that readable rows stay readable.
@@ -79,21 +79,21 @@ impl Shard {
     }
 
     /// The committed live rows after `after` and up to `upto`, roughly within the limits on rows and bytes. Blocking.
-    pub fn agreed(
+    pub fn committed_chunk(
         &self,
         after: Option<&Key>,
         upto: Option<&Key>,
         rows_max: usize,
         bytes_max: u64,
-    ) -> Result<Agreed, Error> {
+    ) -> Result<CommittedChunk, Error> {
         let range = KeyRange::between(after, upto);
-        let (mut chunk, mut is_full) = (Agreed::default(), false);
+        let (mut chunk, mut is_full) = (CommittedChunk::default(), false);
         let overlay_frames_max = rows_max.saturating_add(1);
         let end = self.scan(&range, ScanFor::Committed, overlay_frames_max, |item| {
             let value = item.value.unwrap_or_default();
             chunk.bytes += (item.key.as_str().len() + value.as_bytes().len()) as u64;
             let fingerprint = Fingerprint::of(item.key.as_str(), item.upd, &value);
-            chunk.rows.push(Printed { key: item.key, upd: item.upd, print: fingerprint });
+            chunk.rows.push(FingerprintedRow { key: item.key, upd: item.upd, print: fingerprint });
             is_full = chunk.rows.len() >= rows_max || chunk.bytes >= bytes_max;
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
@@ -107,7 +107,12 @@ impl Shard {
     }
 
     /// The keys and versions of up to `limit` tombstones above the GC floor, with keys after `after` and up to `upto`. Blocking.
-    pub fn deleted(&self, after: Option<&Key>, upto: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
+    pub fn tombstones_in_range(
+        &self,
+        after: Option<&Key>,
+        upto: Option<&Key>,
+        limit: usize,
+    ) -> Result<Vec<(Key, Ballot)>, Error> {
         // Open the file, because that loads the GC floor.
         self.file()?;
         let floor = self.gc_floor();
@@ -139,15 +144,15 @@ impl Shard {
 
     /// Repairs one row. Returns false and changes nothing if the row has changed since it was compared. The shard's
     /// watchers start over, because they may have seen a value that no client wrote. Blocking.
-    pub fn mend(&self, repair: &RowRepair) -> Result<bool, Error> {
+    pub fn repair_row(&self, repair: &RowRepair) -> Result<bool, Error> {
         let context = self.check_usable()?;
         let overlay = &self.state.overlay;
         // While the writer is held, no frame moves from the overlay to the file.
-        let repaired = self.with_writer(|writer| match overlay.get(Visibility::Protocol, &repair.key) {
+        let repaired = self.with_writer(|writer| match overlay.get(Visibility::Committed, &repair.key) {
             Some(_) => Ok(false),
             None => {
                 let repaired = writer.repair(repair);
-                overlay.file_changed();
+                overlay.invalidate_cached_rows();
                 context.summaries.set(self.id(), writer.summary());
                 repaired
             }
@@ -160,13 +165,13 @@ impl Shard {
     }
 
     /// When the shard was last fully scrubbed, in Unix seconds; 0 for never. Blocking.
-    pub fn scrubbed(&self) -> Result<i64, Error> {
-        self.with_writer(|writer| writer.scrubbed())?
+    pub fn last_scrub_time(&self) -> Result<i64, Error> {
+        self.with_writer(|writer| writer.last_scrub_time())?
     }
 
     /// Records the time of the last scrub in the file. Blocking.
-    pub fn set_scrubbed(&self, at: i64) -> Result<(), Error> {
-        self.with_writer(|writer| writer.set_scrubbed(at))??;
+    pub fn set_last_scrub_time(&self, at: i64) -> Result<(), Error> {
+        self.with_writer(|writer| writer.set_last_scrub_time(at))??;
         self.context().summaries.invalidate_figures(self.id());
         Ok(())
     }
@@ -180,7 +185,7 @@ impl Shard {
     /// Takes the digest and a snapshot of the rows at the same moment, and computes the digest anew from the snapshot. The difference
     /// between the two is then applied to the current digest, so writes can go on meanwhile. Returns the buckets that differed.
     fn correct_digest(&self) -> Result<Buckets, Error> {
-        let _one_scan_at_a_time = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
         let reader = self.file()?.scanner()?;
         let to_error = || Error::sqlite("verifying the digest of", self.path());
         let wrong_buckets = reader.run(|conn| {
@@ -195,7 +200,7 @@ impl Shard {
             let wrong_buckets = expected.differing(&found);
             if !wrong_buckets.is_empty() {
                 // The cached rows may not match the file either.
-                self.state.overlay.file_changed();
+                self.state.overlay.invalidate_cached_rows();
                 self.file()?.writer()?.correct_digest(&expected, &found);
             }
             Ok(wrong_buckets)

@@ -63,7 +63,7 @@ pub(in crate::store) struct ShardState {
     /// Only its reference count matters. The open file holds a reference, and so does each closed one that is still being read.
     pub(in crate::store) file_users: Arc<()>,
     /// How many times the file was discarded or replaced.
-    pub(in crate::store) discards: AtomicU64,
+    pub(in crate::store) discard_count: AtomicU64,
     /// New frames are dropped: the file has failed, and its rows are fetched from other replicas once there is a new
     /// one.
     pub(in crate::store) is_being_replaced: AtomicBool,
@@ -95,12 +95,12 @@ struct Unsettled {
 /// Why a shard's frames wait.
 #[derive(Debug, Clone)]
 pub(in crate::store) struct Stuck {
-    pub(in crate::store) is_full: bool,
+    pub(in crate::store) is_disk_full: bool,
     pub(in crate::store) why: String,
 }
 
 impl From<Stuck> for Error {
-    fn from(Stuck { is_full, why }: Stuck) -> Self {
+    fn from(Stuck { is_disk_full: is_full, why }: Stuck) -> Self {
         Self::Rejected(if is_full { Rejection::DiskFull(why) } else { Rejection::Busy(why) })
     }
 }
@@ -120,7 +120,7 @@ impl ShardState {
             file_tag: FileTag::new(),
             last_ttl_commit: Mutex::default(),
             file_users: Arc::default(),
-            discards: AtomicU64::new(0),
+            discard_count: AtomicU64::new(0),
             leftover_wal: Mutex::default(),
             open_close_lock: Mutex::default(),
             is_queued: AtomicBool::new(false),
@@ -218,7 +218,7 @@ impl Shard {
     pub(crate) fn committed_in_memory(&self, key: &Key) -> Option<Stored> {
         // Where a normal read would query the file, this one fails with `CacheMiss`.
         struct CacheMiss;
-        let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
+        let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
         let file_row = || self.state.overlay.cached_row(file_version, key).or_read(|| Err(CacheMiss));
         let row = match pending {
             Some(pending) => self.newest_of(&pending, file_row),
@@ -302,19 +302,19 @@ impl Shard {
         }
     }
 
-    pub(in crate::store) fn stuck(&self) -> Option<Stuck> {
+    pub(in crate::store) fn stuck_reason(&self) -> Option<Stuck> {
         self.state.stuck.lock().clone()
     }
 
     /// Fails if the shard's frames cannot reach the file now, so that callers do not wait for that.
     pub(in crate::store) fn check_can_apply_frames(&self) -> Result<(), Error> {
         self.check_not_poisoned()?;
-        self.stuck().map_or(Ok(()), |stuck| Err(stuck.into()))
+        self.stuck_reason().map_or(Ok(()), |stuck| Err(stuck.into()))
     }
 
     /// Whether the shard's frames are stuck for another reason than a full disk. See `health.rs`.
     pub(in crate::store) fn is_stalled(&self) -> bool {
-        self.state.stuck.lock().as_ref().is_some_and(|stuck| !stuck.is_full)
+        self.state.stuck.lock().as_ref().is_some_and(|stuck| !stuck.is_disk_full)
     }
 
     /// Whether the shard's rows are being refetched from other replicas after its file failed.
@@ -324,11 +324,11 @@ impl Shard {
 
     /// Whether the shard's frames wait for disk space.
     pub(in crate::store) fn waits_for_space(&self) -> bool {
-        self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full) && !self.is_poisoned()
+        self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_disk_full) && !self.is_poisoned()
     }
 
     /// From now on a local read of these keys, or of a range with one of them, is [`Error::Unsettled`].
-    pub fn unsettle(&self, keys: impl IntoIterator<Item = Key>) {
+    pub fn mark_unsettled(&self, keys: impl IntoIterator<Item = Key>) {
         self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
     }
 
@@ -344,7 +344,7 @@ impl Shard {
     }
 
     /// Allows local reads of the key again.
-    pub fn settle(&self, key: &Key) {
+    pub fn mark_settled(&self, key: &Key) {
         if self.state.unsettled_count.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -386,7 +386,7 @@ impl Shard {
     }
 
     /// Whether the in-memory state of a closed shard can be dropped without losing anything.
-    pub(in crate::store) fn is_idle(&self) -> bool {
+    pub(in crate::store) fn can_unload(&self) -> bool {
         !self.has_pending()
             && !self.is_poisoned()
             && *self.state.leftover_wal.lock() == LeftoverWal::None

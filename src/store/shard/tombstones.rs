@@ -21,7 +21,7 @@ use crate::types::{Ballot, Key};
 
 impl Shard {
     /// Counts the tombstones in the file. Blocking: it reads each one.
-    pub fn tombstones(&self) -> Result<Tombstones, Error> {
+    pub fn count_tombstones(&self) -> Result<Tombstones, Error> {
         self.check_usable()?;
         self.query("counting the deletions of", |conn| {
             let mut count =
@@ -38,11 +38,11 @@ impl Shard {
     /// the tombstones up to `old_floor`, which count as already collected.
     ///
     /// It includes everything committed before the call, and possibly some later commits. Blocking: it reads all rows.
-    pub fn digest_of_old(&self, old_floor: Ballot, new_floor: Ballot) -> Result<Digest, Error> {
+    pub fn digest_up_to_floor(&self, old_floor: Ballot, new_floor: Ballot) -> Result<Digest, Error> {
         self.check_usable()?;
         self.flush()?;
         // One such scan at a time, so that connections stay free for other reads.
-        let _one_scan_at_a_time = self.file()?.comparing.lock();
+        let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
         self.query("comparing the old rows of", |conn| {
             let snapshot = conn.unchecked_transaction()?;
             // Start with all live rows up to `new_floor`, in a digest that is labelled with `old_floor`.
@@ -72,7 +72,7 @@ impl Shard {
         let mut dropped_count = dropped.rows;
         while let Some(after) = dropped.resume_after.take() {
             let next_chunk = self.with_writer(|writer| writer.drop_tombstones(&after))?;
-            self.state.overlay.file_changed();
+            self.state.overlay.invalidate_cached_rows();
             dropped = self.check_fatal(next_chunk)?;
             dropped_count += dropped.rows;
         }
@@ -95,7 +95,7 @@ impl Shard {
         }
         self.publish_gc_floor(floor);
         let first_chunk = writer.raise_floor(floor, missed_deletions).map(Some);
-        self.state.overlay.file_changed();
+        self.state.overlay.invalidate_cached_rows();
         first_chunk
     }
 }

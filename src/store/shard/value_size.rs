@@ -28,7 +28,7 @@ impl Shard {
     pub(crate) fn value_bytes(&self, key: &Key) -> usize {
         // `pending` is the key's committed frame in the overlay, if any. `file_version` identifies the file's state, so that `cache_row`
         // does not cache a row that has changed since. The result is the larger of the sizes in the overlay and in the file.
-        let (pending, file_version) = self.state.overlay.lookup(Visibility::Protocol, key);
+        let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
         let query =
             |conn: &_| queries::row_if_small(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
         let bytes_in_file = match self

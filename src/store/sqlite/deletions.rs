@@ -56,7 +56,7 @@ pub(crate) fn shrink_if_empty(conn: &Connection) -> rusqlite::Result<bool> {
     let pages = conn.query_row(PAGES_OF_EMPTY, [], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)));
     let is_worth_it = pages.optional()?.is_some_and(|(used, free)| used <= USED_PAGES_MAX && free >= FREE_PAGES_MIN);
     if is_worth_it {
-        schema::rewrite(conn)?;
+        schema::vacuum(conn)?;
     }
     Ok(is_worth_it)
 }

@@ -44,7 +44,7 @@ impl ReadLatency {
     pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
         let began = self.clock.monotonic();
         // `simulated` is the time that a simulated disk charges for the read.
-        let (done, simulated) = blocking::owing(read);
+        let (done, simulated) = blocking::with_simulated_delay(read);
         let took = self.clock.monotonic().saturating_sub(began) + simulated;
         let score = self.score.load(Ordering::Relaxed);
         let new = if took > STALL_THRESHOLD {

@@ -64,7 +64,7 @@ pub(crate) struct FileMeta {
     /// The GC floor: a missing row counts as deleted at this ballot.
     pub(crate) gc_floor: Ballot,
     /// The number of the last batch of frames applied: tells a reader which batches its snapshot holds.
-    pub(crate) batch: u64,
+    pub(crate) last_batch_number: u64,
     /// The digest of the rows. `None` if it has to be rebuilt from them.
     pub(crate) digest: Option<Digest>,
     /// The digest was read from the file.
@@ -72,7 +72,7 @@ pub(crate) struct FileMeta {
     /// The file was synced and closed with all that it holds, and nothing was written to it since.
     pub(crate) is_synced: bool,
     /// The size of the log that was found beside the file, in bytes.
-    pub(crate) log_bytes: u64,
+    pub(crate) wal_bytes: u64,
 }
 
 /// The digest as it is stored in the meta table. The first transaction that changes rows removes it, so a stored digest
@@ -105,7 +105,7 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
     check_format(&conn, path)?;
     let mut meta = read_meta(&conn, fresh).map_err(Error::sqlite("reading", path))?;
     // The writer saves the digest when it syncs. So a saved digest, with no log left over, shows that the file was closed cleanly.
-    (meta.is_synced, meta.log_bytes) = (is_self_contained && meta.is_digest_saved, log_bytes);
+    (meta.is_synced, meta.wal_bytes) = (is_self_contained && meta.is_digest_saved, log_bytes);
     if fresh {
         files::sync_directory(disk, directory)?;
         files::sync_directory(disk, root)?;
@@ -155,7 +155,7 @@ fn empty_file() -> rusqlite::Result<Vec<u8>> {
 }
 
 /// Rewrites a file without its free pages, and enables incremental vacuum on it.
-pub(crate) fn rewrite(conn: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn vacuum(conn: &Connection) -> rusqlite::Result<()> {
     // Keep the temporary copy in memory: there may be no other writable place for it.
     conn.execute_batch(
         "PRAGMA temp_store = MEMORY; PRAGMA auto_vacuum = INCREMENTAL; VACUUM; PRAGMA temp_store = DEFAULT;",
@@ -179,7 +179,7 @@ fn read_meta(conn: &Connection, fresh: bool) -> rusqlite::Result<FileMeta> {
     let saved = saved_digest(conn, gc_floor)?;
     let is_digest_saved = saved.is_some();
     let digest = saved.or_else(|| fresh.then(|| Digest::new(gc_floor)));
-    Ok(FileMeta { gc_floor, batch, digest, is_digest_saved, is_synced: false, log_bytes: 0 })
+    Ok(FileMeta { gc_floor, last_batch_number: batch, digest, is_digest_saved, is_synced: false, wal_bytes: 0 })
 }
 
 fn saved_digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Option<Digest>> {

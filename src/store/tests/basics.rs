@@ -197,7 +197,7 @@ async fn batched_reads_see_every_commit_before_each_read() {
     let write = |name, ballot| frame(&shard_a(), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
     commit(&store, &write("other", 1));
     shard
-        .reading(|reads| {
+        .with_reads(|reads| {
             let mut upd = |name| reads.get(&key(name), |row| row.map(|(_, upd)| upd.0)).unwrap();
             for n in (10..500).step_by(10) {
                 commit(&store, &write("k", n));
@@ -214,7 +214,7 @@ async fn batched_reads_see_every_commit_before_each_read() {
             assert_eq!(upd("k"), None);
             shard.wait_applied();
             assert_eq!(upd("k"), None);
-            shard.unsettle([key("k")]);
+            shard.mark_unsettled([key("k")]);
             assert!(matches!(reads.get(&key("k"), |_| ()), Err(Error::Unsettled)));
         })
         .unwrap();
@@ -370,7 +370,7 @@ async fn unsettled_keys_are_not_read_locally() {
     for name in ["a", "m", "z"] {
         shard.put(name, "1").await.unwrap();
     }
-    shard.unsettle([key("m")]);
+    shard.mark_unsettled([key("m")]);
     assert!(matches!(shard.get("m").await, Err(Error::Unsettled)));
     assert!(shard.get("a").await.unwrap().is_some() && shard.stored(&key("m")).unwrap().is_some());
     assert!(matches!(shard.page(&PageQuery::prefix("")), Err(Error::Unsettled)));
@@ -383,7 +383,7 @@ async fn unsettled_keys_are_not_read_locally() {
     );
     assert!(shard.page(&PageQuery { after: Some(key("m")), ..PageQuery::prefix("") }).is_ok());
     assert!(matches!(shard.list("m", |_, _| Ok::<(), Error>(())).await, Err(Error::Unsettled)));
-    shard.settle(&key("m"));
+    shard.mark_settled(&key("m"));
     assert!(shard.get("m").await.unwrap().is_some());
     assert_eq!(shard.page(&PageQuery::prefix("")).unwrap().items.len(), 3);
 }
@@ -414,7 +414,7 @@ fn a_shard_counts_as_non_empty_if_its_only_value_is_in_memory() {
     commit(&store, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
     store.sync_all().unwrap();
     store.summaries().unwrap();
-    let non_empty_shards = || store.filled_shards_of(&id("acme", "a").org).unwrap();
+    let non_empty_shards = || store.non_empty_shards_of(&id("acme", "a").org).unwrap();
     assert_eq!(non_empty_shards(), []);
     let hold = shard.hold_applier();
     commit(&store, &put(&id("acme", "a"), "k", "v", 2));

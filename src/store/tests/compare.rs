@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::store::digest::{Root, Summary};
-use crate::store::memory::summaries::{Summaries, DigestState};
+use crate::store::memory::summaries::{DigestState, Summaries};
 
 /// The digest that the writer knows without reading the rows. `None` if it would have to be rebuilt.
 fn known_digest(shard: &Shard) -> Option<Digest> {
@@ -271,7 +271,7 @@ fn a_digest_that_is_being_built_includes_concurrent_writes() {
     assert_eq!(state.known(), Some(&expected));
     let mut state = begin_build();
     let no_removed_rows = Digest::new(Ballot::ZERO);
-    state.raise(Ballot(9), &no_removed_rows);
+    state.raise_gc_floor(Ballot(9), &no_removed_rows);
     state.complete(scan_result);
     assert_eq!(state.known(), None, "a rise of the GC floor must void the build");
 }
@@ -318,7 +318,7 @@ fn the_keys_of_one_bucket_are_found_among_many_unapplied_frames() {
     let bucket = Buckets::from_iter([bucket_of("k199")]);
     let first_in_bucket = names.iter().find(|name| bucket.contains(bucket_of(name))).unwrap();
     let limit = 1;
-    let (found_key, _version) = shard.pairs(&bucket, None, limit).unwrap().remove(0);
+    let (found_key, _version) = shard.key_versions(&bucket, None, limit).unwrap().remove(0);
     assert_eq!(found_key, key(first_in_bucket));
 }
 
@@ -330,5 +330,5 @@ fn the_list_of_raised_ballots_includes_unapplied_frames() {
     let names = commit_rows_with_raised_ballots(&store);
     drop(hold);
     let limit = 1_000;
-    assert_eq!(shard.raised(None, limit).unwrap().len(), names.len());
+    assert_eq!(shard.keys_with_raised_ballot(None, limit).unwrap().len(), names.len());
 }

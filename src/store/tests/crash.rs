@@ -35,7 +35,7 @@ impl Run {
         let dir = fast_dir();
         let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
         let store = Store::with_config(config, OsClock::shared()).unwrap();
-        // `DurableStubReplicator` is a stub replicator that claims to make writes durable, so the store does not sync each commit.
+        // The stub claims to make writes durable, so the store does not sync each commit.
         store.with_replicator(Arc::new(DurableStubReplicator));
         Self { dir, store, last: 0 }
     }
@@ -205,7 +205,7 @@ fn crash_after_closing(one_in: usize) {
     // Only one shard may be open, so opening another closes the shard under test.
     let close = |run: &Run| {
         run.store.open(&id("other", "b")).unwrap();
-        assert!(run.store.cached(&shard_a()).is_none());
+        assert!(run.store.get_if_open(&shard_a()).is_none());
     };
     for _ in 0..2 {
         run.commit(5, 100);

@@ -50,12 +50,16 @@ fn a_discarded_shard_leaves_no_trace() {
     commit(&store, &frame(&shard_a(), "dead", Op::Del, 6, 6));
     store.sync_all().unwrap();
     assert_ne!(store.root().unwrap(), root);
-    assert!(store.remembering().contains_key(&shard_a()));
+    assert!(store.summaries_with_tombstones().contains_key(&shard_a()));
 
     assert!(store.discard(&shard_a(), || true).unwrap());
     assert_eq!(file_names(dir.path()).iter().filter(|name| name.to_string_lossy().starts_with("a.")).count(), 0);
     assert_eq!(store.root().unwrap(), root);
-    assert!(!store.exists(&shard_a()) && store.cached(&shard_a()).is_none() && store.remembering().is_empty());
+    assert!(
+        !store.exists(&shard_a())
+            && store.get_if_open(&shard_a()).is_none()
+            && store.summaries_with_tombstones().is_empty()
+    );
     assert_eq!(store.shards_of(&shard_a().org).unwrap(), [id("", "kept")]);
     assert_eq!(store.summaries().unwrap().into_keys().collect::<Vec<_>>(), [id("", "kept")]);
     assert_eq!(store.stored_bytes(&shard_a().org).unwrap(), bytes);
@@ -106,13 +110,13 @@ fn a_shard_with_undecided_writes_is_not_discarded() {
     let (_dir, store) = fast_store();
     fill(&store, &shard_a());
     // A local write is visible here, but not yet agreed on.
-    store.show(&shard_a(), &key("local"), &Op::Put(Value::from("w")), Ballot(9));
+    store.add_local_write(&shard_a(), &key("local"), &Op::Put(Value::from("w")), Ballot(9));
     assert_not_discarded(&store, "it has a local write");
-    store.hide(&shard_a(), &key("local"), Ballot(9));
+    store.remove_local_write(&shard_a(), &key("local"), Ballot(9));
 
-    store.unsettle(&shard_a(), &key("other"));
+    store.mark_unsettled(&shard_a(), &key("other"));
     assert_not_discarded(&store, "a key's last write before a restart is undecided");
-    store.settle(&shard_a(), &key("other"));
+    store.mark_settled(&shard_a(), &key("other"));
     assert!(store.discard(&shard_a(), || true).unwrap());
 }
 
@@ -137,7 +141,7 @@ fn a_watched_shard_is_not_discarded_and_a_watch_cannot_resume_across_a_discard()
     fill(&store, &shard_a());
     let watch_since = |since| store.feed().watch(&shard_a(), vec![String::new()], since, Arc::default()).unwrap();
     let watch = watch_since(None);
-    let position = watch.begin_now();
+    let position = watch.skip_to_latest();
     assert_not_discarded(&store, "it is watched");
     drop(watch);
     assert!(store.discard(&shard_a(), || true).unwrap());
@@ -167,7 +171,7 @@ async fn a_shard_that_is_being_listed_is_not_discarded() {
     assert!(!store.discard(&shard_a(), || true).unwrap(), "a running list must keep the shard");
     clock.advance(idle_evict_after);
     store.evict_idle();
-    store.cached(&shard_a()).expect("the list holds the file").close().await.unwrap();
+    store.get_if_open(&shard_a()).expect("the list holds the file").close().await.unwrap();
     assert_eq!(store.open_shard_count(), 0);
     assert!(!store.discard(&shard_a(), || true).unwrap(), "a running list must keep a closed shard too");
     while let Some(chunk) = rows.next().await.unwrap() {
@@ -316,11 +320,11 @@ fn check_crash_image(image: &Image) -> bool {
     // SQLite would apply a leftover log to the next file of that name.
     assert!(has_shard || image.is_empty(), "a log must not outlive its file: {:?}", image.keys());
     let store = Store::new(dir.path()).unwrap();
-    assert_eq!((store.exists(&shard_a()), store.is_whole(&shard_a(), DISK).unwrap()), (has_shard, has_shard));
+    assert_eq!((store.exists(&shard_a()), store.is_complete(&shard_a(), DISK).unwrap()), (has_shard, has_shard));
     assert_eq!(store.exists(&shard_a()), has_shard, "reading the mark must not create a file");
     commit(&store, &put(&shard_a(), "later", "w", ROWS + 1));
     store.sync_all().unwrap();
-    assert_eq!(store.is_whole(&shard_a(), DISK).unwrap(), has_shard);
+    assert_eq!(store.is_complete(&shard_a(), DISK).unwrap(), has_shard);
     let shard = store.open(&shard_a()).unwrap();
     assert_eq!(shard.stats().unwrap().keys, if has_shard { 1 + u64::try_from(ROWS).unwrap() } else { 1 });
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
@@ -334,7 +338,7 @@ fn fill_and_mark(store: &Arc<Store>) {
         commit(store, &put(&shard_a(), &format!("k{n}"), "v", n));
     }
     store.sync_all().unwrap();
-    store.mark_whole(&shard_a(), DISK).unwrap();
+    store.mark_complete(&shard_a(), DISK).unwrap();
 }
 
 /// Discards the shard in `dir`, after opening its file if `is_open`, and checks every image that a crash on the way could leave.
@@ -529,7 +533,7 @@ fn the_gc_floor_and_the_complete_mark_are_synced_before_the_call_returns() {
     assert!(synced());
     shard.raise_floor(Ballot(100), &[]).unwrap();
     assert!(synced());
-    store.mark_whole(&shard_a(), DISK).unwrap();
+    store.mark_complete(&shard_a(), DISK).unwrap();
     assert!(synced());
 }
 
@@ -547,31 +551,31 @@ async fn a_write_without_a_journal_syncs_its_directory() {
 #[test]
 fn the_complete_mark_belongs_to_one_file_and_one_disk_id() {
     let (dir, store) = fast_store();
-    store.mark_whole(&shard_a(), DISK).unwrap();
+    store.mark_complete(&shard_a(), DISK).unwrap();
     assert!(
-        !store.is_whole(&shard_a(), DISK).unwrap() && !store.exists(&shard_a()),
+        !store.is_complete(&shard_a(), DISK).unwrap() && !store.exists(&shard_a()),
         "marking a missing shard must not create a file"
     );
     fill(&store, &shard_a());
-    assert!(!store.is_whole(&shard_a(), DISK).unwrap());
-    store.mark_whole(&shard_a(), DISK).unwrap();
-    assert!(store.is_whole(&shard_a(), DISK).unwrap());
+    assert!(!store.is_complete(&shard_a(), DISK).unwrap());
+    store.mark_complete(&shard_a(), DISK).unwrap();
+    assert!(store.is_complete(&shard_a(), DISK).unwrap());
     // A node that starts over with a new disk ID may have lost rows, so the mark is not valid for it.
-    assert!(!store.is_whole(&shard_a(), StorageId(8)).unwrap());
+    assert!(!store.is_complete(&shard_a(), StorageId(8)).unwrap());
     // The mark describes this node's copy, so a backup of the shard must not carry it.
     let copy = store.open(&shard_a()).unwrap().copy(&|| true).unwrap();
     fs::create_dir(dir.path().join("restored")).unwrap();
     fs::write(dir.path().join("restored/a.db"), bytes_of(&copy)).unwrap();
-    assert!(!store.is_whole(&id("restored", "a"), DISK).unwrap());
+    assert!(!store.is_complete(&id("restored", "a"), DISK).unwrap());
     assert_eq!(value_of(&store.open(&id("restored", "a")).unwrap(), "k").unwrap(), b"v");
     drop(store);
 
     let store = Store::new(dir.path()).unwrap();
-    assert!(store.is_whole(&shard_a(), DISK).unwrap() && store.open_shard_count() == 0);
+    assert!(store.is_complete(&shard_a(), DISK).unwrap() && store.open_shard_count() == 0);
     assert!(store.discard(&shard_a(), || true).unwrap());
-    assert!(!store.is_whole(&shard_a(), DISK).unwrap());
+    assert!(!store.is_complete(&shard_a(), DISK).unwrap());
     fill(&store, &shard_a());
-    assert!(!store.is_whole(&shard_a(), DISK).unwrap());
-    store.mark_whole(&id("restored", "a"), DISK).unwrap();
-    assert!(store.is_whole(&id("restored", "a"), DISK).unwrap() && store.open_shard_count() == 1);
+    assert!(!store.is_complete(&shard_a(), DISK).unwrap());
+    store.mark_complete(&id("restored", "a"), DISK).unwrap();
+    assert!(store.is_complete(&id("restored", "a"), DISK).unwrap() && store.open_shard_count() == 1);
 }

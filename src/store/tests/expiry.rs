@@ -52,7 +52,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     clock.advance(Duration::from_millis(10_001));
     assert_eq!(shown(&shard).await, ["late", "never"], "from memory");
     shard.wait_applied();
-    shard.overlay().file_changed();
+    shard.overlay().invalidate_cached_rows();
     assert_eq!(shown(&shard).await, ["late", "never"], "from the file");
     drop(shard);
     store.close().await.unwrap();
@@ -79,7 +79,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     assert_eq!(outcome.after.unwrap().value, Value::from("v"));
     clock.advance(Duration::from_secs(60));
     shard.wait_applied();
-    shard.overlay().file_changed();
+    shard.overlay().invalidate_cached_rows();
     assert_eq!(shown(&shard).await, ["late", "never"], "it never expires any more");
     assert_eq!(shard.expired(10).unwrap(), []);
 }
@@ -107,7 +107,7 @@ fn frames_in_memory_decide_what_has_expired() {
     for cursor in [0, 100] {
         assert_eq!(shard.walk_keys(cursor, 10).unwrap().keys, [key("renewed")]);
     }
-    assert_eq!((shard.stats().unwrap().keys, shard.any_key(7).unwrap()), (1, Some(key("renewed"))));
+    assert_eq!((shard.stats().unwrap().keys, shard.random_key(7).unwrap()), (1, Some(key("renewed"))));
     let expired: Vec<_> = shard.expired(10).unwrap().into_iter().map(|value| value.key).collect();
     assert_eq!(expired, ["shortened", "filed", "new"].map(key));
     // `expired` has returned all that is due, so the shard needs no check until `renewed` expires, at 5 s.
@@ -123,7 +123,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
     put_for(&shard, "k", 10).await;
     store.close_shard(&shard).await.unwrap();
     // The shard's count of keys, and whether it has any value.
-    let listed = || (store.figures(&shard_a()).unwrap().unwrap().stats.keys, store.is_filled(&shard_a()));
+    let listed = || (store.figures(&shard_a()).unwrap().unwrap().stats.keys, store.is_non_empty(&shard_a()));
     assert_eq!(listed(), (1, true));
     clock.advance(Duration::from_secs(10));
     assert_eq!(listed(), (0, false));
@@ -138,11 +138,11 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
         commit(&store, &frame(shard.id(), name, op, 1, 2));
         shard.wait_applied();
         let row = shard.stored(&key(name)).unwrap();
-        shard.overlay().file_changed();
+        shard.overlay().invalidate_cached_rows();
         assert_eq!(shard.value_bytes(&key(name)), bytes);
         // The row cache now has the row, unless it is the large one.
         assert_eq!(
-            shard.overlay().cached_row(shard.overlay().file_version(), &key(name)).known(),
+            shard.overlay().cached_row(shard.overlay().file_version(), &key(name)).into_hit(),
             (name != "large").then_some(row)
         );
     }
@@ -154,9 +154,9 @@ async fn a_size_lookup_caches_a_small_row_and_does_not_read_a_large_one() {
 async fn time_follows_the_cluster() {
     let (_dir, _clock, store) = store_with_manual_clock();
     assert_eq!(store.time(), START_TIME);
-    store.set_time(-5 * SECOND, Ballot::ZERO);
+    store.adjust_expiry_clock(-5 * SECOND, Ballot::ZERO);
     assert_eq!(store.time(), START_TIME - 5 * SECOND, "the clock is five seconds ahead of the others'");
     let hour = Ballot::at(START_TIME + 3_600 * SECOND, crate::types::Slot::new(0).unwrap());
-    store.set_time(0, hour);
+    store.adjust_expiry_clock(0, hour);
     assert_eq!(store.time(), hour.nanos(), "the time must follow a ballot that is an hour ahead");
 }

@@ -63,7 +63,7 @@ impl Fixture {
     /// Closes the file by opening many others, which leaves its log beside it.
     fn evict_file(&self) {
         open_others(&self.store);
-        assert!(self.store.cached(&shard_a()).is_none());
+        assert!(self.store.get_if_open(&shard_a()).is_none());
     }
 
     /// Asserts that no shard has failed, that each of the 50 keys has its latest write, and that the digest matches the rows.
@@ -157,7 +157,7 @@ fn a_removed_log_is_detected() {
     fs::remove_file(files::wal_path(&fixture.file)).unwrap();
     let error = fixture.store.sync_all().unwrap_err();
     assert!(error.to_string().contains("is gone"), "{error}");
-    assert!(!error.is_of_disk(), "it must not count as a failure of the whole disk: {error}");
+    assert!(!error.affects_whole_disk(), "it must not count as a failure of the whole disk: {error}");
     let failed = fixture.store.failures();
     assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [shard_a()]);
 }
@@ -172,9 +172,9 @@ fn an_unusable_file_is_replaced_by_a_new_one() {
     fs::write(&fixture.file, [0x5a; 9_000]).unwrap();
     assert!(matches!(fixture.store.open(&shard_a()), Err(Error::Sqlite { .. })));
     // Mark the shard as waiting for its peers to restore it. Its local reads fail from now on.
-    fixture.store.lacks(&shard_a());
-    assert!(fixture.store.renew(&shard_a()).unwrap(), "the failed file must be replaced");
-    assert!(!fixture.store.renew(&shard_a()).unwrap(), "the new file must not be replaced");
+    fixture.store.begin_restoring(&shard_a());
+    assert!(fixture.store.replace_failed_file(&shard_a()).unwrap(), "the failed file must be replaced");
+    assert!(!fixture.store.replace_failed_file(&shard_a()).unwrap(), "the new file must not be replaced");
     let aside = fixture.file.with_file_name("a.db.lost");
     assert!(fs::read(&aside).unwrap().starts_with(&[0x5a; 16]));
     let shard = fixture.store.open(&shard_a()).unwrap();
@@ -184,7 +184,7 @@ fn an_unusable_file_is_replaced_by_a_new_one() {
     let is_wanted = || true;
     assert!(shard.copy(&is_wanted).is_err(), "a backup must be refused, as it would be nearly empty");
     // Mark the shard as restored.
-    fixture.store.has_all_again(&shard_a());
+    fixture.store.end_restoring(&shard_a());
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
 }
 

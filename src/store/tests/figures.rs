@@ -27,7 +27,7 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
     // A new time of the last scrub must replace the cached one too.
     let open = store.open(&shard).unwrap();
     assert_eq!(figures().scrubbed, 0);
-    open.set_scrubbed(7).unwrap();
+    open.set_last_scrub_time(7).unwrap();
     store.close_shard(&open).await.unwrap();
     assert_eq!(figures().scrubbed, 7);
 }

@@ -44,7 +44,7 @@ async fn everything_is_closed_after_close() {
     assert!(matches!(store.find(&shard_a()).await, Err(Error::Closed)));
     assert!(matches!(store.orgs(), Err(Error::Closed)));
     assert!(matches!(store.sync_all(), Err(Error::Closed)));
-    assert!(store.cached(&shard_a()).is_none());
+    assert!(store.get_if_open(&shard_a()).is_none());
     assert!(matches!(shard.put("k", "w").await, Err(Error::Closed)));
     assert!(matches!(shard.get("k").await, Err(Error::Closed)));
     assert!(matches!(shard.page(&PageQuery::prefix("")), Err(Error::Closed)));
@@ -75,17 +75,17 @@ async fn idle_shards_are_closed_and_others_are_not() {
         store.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
     }
     // Mark the key as *unsettled*: its last write may or may not have been chosen, so local reads fail until it is settled.
-    store.cached(&id("", "idle")).unwrap().unsettle([key("k")]);
+    store.get_if_open(&id("", "idle")).unwrap().mark_unsettled([key("k")]);
     let held = store.get(&id("", "held")).await.unwrap();
     clock.advance(IDLE_EVICT_AFTER / 2);
-    assert!(store.cached(&id("", "used")).is_some());
+    assert!(store.get_if_open(&id("", "used")).is_some());
     clock.advance(IDLE_EVICT_AFTER / 2 - Duration::from_nanos(1));
     store.evict_idle();
     assert_eq!(store.open_shard_count(), 3);
     clock.advance(Duration::from_nanos(1));
     store.evict_idle();
     assert_eq!(store.open_shard_count(), 2);
-    assert!(store.cached(&id("", "idle")).is_none());
+    assert!(store.get_if_open(&id("", "idle")).is_none());
     assert!(!dir.path().join("_/idle.db-wal").exists());
     // A caller that held a shard across the eviction keeps using it.
     assert_eq!(value_of(&held, "k").unwrap(), b"v");
@@ -93,7 +93,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
     // The key is still unsettled after its file was closed and reopened.
     let reopened = store.get(&id("", "idle")).await.unwrap();
     assert!(matches!(reopened.get("k").await, Err(Error::Unsettled)));
-    reopened.settle(&key("k"));
+    reopened.mark_settled(&key("k"));
     assert_eq!(value_of(&reopened, "k").unwrap(), b"v");
 }
 
@@ -141,8 +141,8 @@ async fn open_files_are_bounded() {
         store.get(&name(n)).await.unwrap();
         assert!(store.open_shard_count() <= OPEN_SHARDS_MAX);
     }
-    assert!(store.cached(&name(0)).is_none(), "the least recently used goes first");
-    assert!(store.cached(&name(OPEN_SHARDS_MAX)).is_some());
+    assert!(store.get_if_open(&name(0)).is_none(), "the least recently used goes first");
+    assert!(store.get_if_open(&name(OPEN_SHARDS_MAX)).is_some());
 
     // If all open shards are held, none can be evicted, and opening one more is refused.
     let mut held = Vec::new();
@@ -195,7 +195,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     write(0..1, 1);
     appliers_are_idle().await;
     assert_eq!(store.apply_backlog(), 1, "little waits");
-    for (count, bytes) in [(16, 1024 * 1024), (crate::store::GATHERED_FRAMES_MAX, 1)] {
+    for (count, bytes) in [(16, 1024 * 1024), (crate::store::BUFFERED_FRAMES_MAX, 1)] {
         write(1..count + 1, bytes);
         eventually("they are applied at once", || store.apply_backlog() < count).await;
     }
@@ -230,7 +230,7 @@ async fn frames_gather_for_five_seconds() {
     write(&late, 5);
     appliers_are_idle().await;
     assert_eq!(store.apply_backlog(), 2);
-    assert!(store.cached(&early).is_none(), "nobody opened it");
+    assert!(store.get_if_open(&early).is_none(), "nobody opened it");
     clock.advance(Duration::from_secs(1));
     write(&late, 6);
     eventually("the first is applied", || store.apply_backlog() == 1).await;
@@ -241,7 +241,7 @@ async fn frames_gather_for_five_seconds() {
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     let (_dir, store) = new_store();
     // `ballot` is what the store knows of a key without opening a file: the row's ballot, 0 if there is no row, or `None` if unknown.
-    let known = |name| store.known(&shard_a(), &key(name)).unwrap();
+    let known = |name| store.committed_row_without_opening(&shard_a(), &key(name)).unwrap();
     let ballot = |name| known(name).map(|known| known.ballot().0);
     assert_eq!(ballot("k"), Some(0), "there is no file");
     commit(&store, &put(&shard_a(), "k", "v", 5));
@@ -249,13 +249,13 @@ fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     store.sync_all().unwrap();
     assert_eq!(ballot("k"), Some(5));
     open_others(&store);
-    assert!(store.cached(&shard_a()).is_none());
+    assert!(store.get_if_open(&shard_a()).is_none());
     assert_eq!((ballot("k"), ballot("l")), (Some(5), None), "only the file can tell of the other");
     commit(&store, &put(&shard_a(), "l", "v", 6));
     store.sync_all().unwrap();
     open_others(&store);
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(6)), "it was opened for a batch meanwhile");
-    assert!(store.cached(&shard_a()).is_none());
+    assert!(store.get_if_open(&shard_a()).is_none());
     // Once this node's copy of the shard is discarded, the key is known to have no row.
     assert!(store.discard(&shard_a(), || true).unwrap());
     assert_eq!(ballot("k"), Some(0));
@@ -285,11 +285,11 @@ fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
 #[test]
 fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
     let (_dir, store, held) = opened();
-    store.give_up(held.id(), "damaged".to_owned());
-    store.renew(held.id()).unwrap_err();
+    store.poison_as_damaged(held.id(), "damaged".to_owned());
+    store.replace_failed_file(held.id()).unwrap_err();
     assert!(matches!(held.read(&key("k")), Err(Error::Rejected(Rejection::Busy(_)))));
     drop(held);
-    assert!(store.renew(&shard_a()).unwrap());
+    assert!(store.replace_failed_file(&shard_a()).unwrap());
 }
 
 #[tokio::test]
@@ -311,7 +311,7 @@ fn an_evicted_file_keeps_its_log_until_it_is_idle() {
     commit(&store, &put(&shard_a(), "k", "v", 5));
     store.open(&shard_a()).unwrap().wait_applied();
     open_others(&store);
-    assert!(store.cached(&shard_a()).is_none() && has_log());
+    assert!(store.get_if_open(&shard_a()).is_none() && has_log());
     store.sync_all().unwrap();
     // `sync_all` has synced the log in place, without a checkpoint.
     assert!(has_log(), "synced where it is");

@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::store::PageQuery;
-use crate::store::feed::{Cut, Watch};
+use crate::store::feed::{Watch, WatchEnd};
 
 fn watch(store: &Store) -> Watch {
     store.feed().watch(&shard_a(), vec![String::new()], None, Arc::default()).unwrap()
@@ -13,7 +13,7 @@ fn watch(store: &Store) -> Watch {
 
 /// Makes a local write of key `k` visible, with version `upd`.
 fn show(store: &Store, value: &'static str, upd: i64) {
-    store.show(&shard_a(), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
+    store.add_local_write(&shard_a(), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn only_clients_see_a_local_write_until_a_version_as_new_is_committed() {
     commit(&store, &put(&shard_a(), "k", "committed", 5));
     show(&store, "older", 4);
     show(&store, "as old", 5);
-    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"committed".to_vec(), false));
+    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_local_write(&key("k"))), (b"committed".to_vec(), false));
     // A newer one is shown, and an older one does not replace it. The watch (read up to 10 events and 1,000 bytes) sees only 5 and 10.
     show(&store, "own", 10);
     show(&store, "older", 9);
@@ -34,15 +34,15 @@ fn only_clients_see_a_local_write_until_a_version_as_new_is_committed() {
     assert_eq!(upds, [Ballot(5), Ballot(10)], "watchers must get the local write");
     // An older commit leaves the local write visible to reads and lists.
     commit(&store, &put(&shard_a(), "k", "committed", 9));
-    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"own".to_vec(), true));
+    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_local_write(&key("k"))), (b"own".to_vec(), true));
     let page = shard.page(&PageQuery::prefix("")).unwrap();
     assert_eq!(page.items.iter().map(|item| item.upd).collect::<Vec<_>>(), [Ballot(10)]);
     // `stored` and `key_versions` (keys and versions, for comparing with peers) are the protocol's view. They show the committed row.
     assert_eq!(shard.stored(&key("k")).unwrap().unwrap().upd, Ballot(9));
-    assert_eq!(shard.pairs(&Buckets::all(), None, 9).unwrap(), [(key("k"), Ballot(9))]);
+    assert_eq!(shard.key_versions(&Buckets::all(), None, 9).unwrap(), [(key("k"), Ballot(9))]);
     // A commit of the same version ends the local write.
     commit(&store, &put(&shard_a(), "k", "agreed on", 10));
-    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"agreed on".to_vec(), false));
+    assert_eq!((value_of(&shard, "k").unwrap(), shard.has_local_write(&key("k"))), (b"agreed on".to_vec(), false));
     drop(hold);
 }
 
@@ -52,11 +52,11 @@ fn a_local_write_is_hidden_only_if_its_version_matches() {
     let (_dir, store, shard) = opened();
     let watch = watch(&store);
     show(&store, "own", 10);
-    store.hide(&shard_a(), &key("k"), Ballot(9));
+    store.remove_local_write(&shard_a(), &key("k"), Ballot(9));
     assert_eq!(value_of(&shard, "k").unwrap(), b"own");
     assert_eq!(watch.take(10, 1_000).unwrap().events.len(), 1);
-    store.hide(&shard_a(), &key("k"), Ballot(10));
-    assert_eq!((value_of(&shard, "k"), shard.has_own(&key("k"))), (None, false));
+    store.remove_local_write(&shard_a(), &key("k"), Ballot(10));
+    assert_eq!((value_of(&shard, "k"), shard.has_local_write(&key("k"))), (None, false));
     // The watcher has seen a value that is now withdrawn, so the watch is ended as having lost track.
-    assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "the watcher must be cut off");
+    assert_eq!(watch.take(10, 1_000), Err(WatchEnd::Lost), "the watcher must be cut off");
 }

@@ -161,7 +161,7 @@ fn value_of(shard: &Shard, name: &str) -> Option<Vec<u8>> {
 /// Computes the digest from scratch, from the rows that reads see, for comparison with the one that the shard maintains.
 fn digest_of_rows(shard: &Shard) -> Digest {
     let mut digest = Digest::new(shard.gc_floor());
-    for (key, _) in shard.pairs(&Buckets::all(), None, usize::MAX).unwrap() {
+    for (key, _) in shard.key_versions(&Buckets::all(), None, usize::MAX).unwrap() {
         let stored = shard.stored(&key).unwrap();
         digest.add(bucket_of(key.as_str()), Sum::of_stored(shard.gc_floor(), key.as_str(), stored.as_ref()));
     }
@@ -187,7 +187,7 @@ impl Shard {
 
     /// Waits until everything committed before the call is in the file, whatever stands in the way meanwhile.
     fn wait_applied(&self) {
-        let _: Result<(), ()> = self.overlay().wait_until_applied(self.overlay().last(), || Ok(()));
+        let _: Result<(), ()> = self.overlay().wait_until_applied(self.overlay().last_frame_seq(), || Ok(()));
     }
 
     fn overlay(&self) -> &super::memory::overlay::Overlay {

@@ -129,7 +129,7 @@ fn check_pairs(shard: &Shard, expected: &[Pair], limit: usize) {
     let mut listed: Vec<Pair> = Vec::new();
     loop {
         let after = listed.last().map(|(key, _)| key);
-        let chunk = shard.pairs(&Buckets::all(), after, limit).unwrap();
+        let chunk = shard.key_versions(&Buckets::all(), after, limit).unwrap();
         let is_last = chunk.len() < limit;
         listed.extend(chunk);
         if is_last {
@@ -138,7 +138,7 @@ fn check_pairs(shard: &Shard, expected: &[Pair], limit: usize) {
     }
     assert_eq!(listed, expected);
     let buckets = first_two_buckets(expected);
-    assert_eq!(shard.pairs(&buckets, None, usize::MAX).unwrap(), pairs_in(&buckets, expected));
+    assert_eq!(shard.key_versions(&buckets, None, usize::MAX).unwrap(), pairs_in(&buckets, expected));
 }
 
 /// `Shard::next_pairs` lists them in any order, and may return a key twice, once with an older version.
@@ -249,11 +249,11 @@ proptest! {
                     shard.wait_applied();
                     drop(shard);
                     store.open(&id("other", "b")).unwrap();
-                    assert!(store.cached(&shard_a()).is_none());
+                    assert!(store.get_if_open(&shard_a()).is_none());
                     // With the file closed, `Store::committed_row_without_opening` returns the committed row from memory or not at all. Any
                     // answer must match the model.
                     for name in model.keys().map(String::as_str).chain(["absent"]) {
-                        let known = store.known(&shard_a(), &key(name)).unwrap();
+                        let known = store.committed_row_without_opening(&shard_a(), &key(name)).unwrap();
                         assert!(known.is_none_or(|known| known.row.as_ref() == model.get(name)), "{name:?}");
                     }
                     shard = store.open(&shard_a()).unwrap();
@@ -406,7 +406,7 @@ fn frames_below_the_gc_floor_do_not_bring_a_row_back() {
         let page = shard.page(&PageQuery::prefix("")).unwrap();
         assert_eq!(page.items.iter().map(|item| item.key.as_str()).collect::<Vec<_>>(), ["new", "old"]);
         assert_eq!(
-            shard.pairs(&Buckets::all(), None, 9).unwrap(),
+            shard.key_versions(&Buckets::all(), None, 9).unwrap(),
             [(key("new"), Ballot(101)), (key("old"), Ballot(60))]
         );
         assert_eq!(shard.stats().unwrap().keys, 2);

@@ -5,7 +5,7 @@
 //! The helpers are in `mod.rs`: the last argument of `put` is both version and ballot, and `frame` takes the two separately.
 
 use super::*;
-use crate::store::{RowRepair, Seen, StoredRow};
+use crate::store::{RowRepair, RowState, StoredRow};
 
 /// Changes the file behind the store's back.
 fn tamper(shard: &Shard, sql: &str) {
@@ -13,7 +13,7 @@ fn tamper(shard: &Shard, sql: &str) {
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     assert!(file.execute(sql, []).unwrap() > 0, "{sql} changes nothing");
     // Otherwise the shard would answer from its cache.
-    shard.overlay().file_changed();
+    shard.overlay().invalidate_cached_rows();
 }
 
 /// A repair that replaces the key's current row with `to`, or removes it.
@@ -22,9 +22,9 @@ fn repair_to(shard: &Shard, name: &str, to: Option<StoredRow>) -> RowRepair {
 }
 
 /// What a scrub sees of the key's row. A repair is made only if that is still the same.
-fn seen(shard: &Shard, name: &str) -> Option<Seen> {
+fn seen(shard: &Shard, name: &str) -> Option<RowState> {
     let key = key(name);
-    Seen::of(&key, shard.stored(&key).unwrap().as_ref(), shard.gc_floor())
+    RowState::of(&key, shard.stored(&key).unwrap().as_ref(), shard.gc_floor())
 }
 
 fn row(value: &'static str, upd: i64) -> StoredRow {
@@ -66,32 +66,35 @@ fn a_row_is_repaired_only_if_unchanged_and_never_to_an_older_version() {
     shard.wait_applied();
     // A valid repair: the same version with other contents.
     let valid = repair_to(&shard, "k", Some(row("good", 5)));
-    assert!(!shard.mend(&repair_to(&shard, "k", Some(row("older", 4)))).unwrap(), "an older version must be refused");
     assert!(
-        !shard.mend(&repair_to(&shard, "k", Some(row("newer", 6)))).unwrap(),
+        !shard.repair_row(&repair_to(&shard, "k", Some(row("older", 4)))).unwrap(),
+        "an older version must be refused"
+    );
+    assert!(
+        !shard.repair_row(&repair_to(&shard, "k", Some(row("newer", 6)))).unwrap(),
         "a newer version is left to ordinary replication"
     );
-    assert!(!shard.mend(&repair_to(&shard, "k", None)).unwrap(), "a row above the floor must not be removed");
+    assert!(!shard.repair_row(&repair_to(&shard, "k", None)).unwrap(), "a row above the floor must not be removed");
     assert!(
-        !shard.mend(&RowRepair { floor: Ballot(3), ..valid.clone() }).unwrap(),
+        !shard.repair_row(&RowRepair { floor: Ballot(3), ..valid.clone() }).unwrap(),
         "a repair that was prepared under another floor must be refused"
     );
-    assert!(shard.mend(&valid).unwrap());
+    assert!(shard.repair_row(&valid).unwrap());
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "good".into());
-    assert!(!shard.mend(&valid).unwrap(), "a repair must be refused once the row has changed");
+    assert!(!shard.repair_row(&valid).unwrap(), "a repair must be refused once the row has changed");
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     // A repair is also refused if the key was written after it was seen, whether or not that write has reached the file.
     let outdated = repair_to(&shard, "k", Some(row("v", 5)));
     let held = shard.hold_applier();
     commit(&store, &put(&shard_a(), "k", "w", 9));
     drop(held);
-    assert!(!shard.mend(&outdated).unwrap());
+    assert!(!shard.repair_row(&outdated).unwrap());
     shard.wait_applied();
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "w".into());
     // This row has version 5, and was chosen again at ballot 9. A repair from replicas that missed that round keeps the higher ballot.
     commit(&store, &frame(&shard_a(), "rechosen", Op::Put("bad".into()), 5, 9));
     shard.wait_applied();
-    assert!(shard.mend(&repair_to(&shard, "rechosen", Some(row("good", 5)))).unwrap());
+    assert!(shard.repair_row(&repair_to(&shard, "rechosen", Some(row("good", 5)))).unwrap());
     assert_eq!(
         shard.stored(&key("rechosen")).unwrap().unwrap().ballot,
         Ballot(9),
@@ -105,10 +108,10 @@ fn a_repair_restores_and_removes_rows_below_the_gc_floor() {
     commit(&store, &put(&shard_a(), "added", "v", 5));
     shard.raise_floor(Ballot(100), &[]).unwrap();
     // Below the floor, a repair removes a row that the other replicas lack, and restores one that only they have.
-    assert!(shard.mend(&repair_to(&shard, "added", None)).unwrap());
-    assert!(shard.mend(&repair_to(&shard, "gone", Some(row("v", 7)))).unwrap());
+    assert!(shard.repair_row(&repair_to(&shard, "added", None)).unwrap());
+    assert!(shard.repair_row(&repair_to(&shard, "gone", Some(row("v", 7)))).unwrap());
     assert!(
-        !shard.mend(&repair_to(&shard, "new", Some(row("v", 107)))).unwrap(),
+        !shard.repair_row(&repair_to(&shard, "new", Some(row("v", 107)))).unwrap(),
         "a missing row above the floor is left to ordinary replication"
     );
     assert_eq!((shard.read(&key("added")).unwrap(), seen(&shard, "gone").unwrap().upd), (None, Ballot(7)));
@@ -127,9 +130,9 @@ fn committed_rows_are_read_in_chunks_without_local_writes() {
         commit(&store, &put(&shard_a(), &format!("k{n}"), "v", n + 1));
     }
     // A local write is visible here, but not yet agreed on.
-    store.show(&shard_a(), &key("k3"), &Op::Put("local".into()), Ballot(99));
+    store.add_local_write(&shard_a(), &key("k3"), &Op::Put("local".into()), Ballot(99));
     let committed_chunk = |after: Option<&Key>, upto: Option<&Key>, rows_max, bytes_max| {
-        shard.agreed(after, upto, rows_max, bytes_max).unwrap()
+        shard.committed_chunk(after, upto, rows_max, bytes_max).unwrap()
     };
     let all = committed_chunk(None, None, 100, u64::MAX);
     assert_eq!((all.rows.len(), &all.next), (10, &None));
@@ -160,7 +163,7 @@ fn a_damaged_page_is_found() {
             commit(&store, &put(&shard_a(), &format!("k{n:05}"), value, n + 1));
         }
         shard.wait_applied();
-        assert_eq!(shard.damage().unwrap(), None);
+        assert_eq!(shard.check_integrity().unwrap(), None);
         shard.path().to_owned()
     };
     let mut bytes = fs::read(&path).unwrap();
@@ -171,7 +174,7 @@ fn a_damaged_page_is_found() {
     bytes[page_start..page_start + 64].fill(0xff);
     fs::write(&path, bytes).unwrap();
     let (store, shard) = opened_at(dir.path());
-    assert!(shard.damage().unwrap().is_some());
+    assert!(shard.check_integrity().unwrap().is_some());
     assert!(store.failure().is_none(), "finding damage must not poison the shard");
 }
 
@@ -179,15 +182,15 @@ fn a_damaged_page_is_found() {
 #[test]
 fn the_time_of_the_last_scrub_survives_a_restart() {
     let (dir, store, shard) = opened();
-    assert_eq!(shard.scrubbed().unwrap(), 0);
-    shard.set_scrubbed(1_700_000_000).unwrap();
+    assert_eq!(shard.last_scrub_time().unwrap(), 0);
+    shard.set_last_scrub_time(1_700_000_000).unwrap();
     drop(shard);
     drop(store);
     let store = Store::new(dir.path()).unwrap();
-    assert_eq!(store.open(&shard_a()).unwrap().scrubbed().unwrap(), 1_700_000_000);
+    assert_eq!(store.open(&shard_a()).unwrap().last_scrub_time().unwrap(), 1_700_000_000);
 }
 
-/// `deleted(after, upto, limit)` lists tombstones. If live rows counted towards its limit, a scrub would miss the last deletions of a
+/// `tombstones_in_range(after, upto, limit)` lists tombstones. If live rows counted towards its limit, a scrub would miss the last deletions of a
 /// range.
 #[test]
 fn live_rows_do_not_count_towards_the_limit_of_listed_deletions() {
@@ -196,6 +199,6 @@ fn live_rows_do_not_count_towards_the_limit_of_listed_deletions() {
         let op = if name < "d" { Op::Put("v".into()) } else { Op::Del };
         commit(&store, &frame(&shard_a(), name, op, n, n));
     }
-    assert_eq!(shard.deleted(None, None, 2).unwrap(), [(key("d"), Ballot(4)), (key("e"), Ballot(5))]);
-    assert_eq!(shard.deleted(None, Some(&key("d")), 2).unwrap(), [(key("d"), Ballot(4))]);
+    assert_eq!(shard.tombstones_in_range(None, None, 2).unwrap(), [(key("d"), Ballot(4)), (key("e"), Ballot(5))]);
+    assert_eq!(shard.tombstones_in_range(None, Some(&key("d")), 2).unwrap(), [(key("d"), Ballot(4))]);
 }

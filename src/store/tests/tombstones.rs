@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::store::digest::Summary;
-use crate::store::feed::Cut;
+use crate::store::feed::WatchEnd;
 use crate::types::Expiry;
 
 /// A deletion with version `upd`, chosen at `ballot`. A higher ballot means that a later round chose it again.
@@ -64,10 +64,10 @@ fn tombstones_up_to_the_gc_floor_are_removed() {
     assert!(before.summary().agrees(&after.summary()), "the checksum of the values must not change");
     assert_eq!(store.summaries().unwrap()[&shard_a()], after.summary());
     // The count goes by version instead, so it has only "above_floor".
-    let counted = shard.tombstones().unwrap();
+    let counted = shard.count_tombstones().unwrap();
     assert_eq!((counted.count, counted.oldest), (1, Some(Ballot(101))));
     // A key without a row reports the floor as its ballot.
-    let committed = |name: &str| shard.known(&key(name)).unwrap();
+    let committed = |name: &str| shard.committed_row(&key(name)).unwrap();
     assert_eq!((committed("at_floor").row, committed("at_floor").ballot()), (None, Ballot(100)));
     assert_eq!(committed("rechosen_above").ballot(), Ballot(300));
     assert_eq!(committed("value_below").ballot(), Ballot(5));
@@ -161,7 +161,7 @@ fn rows_that_were_deleted_elsewhere_are_removed_unless_above_the_floor() {
     let watch = store.feed().watch(&shard_a(), vec![String::new()], None, Arc::default()).unwrap();
     shard.raise_floor(Ballot(100), &["value_below", "value_above", "never", "with_expiry"].map(key)).unwrap();
     // The removals produce no events, so the feed has lost track of the shard.
-    assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "the watcher must be cut off");
+    assert_eq!(watch.take(10, 1_000), Err(WatchEnd::Lost), "the watcher must be cut off");
     assert_eq!(rows_in_file(&shard, "outrigger_expiry"), [""; 0]);
     assert_eq!((value_of(&shard, "value_below"), value_of(&shard, "value_above").is_some()), (None, true));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
@@ -176,8 +176,8 @@ fn old_rows_are_compared_apart_from_new_ones() {
     commit(&store_b, &put(&shard_a(), "newest", "v", 900));
     commit(&store_b, &del("deleted lately", 901, 901));
     // Both cover the rows with versions up to 400. The second leaves out the tombstones that a floor of 100 removes.
-    let digest = |shard: &Shard| shard.digest_of_old(Ballot::ZERO, Ballot(400)).unwrap();
-    let digest_above_floor = |shard: &Shard| shard.digest_of_old(Ballot(100), Ballot(400)).unwrap();
+    let digest = |shard: &Shard| shard.digest_up_to_floor(Ballot::ZERO, Ballot(400)).unwrap();
+    let digest_above_floor = |shard: &Shard| shard.digest_up_to_floor(Ballot(100), Ballot(400)).unwrap();
     assert_eq!(digest(&replica_a), digest(&replica_b));
     commit(&store_b, &del("value_below", 399, 399));
     let differing_buckets = digest(&replica_a).differing(&digest(&replica_b));

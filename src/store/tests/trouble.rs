@@ -63,7 +63,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     commit(&store, &put(&id("other", "b"), "k", "v", 1));
     assert!(matches!(store.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
     assert!(matches!(store.open(&id("other", "c")), Err(Error::Rejected(Rejection::DiskFull(_)))));
-    let trouble = store.trouble().unwrap();
+    let trouble = store.problem().unwrap();
     // The description is public, so it must name neither a file nor an org.
     assert!(trouble.contains("disk full") && !trouble.contains(".db") && !trouble.contains("other"), "{trouble}");
     assert_eq!(value_of(&shard, "k299").unwrap().len(), 1_000);
@@ -77,7 +77,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     shard.wait_applied();
     store.open(&id("other", "b")).unwrap().wait_applied();
     store.sync_all().unwrap();
-    assert_eq!(store.trouble(), None);
+    assert_eq!(store.problem(), None);
     runtime.block_on(shard.put("new", "v")).unwrap();
     runtime.block_on(store.close()).unwrap();
     let store = Store::new(disk.path().join("data")).unwrap();
@@ -99,7 +99,7 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     assert_eq!(shard.put("k", "v").await.unwrap_err().to_string(), first);
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
     assert_eq!(store.sync_all().unwrap_err().to_string(), first);
-    let trouble = store.trouble().unwrap();
+    let trouble = store.problem().unwrap();
     // It is shown at the admin port and to clients of other shards, so it must name neither the shard nor its file.
     assert!(trouble.contains("broken") && !trouble.contains("a.db") && !trouble.contains("_/a"), "{trouble}");
     assert!(first.contains("a.db"), "{first}");
@@ -188,7 +188,7 @@ async fn a_failed_sync_spoils_the_shard() {
 fn a_sync_that_fails_on_a_full_disk_is_not_retried() {
     let (dir, store) = new_store();
     let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
-    assert!(store.is_passing(&full("creating")) && !store.is_passing(&full(crate::store::error::SYNCING)));
+    assert!(store.is_transient(&full("creating")) && !store.is_transient(&full(crate::store::error::SYNCING)));
 }
 
 /// SQLite reports an exceeded disk quota as a plain I/O error, so the store reads `errno` to tell it from a fatal one. A write to
@@ -200,7 +200,7 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
         let failure =
             rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_WRITE), None);
         fs::write(written, "x").unwrap_err();
-        assert_eq!(store.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
+        assert_eq!(store.is_transient(&Error::sqlite("writing", dir.path())(failure)), is_full);
     }
 }
 
@@ -223,8 +223,8 @@ fn a_file_shrinks_with_almost_no_free_space() {
     fill(&disk.path().join("ballast"));
     fs::remove_file(disk.path().join("little")).unwrap();
     // Reserve space for deletions, and shrink every file as far as possible. Little more than the one value must remain.
-    store.keep_margin(1 << 20);
-    store.shrink_all_next().unwrap();
+    store.reserve_deletion_space(1 << 20);
+    store.schedule_shrink_all().unwrap();
     while store.shrink() {}
     assert!(open.bytes_on_disk() < 1_200_000, "{}", open.bytes_on_disk());
 }

@@ -18,7 +18,7 @@ use super::super::registry::LiveConnection;
 use super::super::signal::Signal;
 use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, LANE_BYTES_MAX, Lane};
 use super::MemoryNode;
-use super::network_model::{KEEP_ALIVE, NetworkModel, TrafficKind, DelayQueue, deliver_packet, resend_until_delivered};
+use super::network_model::{DelayQueue, KEEP_ALIVE, NetworkModel, TrafficKind, deliver_packet, resend_until_delivered};
 use crate::types::NodeId;
 
 /// One end of a link.

@@ -33,10 +33,14 @@ use super::{
 };
 use crate::types::NodeId;
 use link::{MemoryLink, Wire, run_call, run_link_end};
-pub use network_model::{Fate, KEEP_ALIVE, NetworkModel, TrafficKind};
+pub use network_model::{KEEP_ALIVE, MessageOutcome, NetworkModel, TrafficKind};
 use network_model::{PerfectNetwork, deliver_packet};
 
-// An alias, kept for compatibility with released versions.
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::KillMode as Ending;
+#[doc(hidden)]
+pub use self::MessageOutcome as Fate;
 #[doc(hidden)]
 pub use network_model::TrafficKind as Words;
 
@@ -59,7 +63,7 @@ pub struct Network {
 
 /// How the peers of a killed node learn of its death.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum KillMode {
     /// Its links break at once, as when its host answers for it with stateless resets.
     Reset,
     /// Its peers find it silent, after [`NetworkModel::idle_limit`]; at once if there is none.
@@ -103,12 +107,12 @@ impl Network {
     /// A network without nodes, where everything arrives at once and in order.
     #[must_use]
     pub fn new() -> Arc<Self> {
-        Self::under(Arc::new(PerfectNetwork))
+        Self::with_model(Arc::new(PerfectNetwork))
     }
 
     /// A network without nodes, with this fault model.
     #[must_use]
-    pub fn under(model: Arc<dyn NetworkModel>) -> Arc<Self> {
+    pub fn with_model(model: Arc<dyn NetworkModel>) -> Arc<Self> {
         Arc::new(Self { model, topology: Mutex::default() })
     }
 
@@ -158,7 +162,7 @@ impl Network {
 
     /// Kills the nodes of that name, before their runtime is dropped. Their unsent messages are lost and their open calls
     /// break. The next node with that name counts as another process.
-    pub fn kill(&self, node: &NodeId, ending: Ending) {
+    pub fn kill(&self, node: &NodeId, ending: KillMode) {
         let mut topology = self.topology.lock();
         let same_named_nodes: Vec<_> =
             topology.nodes.values().filter_map(Weak::upgrade).filter(|joined_node| joined_node.node == *node).collect();
@@ -168,7 +172,7 @@ impl Network {
             topology.nodes.remove(&killed.addr);
             for link in killed.registry.all() {
                 link.close_and_clear();
-                if ending == Ending::Reset || self.model.idle_limit().is_none() {
+                if ending == KillMode::Reset || self.model.idle_limit().is_none() {
                     link.wire.cut("its process is gone");
                 }
             }

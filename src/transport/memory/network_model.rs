@@ -19,7 +19,7 @@ const RESEND: Duration = Duration::from_millis(200);
 
 /// What becomes of one message. Delays run on the receiver's clock, from the moment when the receiver could first take the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum MessageOutcome {
     /// It arrives after this delay; a message with a shorter one overtakes it.
     Arrives(Duration),
     /// Two copies of it arrive.
@@ -44,9 +44,9 @@ pub enum TrafficKind {
 /// The fault model: decides what becomes of everything that is sent. By default, every method describes a network without faults.
 pub trait NetworkModel: Send + Sync + 'static {
     /// What becomes of one message of a lane. Asked once, when the receiver could first take it.
-    fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, bytes: usize) -> Fate {
+    fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, bytes: usize) -> MessageOutcome {
         let _ = (from, to, lane, bytes);
-        Fate::Arrives(Duration::ZERO)
+        MessageOutcome::Arrives(Duration::ZERO)
     }
 
     /// The delay of one packet, or `None` if it is lost. Applies to keep-alives, and to the packets of handshakes and
@@ -107,15 +107,15 @@ pub(super) struct DelayQueue {
 
 impl DelayQueue {
     /// Applies `fate` to a message. Returns the message if it arrives without delay. Delayed copies are queued for `next`.
-    pub(super) fn send(&mut self, message: Bytes, fate: Fate) -> Option<Bytes> {
+    pub(super) fn send(&mut self, message: Bytes, fate: MessageOutcome) -> Option<Bytes> {
         match fate {
-            Fate::Arrives(Duration::ZERO) => return Some(message),
-            Fate::Arrives(delay) => self.put(message, delay),
-            Fate::Twice(first, second) => {
+            MessageOutcome::Arrives(Duration::ZERO) => return Some(message),
+            MessageOutcome::Arrives(delay) => self.put(message, delay),
+            MessageOutcome::Twice(first, second) => {
                 self.put(message.clone(), first);
                 self.put(message, second);
             }
-            Fate::Lost => {}
+            MessageOutcome::Lost => {}
         }
         None
     }

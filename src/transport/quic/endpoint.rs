@@ -172,7 +172,9 @@ fn report_reload_error(shared: &QuicState, reload_error: Option<String>) {
     let former = std::mem::replace(&mut *shared.reload_error.lock(), reload_error.clone());
     match reload_error {
         Some(reload_error) if former.as_ref() != Some(&reload_error) => {
-            tracing::error!("changed key or certificate files cannot be used, so the previous ones stay in use: {reload_error}");
+            tracing::error!(
+                "changed key or certificate files cannot be used, so the previous ones stay in use: {reload_error}"
+            );
         }
         None if former.is_some() => tracing::info!("key and certificate files can be used again"),
         _ => {}

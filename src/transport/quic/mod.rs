@@ -106,7 +106,7 @@ impl QuicTransport {
 
     /// Why the current key or certificate files cannot be used, in which case the previous ones still are. `None` if all is well.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
+    pub fn reload_error(&self) -> Option<String> {
         self.shared.reload_error.lock().clone()
     }
 }
@@ -141,7 +141,12 @@ impl Transport for QuicTransport {
     }
 
     fn send_sharing(&self, to: &NodeId, message: Bytes, peers: usize) -> Result<(), SendError> {
-        self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push_with_shared_limit(message, peers)
+        self.shared
+            .registry
+            .get(to)
+            .ok_or(SendError::NotConnected)?
+            .queue(Lane::Protocol)
+            .push_with_shared_limit(message, peers)
     }
 
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::super::memory::{Ending, Fate, Network, NetworkModel};
+use super::super::memory::{KillMode, MessageOutcome, Network, NetworkModel};
 use super::super::{Call, CallError, Event, Inbox, Lane, Transport};
 use super::{default_handshake, node};
 use crate::types::NodeId;
@@ -25,7 +25,7 @@ const MS: Duration = Duration::from_millis(1);
 #[derive(Default)]
 struct ScriptedModel {
     /// What becomes of the next messages, in order.
-    fates: Mutex<VecDeque<Fate>>,
+    fates: Mutex<VecDeque<MessageOutcome>>,
     /// Directions that nothing passes.
     cut: Mutex<Vec<(&'static str, &'static str)>>,
     /// The delay of packets, and of messages once `fates` is used up.
@@ -39,11 +39,11 @@ impl ScriptedModel {
 }
 
 impl NetworkModel for ScriptedModel {
-    fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> Fate {
+    fn message(&self, from: &NodeId, to: &NodeId, _lane: Lane, _bytes: usize) -> MessageOutcome {
         if !self.passes(from, to) {
-            return Fate::Lost;
+            return MessageOutcome::Lost;
         }
-        self.fates.lock().pop_front().unwrap_or(Fate::Arrives(*self.delay.lock()))
+        self.fates.lock().pop_front().unwrap_or(MessageOutcome::Arrives(*self.delay.lock()))
     }
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
@@ -100,7 +100,7 @@ fn advance(machines: &mut [&mut Machine], time: Duration) {
 /// The fault model, the network, and the connected nodes a and b.
 fn connected() -> (Arc<ScriptedModel>, Arc<Network>, Machine, Machine) {
     let model = Arc::new(ScriptedModel::default());
-    let network = Network::under(Arc::clone(&model) as Arc<dyn NetworkModel>);
+    let network = Network::with_model(Arc::clone(&model) as Arc<dyn NetworkModel>);
     let (mut a, mut b) = (Machine::new(&network, "a"), Machine::new(&network, "b"));
     dial(&a, &b);
     advance(&mut [&mut a, &mut b], 5 * MS);
@@ -118,12 +118,12 @@ fn messages_are_delayed_reordered_doubled_and_lost() {
     let (model, _network, mut a, mut b) = connected();
     let ms = |n| Duration::from_millis(n);
     let fates = [
-        Fate::Arrives(ms(20)),
-        Fate::Arrives(ms(10)),
-        Fate::Lost,
-        Fate::Twice(ms(5), ms(30)),
-        Fate::Arrives(ms(10)),
-        Fate::Arrives(Duration::ZERO),
+        MessageOutcome::Arrives(ms(20)),
+        MessageOutcome::Arrives(ms(10)),
+        MessageOutcome::Lost,
+        MessageOutcome::Twice(ms(5), ms(30)),
+        MessageOutcome::Arrives(ms(10)),
+        MessageOutcome::Arrives(Duration::ZERO),
     ];
     model.fates.lock().extend(fates);
     for n in 0..6 {
@@ -197,7 +197,7 @@ fn a_paused_machine_times_out_and_answers_no_dial() {
 /// gets connected.
 #[test]
 fn a_killed_node_is_noticed_at_once_or_by_timeout_and_can_reconnect() {
-    for ending in [Ending::Reset, Ending::Silent] {
+    for ending in [KillMode::Reset, KillMode::Silent] {
         let (model, network, mut a, mut b) = connected();
         *model.delay.lock() = 10 * MS;
         let addr = b.transport.local_addr();
@@ -209,8 +209,8 @@ fn a_killed_node_is_noticed_at_once_or_by_timeout_and_can_reconnect() {
         drop(b);
         advance(&mut [&mut a], 20 * MS);
         let at_once = vec!["b down: its process is gone".to_owned()];
-        assert_eq!(a.events(), if ending == Ending::Reset { at_once } else { vec!["on its way".to_owned()] });
-        if ending == Ending::Silent {
+        assert_eq!(a.events(), if ending == KillMode::Reset { at_once } else { vec!["on its way".to_owned()] });
+        if ending == KillMode::Silent {
             assert!(a.transport.send(&node("b"), Bytes::from_static(b"in vain")).is_ok());
             advance(&mut [&mut a], IDLE);
             assert_eq!(a.events(), ["b down: it is silent"]);
@@ -219,7 +219,7 @@ fn a_killed_node_is_noticed_at_once_or_by_timeout_and_can_reconnect() {
         assert_eq!(b.transport.local_addr(), addr);
         advance(&mut [&mut a, &mut b], 500 * MS);
         assert_eq!((a.events(), b.events()), (vec!["b up".to_owned()], vec!["a up".to_owned()]));
-        network.kill(&b.node, Ending::Silent);
+        network.kill(&b.node, KillMode::Silent);
         drop(b);
         // This time b restarts before a has noticed the kill, so the new connection replaces the old one.
         let mut b = Machine::new(&network, "b");
@@ -265,7 +265,7 @@ fn a_call_takes_its_time_and_outlasts_a_short_cut() {
 /// The called node dies half-way through its answers. The caller must get an error, and not take the answers so far for complete.
 #[test]
 fn a_call_to_a_killed_node_breaks_and_never_ends_as_if_it_were_complete() {
-    for ending in [Ending::Reset, Ending::Silent] {
+    for ending in [KillMode::Reset, KillMode::Silent] {
         let (_model, network, mut a, mut b) = connected();
         let (mut answers, call) = call(&mut a, &mut b);
         call.answers.try_send(Bytes::from_static(b"half")).unwrap();
@@ -274,7 +274,7 @@ fn a_call_to_a_killed_node_breaks_and_never_ends_as_if_it_were_complete() {
         drop((b, call));
         assert_eq!(answers.try_recv().unwrap().unwrap(), "half");
         advance(&mut [&mut a], 10 * MS);
-        if ending == Ending::Silent {
+        if ending == KillMode::Silent {
             assert!(matches!(answers.try_recv(), Err(mpsc::error::TryRecvError::Empty)));
         }
         advance(&mut [&mut a], IDLE);

@@ -109,7 +109,7 @@ impl Mounted {
         }
         if !state.faults.op_takes.is_zero() {
             state.busy_until = state.busy_until.max(now) + state.faults.op_takes;
-            outrigger::blocking::owe(state.busy_until.saturating_sub(now));
+            outrigger::blocking::add_simulated_delay(state.busy_until.saturating_sub(now));
         }
         act(&mut state)
     }

@@ -48,13 +48,13 @@ impl Anew {
 
     /// The node says for the first time since it was started that it is ready.
     pub(crate) fn ready(&self, node: &NodeId, handle: &Handle) {
-        if self.before.get(node).is_none_or(Versions::is_empty) || !handle.view.membership().is_everywhere() {
+        if self.before.get(node).is_none_or(Versions::is_empty) || !handle.view.membership().is_fully_replicated() {
             return;
         }
         sometimes!("a new disk was ready");
         for (key, at) in addresses().into_iter().filter(|(_, at)| handle.replicates(&at.shard)) {
             // Nothing is opened for this, and a file that cannot be read now is left alone.
-            match handle.manager.cached(&at.shard).map(|open| open.known(&at.key)) {
+            match handle.manager.get_if_open(&at.shard).map(|open| open.committed_row(&at.key)) {
                 Some(Ok(known)) => self.hold(node, "its file", &key, known.row.map(|row| row.upd.0)),
                 None if !handle.manager.exists(&at.shard) => self.hold(node, "a file that is not there", &key, None),
                 Some(Err(_)) | None => {}

@@ -19,7 +19,9 @@ impl Forgotten {
     /// Looks at what a node with a sound disk holds of a key at this moment, read or not.
     pub(crate) fn look(&mut self, node: &NodeId, manager: &Manager, key: &str, at: &Address) {
         // Nothing is opened for this, and a file that cannot be read now is looked at another time.
-        let Some(known) = manager.cached(&at.shard).and_then(|open| open.known(&at.key).ok()) else { return };
+        let Some(known) = manager.get_if_open(&at.shard).and_then(|open| open.committed_row(&at.key).ok()) else {
+            return;
+        };
         match known.row {
             Some(row) if row.op != Op::Del => {
                 if let Some(upto) = self.0.get(key).filter(|upto| row.upd <= **upto) {

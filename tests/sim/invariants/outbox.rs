@@ -51,7 +51,7 @@ impl Acknowledged {
             }
             let at = &addresses[key];
             let Some(one) = nodes.values().find(|handle| handle.holds(&at.shard)) else { continue };
-            let known = one.manager.open(&at.shard).and_then(|shard| shard.known(&at.key)).unwrap_or_default();
+            let known = one.manager.open(&at.shard).and_then(|shard| shard.committed_row(&at.key)).unwrap_or_default();
             if known.row.is_none() && known.floor.0 > *upd {
                 // Deleted since, which is forgotten by now.
                 continue;

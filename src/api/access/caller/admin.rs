@@ -2,12 +2,12 @@
 //!
 //! The permissions that they need:
 //!
-//! - `Want::Keep`: to back up and maintain one shard.
-//! - `Want::KeepSome`: to list the shards that the caller may back up.
-//! - `Want::Govern`: to administer the whole cluster.
+//! - `Permission::Keep`: to back up and maintain one shard.
+//! - `Permission::KeepSome`: to list the shards that the caller may back up.
+//! - `Permission::Govern`: to administer the whole cluster.
 
 use super::Caller;
-use crate::api::access::rules::Want;
+use crate::api::access::rules::Permission;
 use crate::api::error::ApiError;
 use crate::api::execution::backup::Copied;
 use crate::api::execution::command::Consistency;
@@ -17,7 +17,7 @@ use crate::types::{Org, ShardId};
 impl Caller {
     /// Writes the shard's SQLite log back into its file.
     pub(crate) async fn checkpoint(&self, shard: &ShardId) -> Result<(), ApiError> {
-        self.check(Want::Keep(shard))?;
+        self.check(Permission::Keep(shard))?;
         self.service.checkpoint(shard).await
     }
 
@@ -25,11 +25,11 @@ impl Caller {
     pub(crate) async fn scrub(&self, shard: Option<&ShardId>) -> Result<(), ApiError> {
         match shard {
             Some(shard) => {
-                self.check(Want::Keep(shard))?;
+                self.check(Permission::Keep(shard))?;
                 self.service.scrub(shard).await
             }
             None => {
-                self.check(Want::Govern)?;
+                self.check(Permission::Govern)?;
                 Ok(self.service.cluster_admin()?.scrub(None)?)
             }
         }
@@ -41,9 +41,9 @@ impl Caller {
         org: Option<Org>,
         consistency: Consistency,
     ) -> Result<Vec<ShardId>, ApiError> {
-        self.check(Want::KeepSome)?;
+        self.check(Permission::KeepSome)?;
         let mut shards = self.service.shards_to_copy(org, consistency).await?;
-        shards.retain(|shard| self.may(Want::Keep(shard)));
+        shards.retain(|shard| self.may(Permission::Keep(shard)));
         Ok(shards)
     }
 
@@ -53,24 +53,24 @@ impl Caller {
         shard: &ShardId,
         consistency: Consistency,
     ) -> Result<Option<Copied>, ApiError> {
-        self.check(Want::Keep(shard))?;
+        self.check(Permission::Keep(shard))?;
         self.service.copy(shard, consistency).await
     }
 
     /// Copies whatever this node can read of the shard, even without a majority or from a damaged file.
     pub(crate) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
-        self.check(Want::Keep(shard))?;
+        self.check(Permission::Keep(shard))?;
         self.service.salvage(shard).await
     }
 
     pub(crate) async fn change_voters(&self, change: VoterChange) -> Result<(), ApiError> {
-        self.check(Want::Govern)?;
+        self.check(Permission::Govern)?;
         Ok(self.service.cluster_admin()?.change(change).await?)
     }
 
     /// Carries out `outrigger cluster recover`.
     pub(crate) async fn recover(&self) -> Result<(), ApiError> {
-        self.check(Want::Govern)?;
+        self.check(Permission::Govern)?;
         Ok(self.service.cluster_admin()?.recover().await?)
     }
 }

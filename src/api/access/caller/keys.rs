@@ -1,6 +1,6 @@
 //! A caller's reads and writes of single keys, and of batches. Each is checked, and then passed on to the `Service`.
 //!
-//! `Want` is the permission that a request needs. To *admit* a request is to check that permission, and to charge the org's rate limit
+//! `Permission` is the permission that a request needs. To *admit* a request is to check that permission, and to charge the org's rate limit
 //! and, for a write, its storage quota.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::Caller;
 use super::quota::QuotaLimit;
 use crate::api::access::limits::growth;
-use crate::api::access::rules::Want;
+use crate::api::access::rules::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::batch::Replaced;
@@ -31,7 +31,7 @@ impl Caller {
     /// Checks rights and rate for a read, and raises its consistency if the settings require that.
     pub(crate) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
         get.consistency = self.consistency_of(get);
-        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)
+        self.admit(Permission::Read(&get.at.shard), &get.at.shard.org)
     }
 
     pub(crate) async fn get(&self, mut get: Get) -> Result<Option<Row>, ApiError> {
@@ -40,12 +40,12 @@ impl Caller {
     }
 
     /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
-    pub(crate) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Reservation), ApiError> {
+    pub(crate) async fn get_with_reservation(&self, mut get: Get) -> Result<(Option<Row>, Reservation), ApiError> {
         self.admit_get(&mut get)?;
         self.read_within_budget(&get, || self.service.get(get.clone())).await
     }
 
-    /// [`Caller::get_to_send`] with a custom `read` function.
+    /// [`Caller::get_with_reservation`] with a custom `read` function.
     pub(crate) async fn read_within_budget<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
         get: &Get,
@@ -61,7 +61,7 @@ impl Caller {
             drop(row);
             // The timeout starts at the first wait.
             let deadline = deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)));
-            reservation.resize_before(bytes, deadline).await?;
+            reservation.resize_with_deadline(bytes, deadline).await?;
         }
     }
 
@@ -81,7 +81,7 @@ impl Caller {
 
     /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
     pub(crate) fn shard_if_readable_now(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        self.check(Want::Read(shard))?;
+        self.check(Permission::Read(shard))?;
         let is_local = self.read_consistency(shard, Consistency::Local) == Consistency::Local
             && !self.service.replicator.is_behind();
         Ok(self.service.shard_if_open(shard).filter(|_| is_local))
@@ -89,7 +89,7 @@ impl Caller {
 
     /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller that may not read the shard.
     pub(crate) fn value_bytes(&self, at: &Address) -> Option<usize> {
-        if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
+        if self.can_read(&at.shard) { self.service.store().value_size(&at.shard, &at.key) } else { Some(0) }
     }
 
     /// Whether large commands of `org` are waiting for admission.
@@ -112,11 +112,11 @@ impl Caller {
         change: &Change,
         has_waited: &mut bool,
     ) -> Result<(), ApiError> {
-        self.admit(Want::Write(shard), &shard.org)?;
+        self.admit(Permission::Write(shard), &shard.org)?;
         let Some(added_bytes) = growth(key, change) else { return Ok(()) };
         if !*has_waited {
             *has_waited = true;
-            self.service.wait_for_credit(shard).await;
+            self.service.wait_while_throttled(shard).await;
         }
         self.reserve_bytes_within(shard, added_bytes, QuotaLimit::Exact).await
     }
@@ -124,7 +124,7 @@ impl Caller {
     /// Checks rights, rate and quota for `operations` on `shard` that together add `added_bytes`, if any. Then returns the service.
     pub(crate) async fn admit_operations(
         &self,
-        want: Want<'_>,
+        want: Permission<'_>,
         shard: &ShardId,
         operations: usize,
         added_bytes: Option<u64>,
@@ -150,7 +150,7 @@ impl Caller {
         // The fast path: no operation needs a check of its own, and only the shard's throttle applies.
         if !can_be_refused {
             if let Some(added_bytes) = growth_of_batch(&batch) {
-                self.service.wait_for_credit(&batch.shard).await;
+                self.service.wait_while_throttled(&batch.shard).await;
                 self.service.store().throttles().spend(&batch.shard, added_bytes);
             }
             return self.service.batch_with_reservation(batch, reservation, Replaced::Versions).await;
@@ -161,7 +161,7 @@ impl Caller {
         let mut has_waited = false;
         for op in ops {
             let admission = match &op {
-                BatchOp::Get(_) => self.admit(Want::Read(&shard), &shard.org),
+                BatchOp::Get(_) => self.admit(Permission::Read(&shard), &shard.org),
                 BatchOp::Write(key, update) => self.admit_one_write(&shard, key, &update.change, &mut has_waited).await,
             };
             if admission.is_ok() {
@@ -193,12 +193,12 @@ fn growth_of_batch(batch: &Batch) -> Option<u64> {
 /// The steps of deleting all keys of a shard (`execution/clear.rs`). They need the right to write, and are not charged to the rate limit.
 impl Caller {
     pub(crate) async fn catch_up(&self, shard: &ShardId, writes: Consistency) -> Result<(), ApiError> {
-        self.check(Want::Write(shard))?;
+        self.check(Permission::Write(shard))?;
         self.service.catch_up(shard, writes).await
     }
 
     pub(crate) async fn page_to_clear(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
-        self.check(Want::Write(shard))?;
+        self.check(Permission::Write(shard))?;
         self.service.page(shard, query).await
     }
 }

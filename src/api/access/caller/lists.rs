@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::Caller;
-use crate::api::access::rules::Want;
+use crate::api::access::rules::Permission;
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, List, Scope};
@@ -22,14 +22,14 @@ use crate::api::execution::list::{FullListing, Listing};
 use crate::api::execution::watch::Watching;
 use crate::cluster::status::ShardStatus;
 use crate::store::feed::{EventId, Feed, KeyWatch, Watch};
-use crate::store::{ListQuery, Walked};
+use crate::store::{KeyPage, ListQuery};
 use crate::types::{Key, Org, ShardId, ValueType};
 
 impl Caller {
     fn admit_list(&self, scope: &Scope) -> Result<(), ApiError> {
         match scope {
-            Scope::Shard(shard) => self.admit(Want::Read(shard), &shard.org),
-            Scope::Org(org) => self.admit(Want::Anything, org),
+            Scope::Shard(shard) => self.admit(Permission::Read(shard), &shard.org),
+            Scope::Org(org) => self.admit(Permission::Anything, org),
         }
     }
 
@@ -58,7 +58,7 @@ impl Caller {
         bytes_max: usize,
         is_match: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+        self.admit(Permission::Read(shard), &shard.org)?;
         self.service.keys_where(shard, prefix, bytes_max, is_match).await
     }
 
@@ -69,18 +69,18 @@ impl Caller {
         only_type: Option<ValueType>,
         cursor: u64,
         limit: usize,
-    ) -> Result<Walked, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+    ) -> Result<KeyPage, ApiError> {
+        self.admit(Permission::Read(shard), &shard.org)?;
         self.service.scan_keys(shard, only_type, cursor, limit).await
     }
 
     pub(crate) async fn random_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+        self.admit(Permission::Read(shard), &shard.org)?;
         self.service.random_key(shard).await
     }
 
     pub(crate) async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+        self.admit(Permission::Read(shard), &shard.org)?;
         self.service.count(shard).await
     }
 
@@ -92,12 +92,12 @@ impl Caller {
         prefix: &str,
         since: Option<EventId>,
     ) -> Result<Watching, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+        self.admit(Permission::Read(shard), &shard.org)?;
         self.service.watch(shard, prefix, since).await
     }
 
     /// Starts a watch that wakes `notifier` when it has changes. Here too, rights must be checked again before each delivery.
-    pub(crate) fn subscribe(
+    pub(crate) fn watch_with_notifier(
         &self,
         shard: &ShardId,
         prefixes: Vec<String>,
@@ -118,7 +118,7 @@ impl Caller {
         shard: &ShardId,
         start: impl FnOnce(&Arc<Feed>) -> Result<T, crate::store::Error>,
     ) -> Result<T, ApiError> {
-        self.check_permission(Want::Read(shard))?;
+        self.check_permission(Permission::Read(shard))?;
         self.charge_request(&shard.org)?;
         self.service.check_not_draining()?;
         let started = start(self.service.feed()).map_err(|error| ApiError::from_store(error, Written::No))?;
@@ -127,13 +127,13 @@ impl Caller {
     }
 
     pub(crate) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
-        self.check(Want::Anything)?;
+        self.check(Permission::Anything)?;
         let caller = self.clone();
         self.service.orgs_where(move |shard| caller.can_read(shard)).await
     }
 
     pub(crate) async fn shard_statuses(&self, org: Option<Org>) -> Result<Vec<ShardStatus>, ApiError> {
-        self.check(Want::Anything)?;
+        self.check(Permission::Anything)?;
         self.service.shard_statuses(org, &|shard| self.can_read(shard)).await
     }
 }

@@ -4,7 +4,7 @@
 //! storage quota, and the request then goes to the [`Service`]. Methods named `check…` charge nothing. Those named `admit…` also charge
 //! the rate limit and, for a write, the quota.
 //!
-//! A [`Want`] is the permission that a request needs:
+//! A [`Permission`] is the permission that a request needs:
 //!
 //! - `Read` and `Write`: to read or write one shard.
 //! - `Anything`: any rule at all admits the caller. That is enough for lists that are filtered by shard.
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::authorizer::Authorizer;
-use super::rules::{ClientIdentity, Peer, Want};
+use super::rules::{ClientIdentity, Peer, Permission};
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::pool::Reservation;
@@ -30,7 +30,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Scope;
 use crate::api::execution::key_locks::KeyLocks;
 use crate::api::execution::service::{Service, ServiceConfig};
-use crate::api::listening::presence::Presence;
+use crate::api::listening::presence::ClientProbe;
 use crate::api::messages::Hub;
 use crate::api::metrics::Metrics;
 use crate::clock::ClockOffset;
@@ -48,7 +48,7 @@ pub(crate) struct Caller {
     service: Arc<Service>,
     authorizer: Arc<Authorizer>,
     identity: ClientIdentity,
-    presence: Presence,
+    client_probe: ClientProbe,
     /// The operations of the current command are already charged to the org's rate limit.
     is_prepaid: bool,
 }
@@ -60,14 +60,20 @@ impl Caller {
         service: Arc<Service>,
         authorizer: Arc<Authorizer>,
         peer: Option<Peer>,
-        presence: Presence,
+        presence: ClientProbe,
     ) -> Self {
-        Self { service, authorizer, identity: ClientIdentity { peer, token: None }, presence, is_prepaid: false }
+        Self {
+            service,
+            authorizer,
+            identity: ClientIdentity { peer, token: None },
+            client_probe: presence,
+            is_prepaid: false,
+        }
     }
 
     /// A handle that detects whether the client is still connected.
-    pub(crate) fn presence(&self) -> &Presence {
-        &self.presence
+    pub(crate) fn client_probe(&self) -> &ClientProbe {
+        &self.client_probe
     }
 
     /// The same caller with another token, or with none.
@@ -77,7 +83,7 @@ impl Caller {
 
     /// True if the caller is unauthenticated: no rule matches anything that is known about it.
     pub(crate) fn is_unauthenticated(&self) -> bool {
-        !self.may(Want::Anything)
+        !self.may(Permission::Anything)
     }
 
     pub(crate) fn has_known_token(&self) -> bool {
@@ -135,7 +141,7 @@ impl Caller {
 
     /// The same caller, for undoing its command after it has disconnected. Undoing is not charged as an operation.
     pub(crate) fn for_undoing(&self) -> Self {
-        Self { presence: Presence::InMemory, is_prepaid: true, ..self.clone() }
+        Self { client_probe: ClientProbe::InMemory, is_prepaid: true, ..self.clone() }
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -172,7 +178,7 @@ impl Caller {
 
     /// An empty reservation in the memory pool for replies.
     pub(crate) fn reply_reservation(&self, org: &Org) -> Reservation {
-        self.service.pools.answers.reservation_for(org)
+        self.service.pools.large_responses.reservation_for(org)
     }
 
     /// Waits for the org's permit to parse a large body.
@@ -183,9 +189,9 @@ impl Caller {
     /// The nodes and statistics that the admin port shows to everybody, and the shards that this caller may see.
     pub(crate) fn cluster(&self) -> ClusterStatus {
         let mut cluster = self.service.cluster_status().cluster();
-        let is_visible = |shard: &ShardId| self.may(Want::Govern) || self.can_read(shard);
+        let is_visible = |shard: &ShardId| self.may(Permission::Govern) || self.can_read(shard);
         cluster.notes.extend(self.service.quotas.status_lines(is_visible));
-        if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
+        if self.may(Permission::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 
     pub(crate) fn cluster_report(&self) -> ClusterReport {
@@ -206,9 +212,9 @@ impl Caller {
     /// Refuses what this caller may not do, and all access to shards while the cluster restores itself.
     ///
     /// Every command checks for itself; a dialect calls this to fail before it reads a large body.
-    pub(crate) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, want: Permission<'_>) -> Result<(), ApiError> {
         self.check_permission(want)?;
-        if self.service.is_restoring() && !matches!(want, Want::Anything | Want::Govern) {
+        if self.service.is_restoring() && !matches!(want, Permission::Anything | Permission::Govern) {
             return Err(ApiError::Busy(RESTORING_MESSAGE.to_owned()));
         }
         Ok(())
@@ -216,7 +222,7 @@ impl Caller {
 
     /// [`Caller::check`] for pub/sub, which also works while the cluster restores itself. So does a Redis that is loading, and the
     /// client library ioredis exits if it cannot resubscribe.
-    pub(crate) fn check_permission(&self, want: Want<'_>) -> Result<(), ApiError> {
+    pub(crate) fn check_permission(&self, want: Permission<'_>) -> Result<(), ApiError> {
         self.authorizer.check(&self.identity, want, || self.monotonic())
     }
 
@@ -226,7 +232,7 @@ impl Caller {
     }
 
     fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
-        if self.is_prepaid { Ok(()) } else { self.authorizer.spend(org, operations, || self.monotonic()) }
+        if self.is_prepaid { Ok(()) } else { self.authorizer.charge_operations(org, operations, || self.monotonic()) }
     }
 
     /// Charges all operations of one command, or refuses all. This handle must belong to that command alone: it is not charged again.
@@ -240,19 +246,19 @@ impl Caller {
     }
 
     /// Checks the permission, and charges one operation to the rate limit.
-    fn admit(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
+    fn admit(&self, want: Permission<'_>, org: &Org) -> Result<(), ApiError> {
         self.check(want)?;
         self.charge_request(org)
     }
 
     /// Whether this caller has the permission. Unlike `check`, it logs no refusal.
-    pub(crate) fn may(&self, want: Want<'_>) -> bool {
+    pub(crate) fn may(&self, want: Permission<'_>) -> bool {
         self.authorizer.permits(&self.identity, want)
     }
 
     /// Whether lists show a shard to this caller.
     fn can_read(&self, shard: &ShardId) -> bool {
-        self.may(Want::Read(shard))
+        self.may(Permission::Read(shard))
     }
 
     /// Authenticates with `token`, for using `shard` if one is given. Returns the authenticated caller. An unknown token is ignored if the
@@ -268,7 +274,7 @@ impl Caller {
             _ if is_allowed => Ok(caller),
             // The check yields the exact error, and logs it.
             Some(shard) => {
-                Err(self.with_token(Some(token)).check(Want::Read(shard)).err().unwrap_or_else(unknown_token))
+                Err(self.with_token(Some(token)).check(Permission::Read(shard)).err().unwrap_or_else(unknown_token))
             }
             None => Err(unknown_token()),
         }

@@ -47,10 +47,10 @@ impl Caller {
     /// Charges the operations and bytes that a command turned out to use when it ran on another node.
     pub(crate) fn charge_forwarded_usage(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
         if operations > 0 {
-            self.authorizer.note_spent(&shard.org, operations, || self.monotonic());
+            self.authorizer.record_operations(&shard.org, operations, || self.monotonic());
         }
         if let Some(added_bytes) = growth.filter(|_| !self.is_cache(shard)) {
-            self.authorizer.note_stored(&shard.org, added_bytes);
+            self.authorizer.record_stored_bytes(&shard.org, added_bytes);
             self.service.quotas.note_stored(shard, added_bytes);
         }
     }

@@ -43,12 +43,12 @@ use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
 use super::service::Service;
 use super::transaction_buffer::{RowVersion, TransactionBuffer};
-use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Slice, Stop};
+use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::replication::register::{OnLoss, contention_error};
+use crate::replication::register::{OnConflict, contention_error};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
@@ -66,9 +66,9 @@ type ChangedKeys = Vec<(Key, RowVersion)>;
 #[derive(Debug)]
 pub(in crate::api) enum CommitResult {
     /// The transaction took effect. The values that it wrote have this `version`. It also has the keys that others had changed.
-    Done { version: Ballot, overtaken: ChangedKeys },
+    Done { version: Ballot, changed_by_others: ChangedKeys },
     /// Nothing took effect, because a row that the commands depend on has changed. The caller should run them again.
-    Refused { overtaken: ChangedKeys },
+    Refused { changed_by_others: ChangedKeys },
     /// Nothing took effect, because the round lost to those of other nodes before it could check the conditions.
     LostRound,
 }
@@ -100,11 +100,11 @@ pub(in crate::api) struct Attempts<'a> {
     /// Whether the work has waited for memory, or for this node to catch up.
     has_waited: bool,
     /// `None` if writes have only the usual timeout.
-    pub(in crate::api) timeout_extension: Option<TimeoutExtension>,
+    pub(in crate::api) outage_grace: Option<OutageGrace>,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
-pub(in crate::api) struct TimeoutExtension {
+pub(in crate::api) struct OutageGrace {
     pub(in crate::api) deadline: Deadline,
     /// A write holds a strong reference while it waits beyond the usual timeout. The executor counts these references to learn whether
     /// this node has lost its majority.
@@ -138,7 +138,7 @@ impl Service {
             load_permit,
             wide_permit: None,
             has_waited: false,
-            timeout_extension: None,
+            outage_grace: None,
         })
     }
 
@@ -154,7 +154,7 @@ impl Service {
         let demand =
             Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
         // The commands compute before they propose. That time says nothing about the speed of replication, so it is not measured.
-        let load_permit = self.load.enter_with_known_size(demand, current_bytes).await?.without_timing();
+        let load_permit = self.load.admit_with_known_size(demand, current_bytes).await?.without_timing();
         Ok((load_permit, self.deadline(self.default_transaction_timeout(keys.len(), 0))))
     }
 }
@@ -169,7 +169,7 @@ impl Attempts<'_> {
     /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the
     /// transaction is refused and returns the row, which takes no longer than a read.
     pub(in crate::api) async fn load(&self, keys: &[Key], buffer: &mut TransactionBuffer) -> Result<(), Stop> {
-        let mut time_slice = Slice::default();
+        let mut time_slice = TimeSlice::default();
         for key in keys {
             if !buffer.is_loaded(key) {
                 let row = self.service.peek_row_async(&self.copy.shard, key).await;
@@ -192,7 +192,7 @@ impl Attempts<'_> {
         self.proposals
     }
 
-    pub(in crate::api) fn pages(&self) -> &Arc<RequestResources> {
+    pub(in crate::api) fn resources(&self) -> &Arc<RequestResources> {
         &self.resources
     }
 
@@ -202,7 +202,7 @@ impl Attempts<'_> {
 
     /// Obtains what the first command stopped for, so that it can run again. Any other stop becomes the error for its client, in which
     /// `what` names the command.
-    pub(in crate::api) async fn provide(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
+    pub(in crate::api) async fn resolve_stop(&mut self, what: &str, stop: Stop) -> Result<(), ApiError> {
         match stop {
             Stop::NeedsLongTimeout => {
                 self.take_wide_permit().await?;
@@ -213,7 +213,9 @@ impl Attempts<'_> {
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsCatchUp => self.make_copy_listable().await?,
             // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
-            Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
+            Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => {
+                self.service.raise_protocol_level_for_pages().await?
+            }
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
             Stop::WaitTimedOut => return Err(give_up_error(self.proposals, &self.deadline)),
             stop => return Err(stop.error(what, self.deadline.timeout)),
@@ -232,7 +234,7 @@ impl Attempts<'_> {
         }
         // An empty transaction only reads its keys, so it never counts as applied.
         let result =
-            self.propose(Transaction::default(), &keys, self.deadline.replication_timeout(), OnLoss::Retry).await?;
+            self.propose(Transaction::default(), &keys, self.deadline.replication_timeout(), OnConflict::Retry).await?;
         if let ProposalResult::NotApplied { snapshot } = result {
             self.adopt_snapshot(snapshot);
         }
@@ -299,14 +301,14 @@ impl Attempts<'_> {
         // its own, and the deadline is postponed by as long as it took.
         if self.service.replicator.is_behind() {
             let began = self.service.monotonic();
-            self.service.find_current(&self.copy.shard).await?;
+            self.service.open_after_catch_up(&self.copy.shard).await?;
             self.deadline.postpone(self.service.monotonic().saturating_sub(began));
             self.has_waited = true;
         }
         // Fetch all writes that were acknowledged so far. Then wait until the copy holds no partial transaction.
         let caught_up = async {
             self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
-            self.service.find_consistent(&self.copy.shard).await
+            self.service.open_without_partial_transaction(&self.copy.shard).await
         };
         let in_time = tokio::time::timeout(self.deadline.left(), caught_up).await;
         let shard = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
@@ -331,7 +333,7 @@ impl Attempts<'_> {
         let is_in_snapshot = |(key, _): &(Key, Condition)| self.snapshot_keys.binary_search(key).is_ok();
         // Nothing is written, and all that was read is a quorum's snapshot, so there is nothing to check.
         if transaction.then.is_empty() && transaction.when.iter().all(is_in_snapshot) {
-            return Ok(CommitResult::Done { version: Ballot::ZERO, overtaken: Vec::new() });
+            return Ok(CommitResult::Done { version: Ballot::ZERO, changed_by_others: Vec::new() });
         }
         let keys: Vec<_> = buffer.keys().cloned().collect();
         if keys.len() > TRANSACTION_KEYS_MAX {
@@ -347,9 +349,10 @@ impl Attempts<'_> {
         }
         self.proposals += 1;
         // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
-        let on_loss = if self.lost_rounds < LOST_ROUNDS_MAX { OnLoss::Return } else { OnLoss::Retry };
-        let result = match self.propose_with_grace(transaction, &keys, on_loss).await {
-            Err(why) if on_loss == OnLoss::Return && why == contention_error().into() => {
+        let on_conflict =
+            if self.lost_rounds < LOST_ROUNDS_MAX { OnConflict::ReturnToCaller } else { OnConflict::Retry };
+        let result = match self.propose_with_grace(transaction, &keys, on_conflict).await {
+            Err(why) if on_conflict == OnConflict::ReturnToCaller && why == contention_error().into() => {
                 self.lost_rounds += 1;
                 self.discard_rows();
                 return Ok(CommitResult::LostRound);
@@ -358,13 +361,13 @@ impl Attempts<'_> {
         };
         match result {
             ProposalResult::Applied { version, overwritten } => {
-                Ok(CommitResult::Done { version, overtaken: keys_changed_by_others(buffer, &overwritten) })
+                Ok(CommitResult::Done { version, changed_by_others: keys_changed_by_others(buffer, &overwritten) })
             }
             ProposalResult::NotApplied { snapshot } => {
                 let changed_keys = keys_changed_by_others(buffer, &snapshot);
                 self.adopt_snapshot(snapshot);
                 Arc::make_mut(&mut self.resources).is_contended = true;
-                Ok(CommitResult::Refused { overtaken: changed_keys })
+                Ok(CommitResult::Refused { changed_by_others: changed_keys })
             }
         }
     }

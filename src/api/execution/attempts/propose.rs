@@ -11,7 +11,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::transact;
 use crate::api::execution::transaction_buffer::unchanged_since;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Update, Verdict};
 use crate::types::{Ballot, Key};
@@ -31,41 +31,41 @@ impl Attempts<'_> {
         &mut self,
         transaction: Transaction,
         keys: &[Key],
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) -> Result<ProposalResult, ApiError> {
         let usual_timeout = self.deadline.replication_timeout();
-        let Some(grace) = &self.timeout_extension else {
-            return self.propose(transaction, keys, usual_timeout, on_loss).await;
+        let Some(grace) = &self.outage_grace else {
+            return self.propose(transaction, keys, usual_timeout, on_conflict).await;
         };
         let (grace_timeout, overdue_writes) = (grace.deadline.left(), Weak::clone(&grace.overdue_writes));
         if grace_timeout <= usual_timeout {
-            return self.propose(transaction, keys, usual_timeout, on_loss).await;
+            return self.propose(transaction, keys, usual_timeout, on_conflict).await;
         }
-        let mut proposing = Box::pin(self.propose(transaction, keys, grace_timeout, on_loss));
+        let mut proposing = Box::pin(self.propose(transaction, keys, grace_timeout, on_conflict));
         if let Ok(result) = tokio::time::timeout(usual_timeout, &mut proposing).await {
             return result;
         }
         // The usual timeout has passed. This write counts as overdue for as long as it holds this strong reference.
         let _overdue = overdue_writes.upgrade();
         let result = proposing.await;
-        if let Some(grace) = &mut self.timeout_extension {
+        if let Some(grace) = &mut self.outage_grace {
             grace.is_used = true;
         }
         self.deadline = self.service.deadline(self.deadline.timeout);
         result
     }
 
-    /// Proposes a transaction on `keys`. `on_loss` says whether to retry or to fail if its round loses to those of other nodes.
+    /// Proposes a transaction on `keys`. `on_conflict` says whether to retry or to fail if its round loses to those of other nodes.
     pub(super) async fn propose(
         &mut self,
         mut transaction: Transaction,
         keys: &[Key],
         timeout: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) -> Result<ProposalResult, ApiError> {
         match take_single_update(&mut transaction, keys) {
-            Some((key, update)) => self.propose_single(key, update, timeout, on_loss).await,
-            None => self.propose_multi(transaction, keys, timeout, on_loss).await,
+            Some((key, update)) => self.propose_single(key, update, timeout, on_conflict).await,
+            None => self.propose_multi(transaction, keys, timeout, on_conflict).await,
         }
     }
 
@@ -75,7 +75,7 @@ impl Attempts<'_> {
         key: Key,
         update: Update,
         timeout: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) -> Result<ProposalResult, ApiError> {
         let address = Address { shard: self.copy.shard.clone(), key: key.clone() };
         let condition = update.condition.clone();
@@ -86,7 +86,8 @@ impl Attempts<'_> {
             let is_unchanged = condition == unchanged_since(row.as_ref().map(|row| row.upd));
             (is_unchanged.then_some(Ballot::ZERO), row)
         } else {
-            let outcome = self.service.write_admitted(&mut self.load_permit, address, update, timeout, on_loss).await?;
+            let outcome =
+                self.service.write_admitted(&mut self.load_permit, address, update, timeout, on_conflict).await?;
             let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
             (version, outcome.before)
         };
@@ -105,7 +106,7 @@ impl Attempts<'_> {
         mut transaction: Transaction,
         keys: &[Key],
         timeout: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) -> Result<ProposalResult, ApiError> {
         let read_all_keys = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
         // A write is *blind* if the transaction has no condition on its key. `blind_keys` has one entry for each write.
@@ -122,7 +123,7 @@ impl Attempts<'_> {
         }
         transact::check(&transaction)?;
         let proposing =
-            self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_loss);
+            self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_conflict);
         let result = Box::pin(proposing).await?;
         let version = version_of(&result.outcomes);
         // There is one outcome for each operation of the branch that ran, in order.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::Listing;
-use crate::api::admission::budget::Wanted;
+use crate::api::admission::budget::CancelToken;
 use crate::store::error::Error as StoreError;
 use crate::store::{Item, ListQuery, Page, Shard};
 use crate::types::{Key, Namespace};
@@ -90,7 +90,12 @@ impl Merge {
     }
 
     /// Adds one shard's rows, which come in key order. Stops at the horizon, or once the client no longer waits (`wanted`).
-    pub(super) fn add_shard(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
+    pub(super) fn add_shard(
+        &mut self,
+        shard: &Shard,
+        query: &ListQuery,
+        wanted: &CancelToken,
+    ) -> Result<(), StoreError> {
         let mut chunk = ListChunk::default();
         shard.walk(query, |item| {
             if !wanted.is_still_wanted() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {

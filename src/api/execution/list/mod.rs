@@ -129,7 +129,7 @@ impl Service {
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
         })?;
-        let Some(shard) = self.find_consistent(shard).await? else { return Ok(None) };
+        let Some(shard) = self.open_without_partial_transaction(shard).await? else { return Ok(None) };
         let rows =
             shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         Ok(Some(SnapshotRows { rows, shard, _permit }))
@@ -152,7 +152,7 @@ impl Service {
                 check_spans_namespaces(&query.prefix)?;
                 let _permit = self.org_list_permit().await?;
                 let shards = self.every_shard_of(org.clone()).await?.into_iter().filter(is_visible).collect();
-                let memory = self.pools.work.memory();
+                let memory = self.pools.work.new_reservation();
                 // The list's size is not known yet. So reserve ample memory, and release the excess once it is collected.
                 memory.wait_for(2 * self.org_list_memory_max(), &org, &self.deadline(self.timeout(None))).await?;
                 let listing = self.collect_org_rows(shards, query, rows_max).await?;
@@ -177,7 +177,7 @@ impl Service {
 
     /// The memory bound of an org's full list. `memory.rs` has one bound for such a list and for a transaction.
     fn org_list_memory_max(&self) -> usize {
-        self.memory().transaction
+        self.memory_bounds().transaction
     }
 
     /// The first `rows_max` rows of an org's shards, from one snapshot of each shard. There may be a few more, if several shards have the
@@ -191,7 +191,7 @@ impl Service {
         let bytes_max = ORG_LIST_BYTES_MAX.min(self.org_list_memory_max());
         let mut merge = Merge::new(rows_max, bytes_max, KeyAtLimit::Kept);
         for id in shards {
-            let Some(shard) = self.find_consistent(&id).await? else { continue };
+            let Some(shard) = self.open_without_partial_transaction(&id).await? else { continue };
             let query = query.clone();
             merge = self
                 .blocking(Some(&id.org), move |wanted| merge.add_shard(&shard, &query, wanted).map(|()| merge))
@@ -222,7 +222,7 @@ impl Service {
             after: list.after,
             limit: list.limit.clamp(1, PAGE_KEYS_MAX),
             keys_only: list.keys_only,
-            bytes_max: self.memory().list_page,
+            bytes_max: self.memory_bounds().list_page,
         };
         match list.scope {
             Scope::Shard(shard) => {
@@ -244,7 +244,7 @@ impl Service {
 
     /// One page of one shard.
     pub(in crate::api) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
-        let Some(open_shard) = self.find_consistent(shard).await? else {
+        let Some(open_shard) = self.open_without_partial_transaction(shard).await? else {
             return Ok(Page { items: Vec::new(), next: None });
         };
         self.blocking(Some(&shard.org), move |_| open_shard.page(&query)).await

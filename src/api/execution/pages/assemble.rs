@@ -15,15 +15,15 @@ use std::sync::Arc;
 use super::reader::PageReader;
 use super::request_resources::{COPY_WAIT_MAX, RequestResources};
 use super::written::WrittenPages;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
+use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::service::Service;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::collections::paged::{PageSource, life_of};
-use crate::collections::{self, Form};
+use crate::collections::paged::{PageSource, generation_of};
+use crate::collections::{self, RawCollection};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Row};
 use crate::store::{ReplacedRows, Shard};
@@ -49,12 +49,12 @@ impl Service {
     /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
     pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
-        let (mut resources, mut latest_row) = (self.unlimited_resources(&get.at.shard), Some(row));
+        let (mut resources, mut latest_row) = (self.resources_without_page_limit(&get.at.shard), Some(row));
         while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
             match self.flatten(&get.at, &value, &mut resources, &deadline).await {
                 Ok(value) => return Ok(Some(Row { value, upd })),
                 // Obtain what was missing. That may also raise the consistency of the next read of the head.
-                Err(stop) => resources.provide_for_retry(stop, "the read", &deadline, &mut get.consistency).await?,
+                Err(stop) => resources.retry_after_stop(stop, "the read", &deadline, &mut get.consistency).await?,
             }
             latest_row = self.get(get.clone()).await?;
         }
@@ -63,7 +63,7 @@ impl Service {
 
     /// The resources of a request that may read any number of pages, which only one with the long timeout may. Its memory is limited as
     /// usual.
-    pub(in crate::api) fn unlimited_resources(self: &Arc<Self>, shard: &ShardId) -> Arc<RequestResources> {
+    pub(in crate::api) fn resources_without_page_limit(self: &Arc<Self>, shard: &ShardId) -> Arc<RequestResources> {
         let mut resources = RequestResources::new(Arc::clone(self), shard.clone());
         resources.has_long_timeout = true;
         Arc::new(resources)
@@ -81,13 +81,13 @@ impl Service {
         let (head, resources) = (head.clone(), Arc::clone(resources));
         let work = move |budget: &Budget| {
             let (kind, reader) = (head.value_type(), PageReader::new(&resources, WrittenPages::default(), budget));
-            let collection = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
+            let collection = RawCollection::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
             let collection = collection.map_err(|why| ApiError::Invalid(why.to_string()))?;
             let flat = collection.flattened(kind, ASSEMBLED_BYTES_MAX);
             // If a page was missing, the result is meaningless.
             reader.check()?;
             let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
-            Ok(Value::from(flat.bytes().clone()).of_kind(kind).expiring(head.expires()))
+            Ok(Value::from(flat.bytes().clone()).with_type(kind).expiring(head.expires()))
         };
         self.compute(&address.shard.org, deadline, work).await
     }
@@ -96,7 +96,7 @@ impl Service {
 /// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
 fn retain_pages_of(head: &Value, resources: &mut Arc<RequestResources>) {
     // The generation is the id that all pages of one collection share.
-    if let Some(generation) = life_of(head) {
+    if let Some(generation) = generation_of(head) {
         Arc::make_mut(resources).retain_replaced(generation);
     }
 }
@@ -123,14 +123,14 @@ impl Caller {
         transaction: &Transaction,
     ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
-        let mut assembler = VersionAssembler { service, shard, resources: service.unlimited_resources(shard) };
+        let mut assembler = VersionAssembler { service, shard, resources: service.resources_without_page_limit(shard) };
         // Below this protocol level, no collection has pages.
         if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(assembler);
         }
         let branches = [&transaction.then, &transaction.otherwise];
         // Retain nothing for the writes of a caller that may not write: its transaction is about to be refused.
-        let overwritten_by_branch = if self.may(Want::Write(shard)) {
+        let overwritten_by_branch = if self.may(Permission::Write(shard)) {
             branches.map(|branch| read_then_written(branch))
         } else {
             Default::default()
@@ -173,7 +173,7 @@ impl VersionAssembler<'_> {
     async fn open_copy(&self, is_needed: bool) -> Option<Arc<Shard>> {
         if self.service.replicator.has_copy(self.shard) && is_needed {
             // If the file cannot be opened, the transaction itself reports the error.
-            tokio::time::timeout(COPY_WAIT_MAX, self.service.find(self.shard)).await.ok()?.ok()?
+            tokio::time::timeout(COPY_WAIT_MAX, self.service.open_or_fetch_shard(self.shard)).await.ok()?.ok()?
         } else {
             self.service.shard_if_open(self.shard)
         }
@@ -196,10 +196,10 @@ impl VersionAssembler<'_> {
 
     /// Retains the pages that these keys have in `copy`. Returns the approximate size of those pages.
     async fn retain_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
-        let (mut bytes, mut time_slice) = (0, Slice::default());
+        let (mut bytes, mut time_slice) = (0, TimeSlice::default());
         for key in keys {
             time_slice.spend_and_yield(READ_STEPS).await;
-            let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
+            let Ok(Some(Row { value, .. })) = copy.read_without_blocking(key).await else { continue };
             self.retain(&value);
             bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
             time_slice.spend_and_yield(value.as_bytes().len()).await;
@@ -214,12 +214,14 @@ impl VersionAssembler<'_> {
 
     /// The flat value of this version of a paged collection.
     pub(in crate::api) async fn assemble(&self, key: &Key, row: &Row, deadline: &Deadline) -> Result<Value, ApiError> {
-        let (address, mut resources) = (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.resources));
+        let (address, mut resources) =
+            (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.resources));
         let failure = loop {
             match self.service.flatten(&address, &row.value, &mut resources, deadline).await {
                 Ok(value) => return Ok(value),
                 Err(Stop::NeedsPages(missing)) => {
-                    if let Err(why) = Arc::make_mut(&mut resources).prepare_retry_with_same_heads(*missing, deadline).await
+                    if let Err(why) =
+                        Arc::make_mut(&mut resources).prepare_retry_with_same_heads(*missing, deadline).await
                     {
                         break why;
                     }

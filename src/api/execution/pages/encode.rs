@@ -10,7 +10,7 @@ use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::ApiError;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::PageWrites;
-use crate::collections::{ELEMENTS_MAX, Form, Storing};
+use crate::collections::{ELEMENTS_MAX, EncodeOptions, RawCollection};
 use crate::types::{Value, ValueType};
 
 /// The cost of splitting a collection into pages, in steps of a `Budget` for each of its bytes.
@@ -30,7 +30,7 @@ impl RequestResources {
     /// write, which must count only once. So `is_first_change` is true only for the first of them.
     pub(in crate::api) fn encode_for_write(
         &self,
-        collection: &Form,
+        collection: &RawCollection,
         kind: ValueType,
         is_first_change: bool,
         budget: &Budget,
@@ -40,19 +40,19 @@ impl RequestResources {
             let why = format!("a {kind} has at most {ELEMENTS_MAX} elements; nothing was written");
             return Err(ApiError::TooLarge(why).into());
         }
-        let to_value = |bytes: Bytes| Value::from(bytes).of_kind(kind);
-        if collection.wants_pages(kind, value_bytes_max) {
+        let to_value = |bytes: Bytes| Value::from(bytes).with_type(kind);
+        if collection.is_too_large_for_flat(kind, value_bytes_max) {
             // If the cluster refuses pages, the collection stays a single value for as long as it fits.
             match self.paging_allowed().ok_or(Stop::NeedsProtocolLevel)? {
-                Ok(()) => budget.pay(PAGING_STEPS_PER_BYTE * collection.weight())?,
-                Err(_) if collection.weight() <= value_bytes_max => {
+                Ok(()) => budget.charge(PAGING_STEPS_PER_BYTE * collection.approximate_bytes())?,
+                Err(_) if collection.approximate_bytes() <= value_bytes_max => {
                     return Ok((to_value(collection.bytes().clone()), None));
                 }
                 Err(why) => return Err(why.into()),
             }
         }
-        let options = Storing { value_bytes_max, is_first_change, is_contended: self.is_contended };
-        let (bytes, writes) = collection.stored(kind, options, rand::random);
+        let options = EncodeOptions { value_bytes_max, is_first_change, is_contended: self.is_contended };
+        let (bytes, writes) = collection.encode(kind, options, rand::random);
         Ok((to_value(bytes), writes))
     }
 }

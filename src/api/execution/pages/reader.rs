@@ -17,7 +17,7 @@ use super::written::WrittenPages;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::collections::paged::{PageSource, PageWrites, TreeNode, WantedPage};
+use crate::collections::paged::{PageRef, PageSource, PageWrites, TreeNode};
 use crate::store::Shard;
 use crate::store::transaction::FOUND_BYTES_MAX;
 
@@ -45,7 +45,7 @@ pub(in crate::api) struct PageReader {
     kept_bytes: Cell<usize>,
     /// The bytes of all pages that were read, kept or not.
     read_bytes: Cell<usize>,
-    missing: RefCell<Vec<WantedPage>>,
+    missing: RefCell<Vec<PageRef>>,
     /// Why the command must stop, other than for missing pages.
     stop: RefCell<Option<Stop>>,
 }
@@ -86,14 +86,14 @@ impl PageReader {
     /// Ends the command: charges its work to `budget`, and returns what it has written.
     pub(in crate::api) fn finish(&self, budget: &Budget) -> Result<Vec<PageWrites>, Stop> {
         self.check()?;
-        budget.pay(self.lookups.get() * PAGE_STEPS)?;
+        budget.charge(self.lookups.get() * PAGE_STEPS)?;
         // Drop this reference, or adding to the shared pages would copy them.
         self.earlier_writes.take();
         Ok(self.writes.take())
     }
 
     /// Finds a page, and reserves memory for it. `None` if it is missing.
-    fn load(&self, wanted: WantedPage, is_kept: bool) -> Result<Option<TreeNode>, Stop> {
+    fn load(&self, wanted: PageRef, is_kept: bool) -> Result<Option<TreeNode>, Stop> {
         let Some((node, bytes)) = self.find(wanted)? else { return Ok(None) };
         self.reserve_memory(bytes, is_kept)?;
         Ok(Some(node))
@@ -101,21 +101,21 @@ impl PageReader {
 
     /// The page and its size in bytes. Looks among the writes of earlier commands, then in the local copy, then among the request's
     /// fetched and replaced pages. `None` if none of these has the wanted version.
-    fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
-        self.budget.pay(PAGE_STEPS)?;
+    fn find(&self, wanted: PageRef) -> Result<Option<(TreeNode, usize)>, Stop> {
+        self.budget.charge(PAGE_STEPS)?;
         self.lookups.set(self.lookups.get() + 1);
         if self.lookups.get() > SHORT_TIMEOUT_PAGES_MAX && !self.resources.has_long_timeout {
             return Err(Stop::NeedsLongTimeout);
         }
         let (key, generation) = (wanted.key(), wanted.life);
-        // `open` decodes a page only if it has the wanted version.
-        let decode = |page: &Bytes| Some((wanted.open(page)?, page.len()));
+        // `decode` decodes a page only if it has the wanted version.
+        let decode = |page: &Bytes| Some((wanted.decode(page)?, page.len()));
         if let Some(found) = self.earlier_writes.borrow().get(generation, &key).and_then(decode) {
             return Ok(Some(found));
         }
         if let Some(copy) = &self.copy {
             // A command on an async task must not wait for a slow file. It stops, and runs again on another thread.
-            if copy.has_to_wait(&key) && !self.budget.allows_long_work() {
+            if copy.would_block(&key) && !self.budget.allows_long_work() {
                 return Err(Stop::BudgetExhausted);
             }
             // A page that cannot be read here is requested from a quorum.
@@ -143,7 +143,7 @@ impl PageReader {
 }
 
 impl PageSource for PageReader {
-    fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode> {
+    fn page(&self, wanted: PageRef, is_kept: bool) -> Option<TreeNode> {
         if self.stop.borrow().is_some() || self.missing.borrow().len() >= MISSING_MAX {
             return None;
         }

@@ -25,7 +25,7 @@ use crate::api::admission::work_memory::WorkMemory;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::service::Service;
-use crate::collections::paged::{Generation, WantedPage};
+use crate::collections::paged::{Generation, PageRef};
 use crate::memory::MemoryBounds;
 use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
@@ -50,7 +50,7 @@ pub(in crate::api) struct RequestResources {
     /// The pages that were read from a quorum.
     fetched: BTreeMap<Key, Bytes>,
     /// Pages for which a quorum had other versions. If a head that is read later still names one, that page is lost.
-    missing_at_quorum: HashSet<WantedPage>,
+    missing_at_quorum: HashSet<PageRef>,
     /// How many attempts have lacked pages.
     retries: usize,
     /// The request has the longer timeout of a large transaction. Only such a request may read any number of pages (`reader.rs`).
@@ -71,7 +71,7 @@ impl fmt::Debug for RequestResources {
 impl RequestResources {
     pub(in crate::api) fn new(service: Arc<Service>, shard: ShardId) -> Self {
         Self {
-            memory: service.pools.work.memory(),
+            memory: service.pools.work.new_reservation(),
             service,
             shard,
             open_file: None,
@@ -85,7 +85,7 @@ impl RequestResources {
     }
 
     pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {
-        self.service.memory()
+        self.service.memory_bounds()
     }
 
     pub(super) fn local_copy(&self) -> Option<Arc<Shard>> {
@@ -126,7 +126,7 @@ impl RequestResources {
 
     /// Prepares the next attempt of a read that was stopped for lack of pages or memory. Any other `stop` becomes an error, in which `what`
     /// names the read. Raises `head_consistency` if the next attempt has to read the heads from a quorum.
-    pub(in crate::api) async fn provide_for_retry(
+    pub(in crate::api) async fn retry_after_stop(
         self: &mut Arc<Self>,
         stop: Stop,
         what: &str,
@@ -176,12 +176,12 @@ impl RequestResources {
             return Err(ApiError::Busy(why.to_owned()));
         }
         self.retries += 1;
-        for &WantedPage { life: generation, .. } in &missing.pages {
+        for &PageRef { life: generation, .. } in &missing.pages {
             self.retain_replaced(generation);
         }
         // Keep the shard's file open for the next attempt. Only the first retry waits for it to be opened or fetched.
         if self.retries == 1 {
-            let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.find(&self.shard)).await;
+            let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.open_or_fetch_shard(&self.shard)).await;
             self.open_file = found.ok().and_then(Result::ok).flatten();
         } else if self.open_file.is_none() {
             self.open_file = self.local_copy();
@@ -203,7 +203,7 @@ impl RequestResources {
         let rows = try_join_all(pages.iter().map(|page| self.read_quorum(page.key(), deadline))).await?;
         for (page, row) in pages.into_iter().zip(rows) {
             // A page can be decoded only if it has the version that the head names.
-            let is_wanted_version = |bytes: &Bytes| page.open(bytes).is_some();
+            let is_wanted_version = |bytes: &Bytes| page.decode(bytes).is_some();
             if let Some(bytes) = row.map(|row| row.value.into_bytes()).filter(is_wanted_version) {
                 self.fetched.insert(page.key(), bytes);
             } else {

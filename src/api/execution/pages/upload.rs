@@ -25,7 +25,7 @@ use bytes::Bytes;
 use super::reader::PageReader;
 use super::request_resources::RequestResources;
 use super::written::WrittenPages;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
@@ -35,7 +35,7 @@ use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::clock::nanos;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, upload_key};
-use crate::collections::{Form, Malformed};
+use crate::collections::{Malformed, RawCollection};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
@@ -91,7 +91,8 @@ impl Service {
         offset: usize,
         chunk: &Value,
     ) -> Result<usize, ApiError> {
-        let (mut resources, deadline) = (self.unlimited_resources(&upload.shard), self.deadline(self.config().timeout_max));
+        let (mut resources, deadline) =
+            (self.resources_without_page_limit(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
             // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
             // again.
@@ -111,7 +112,9 @@ impl Service {
                     }
                 }
                 // The computation stopped for lack of pages or memory. Get them, and start again.
-                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut resources).prepare_retry(*missing, &deadline).await?,
+                Err(Stop::NeedsPages(missing)) => {
+                    Arc::make_mut(&mut resources).prepare_retry(*missing, &deadline).await?
+                }
                 Err(Stop::NeedsMemory) => resources.memory.wait(&upload.shard.org, &deadline).await?,
                 Err(stop) => return Err(stop.error("the portion", deadline.timeout)),
             }
@@ -127,7 +130,7 @@ impl Service {
         destination: &Destination,
     ) -> Result<Outcome, ApiError> {
         let Row { value, upd } = self.read_upload(upload).await?.ok_or_else(no_upload)?;
-        let uploaded_length = Form::without_pages(&value).map_err(malformed)?.len(value.value_type());
+        let uploaded_length = RawCollection::without_pages(&value).map_err(malformed)?.len(value.value_type());
         if uploaded_length != length {
             return Err(ApiError::Invalid(format!(
                 "length={length}, and the upload has {uploaded_length} elements: send the portions from offset {uploaded_length} on first"
@@ -135,10 +138,16 @@ impl Service {
         }
         let (source_key, value) = (upload.address().key, value.expiring(None));
         let anchor = self.anchor_changes(&destination.key, value.clone());
-        let put =
-            if destination.keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(destination.expires)) };
+        let put = if destination.keeps_expiry {
+            Change::PutKeepingExpiry(value)
+        } else {
+            Change::Put(value.expiring(destination.expires))
+        };
         let transaction = Transaction {
-            when: vec![(source_key.clone(), Condition::UpdIs(upd)), (destination.key.clone(), destination.condition.clone())],
+            when: vec![
+                (source_key.clone(), Condition::UpdIs(upd)),
+                (destination.key.clone(), destination.condition.clone()),
+            ],
             then: [vec![(destination.key.clone(), put), (source_key.clone(), Change::Del)], anchor].concat(),
             otherwise: vec![(destination.key.clone(), Change::Read), (source_key, Change::Read)],
         };
@@ -171,7 +180,8 @@ impl Service {
     /// The upload's row so far, by a quorum read. `None` if there is no such upload.
     async fn read_upload(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
         self.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await?;
-        Box::pin(self.get(Get { at: upload.address(), consistency: Consistency::Quorum, timeout: upload.timeout })).await
+        Box::pin(self.get(Get { at: upload.address(), consistency: Consistency::Quorum, timeout: upload.timeout }))
+            .await
     }
 
     /// The write of the anchor that ties the pages under `head` to their new `key`. Empty if the collection has no pages.
@@ -197,14 +207,16 @@ impl Service {
     ) -> Result<Outcome, ApiError> {
         let (kind, deadline) = (collection.value_type(), self.deadline(self.config().timeout_max));
         let split = move |_: &Budget| -> Result<Vec<Bytes>, Stop> {
-            let chunks = Form::flat(&collection).map_err(malformed)?.portions(kind);
+            let chunks = RawCollection::flat(&collection).map_err(malformed)?.split_into_chunks(kind);
             Ok(chunks.iter().map(|chunk| chunk.bytes().clone()).collect())
         };
         let chunks = self.compute(&upload.shard.org, &deadline, split).await;
         let mut length = 0;
         for chunk in chunks.map_err(|stop| stop.error("the write", deadline.timeout))? {
-            length =
-                self.add_chunk(upload, length, &Value::from(chunk).of_kind(kind)).await.map_err(as_nothing_written)?;
+            length = self
+                .add_chunk(upload, length, &Value::from(chunk).with_type(kind))
+                .await
+                .map_err(as_nothing_written)?;
         }
         self.finish_upload(upload, length, destination).await
     }
@@ -220,13 +232,18 @@ fn as_nothing_written(error: ApiError) -> ApiError {
 }
 
 /// Whether `chunk` repeats the upload's last chunk. Fails if it is neither the last chunk nor the next one.
-fn is_repeated_chunk(uploaded: Form, offset: usize, kind: ValueType, chunk: &Form) -> Result<bool, ApiError> {
+fn is_repeated_chunk(
+    uploaded: RawCollection,
+    offset: usize,
+    kind: ValueType,
+    chunk: &RawCollection,
+) -> Result<bool, ApiError> {
     let (length, chunk_length) = (uploaded.len(kind), chunk.len(kind));
     // Except in a list, some of the chunk's elements may have existed already.
     let could_be_chunk = |added| if kind == ValueType::List { added == chunk_length } else { added <= chunk_length };
     match length.checked_sub(offset) {
         Some(0) => Ok(false),
-        Some(added) if could_be_chunk(added) && uploaded.ends_with(kind, chunk) => Ok(true),
+        Some(added) if could_be_chunk(added) && uploaded.contains_chunk(kind, chunk) => Ok(true),
         _ => Err(ApiError::Invalid(format!(
             "offset={offset}, and the upload has {length} elements; nothing was added: go on from offset {length}, or begin \
              again with another id"
@@ -256,7 +273,7 @@ fn prepare_append(
     budget: &Budget,
 ) -> Result<ChunkAppend, Stop> {
     let (kind, reader) = (chunk.value_type(), PageReader::new(resources, WrittenPages::default(), budget));
-    let mut collection = Form::flat(chunk).map_err(malformed)?;
+    let mut collection = RawCollection::flat(chunk).map_err(malformed)?;
     match buffer.get(key) {
         None if offset == 0 => {}
         None => return Err(no_upload().into()),
@@ -265,7 +282,8 @@ fn prepare_append(
             return Err(ApiError::Invalid(why).into());
         }
         Some(uploaded) => {
-            let before = Form::open(&uploaded, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
+            let before =
+                RawCollection::open(&uploaded, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
             // A missing page makes any result meaningless, so `reader.check` comes before each result is used.
             let is_repeated_chunk = is_repeated_chunk(before.clone(), offset, kind, &collection);
             reader.check()?;
@@ -293,7 +311,8 @@ fn prepare_append(
 impl Caller {
     /// Checks rights, rate and quota for one step, which adds a value, or nothing.
     async fn admit_upload(&self, shard: &ShardId, added: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
-        self.admit_operations(Want::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64)).await?;
+        self.admit_operations(Permission::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64))
+            .await?;
         Ok(self.service())
     }
 

@@ -19,7 +19,7 @@ pub(in crate::api) struct CommandEffect {
     pub(in crate::api) growth: Option<u64>,
     /// The command has added no data. If it has any `growth`, that is a new key to which it moved data, or
     /// [overhead](TransactionBuffer::add_overhead).
-    pub(in crate::api) only_moves: bool,
+    pub(in crate::api) adds_no_data: bool,
 }
 
 /// The state needed to undo the last command.
@@ -77,7 +77,7 @@ impl TransactionBuffer {
     }
 
     /// Sets whether the following writes only remove or move existing data.
-    pub(in crate::api) fn set_only_removes_or_moves(&mut self, is_removing_or_moving: bool) {
+    pub(in crate::api) fn set_removing_or_moving(&mut self, is_removing_or_moving: bool) {
         self.usage.is_removing_or_moving = is_removing_or_moving;
     }
 
@@ -124,6 +124,6 @@ impl TransactionBuffer {
         let grows = stores_charged_row || self.usage.overhead_bytes > 0;
         let page_bytes = self.pages.bytes().saturating_sub(self.undo.pages.bytes());
         let growth = grows.then_some((self.usage.overhead_bytes + row_bytes + page_bytes) as u64);
-        CommandEffect { keys: self.undo.entries.len(), writes, growth, only_moves: adds_no_data }
+        CommandEffect { keys: self.undo.entries.len(), writes, growth, adds_no_data }
     }
 }

@@ -23,10 +23,10 @@ use super::pages::WrittenPages;
 use crate::api::error::ApiError;
 use crate::api::messages::Publication;
 use crate::clock::ClockOffset;
-use crate::collections::paged::{Generation, PageWrites, life_of};
+use crate::collections::paged::{Generation, PageWrites, generation_of};
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Ballot, Causes, Key, Value, ValueType};
+use crate::types::{Ballot, Key, KeyspaceEvents, Value, ValueType};
 
 /// The most bytes of pub/sub messages that one command may publish.
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -72,7 +72,7 @@ struct BufferedKey {
     /// No later command may write the key, because an HTTP transaction has written it, and its response names that row's version.
     is_frozen: bool,
     /// The keyspace events to report for this write, such as `expire`.
-    keyspace_events: Causes,
+    keyspace_events: KeyspaceEvents,
     /// The number of the last command that used the key. Commands are numbered from 1.
     used_by: u32,
     /// The number of the last command that wrote it.
@@ -81,7 +81,7 @@ struct BufferedKey {
 
 impl BufferedKey {
     fn loaded(row: Option<Row>) -> Self {
-        let loaded_generation = row.as_ref().and_then(|row| life_of(&row.value));
+        let loaded_generation = row.as_ref().and_then(|row| generation_of(&row.value));
         Self { loaded_version: row.as_ref().map(|row| row.upd), loaded_generation, current: row, ..Self::default() }
     }
 
@@ -98,7 +98,7 @@ impl BufferedKey {
             return None;
         }
         let Some(row) = &self.current else { return Some(Change::Del) };
-        let value = row.value.clone().caused_by(self.keyspace_events);
+        let value = row.value.clone().with_keyspace_events(self.keyspace_events);
         Some(if self.keeps_expiry { Change::PutKeepingExpiry(value.expiring(None)) } else { Change::Put(value) })
     }
 }
@@ -206,7 +206,8 @@ impl TransactionBuffer {
 
     /// How many rows its transaction has at most: keys, pages, and an anchor row for each paged collection.
     pub(in crate::api) fn rows(&self) -> usize {
-        let is_head = |entry: &BufferedKey| entry.is_written && entry.current.as_ref().is_some_and(|row| row.value.is_paged());
+        let is_head =
+            |entry: &BufferedKey| entry.is_written && entry.current.as_ref().is_some_and(|row| row.value.is_paged());
         let keys = self.entries.values().map(|entry| usize::from(entry.is_used()) + usize::from(is_head(entry)));
         keys.sum::<usize>() + self.pages.rows()
     }
@@ -305,7 +306,7 @@ impl TransactionBuffer {
     }
 
     /// Puts a value, and keeps the expiry of the previous one.
-    pub(in crate::api) fn replace(&mut self, key: &Key, value: Value) {
+    pub(in crate::api) fn put_keeping_expiry(&mut self, key: &Key, value: Value) {
         let upd = Ballot(self.time);
         self.usage.record_stored_value();
         let entry = self.entry_to_read(key);
@@ -321,10 +322,10 @@ impl TransactionBuffer {
         self.undo.wrote_frozen_key |= is_frozen;
     }
 
-    /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
+    /// Names the keyspace event of what a command has done to a collection: one of [`KeyspaceEvents::NAMES`].
     pub(in crate::api) fn add_keyspace_event(&mut self, key: &Key, event: &str) {
         let entry = self.entry_to_use(key);
-        entry.keyspace_events = entry.keyspace_events.and(event);
+        entry.keyspace_events = entry.keyspace_events.with(event);
     }
 
     /// A pseudo-random number. It is derived from the time, so it is fine for picking members but not for secrets.
@@ -385,7 +386,7 @@ impl TransactionBuffer {
     pub(super) fn page_and_anchor_changes(&self) -> Vec<(Key, Change)> {
         let (mut changes, mut generations) = (Vec::new(), BTreeSet::new());
         for (key, entry) in self.entries.iter().filter(|(_, entry)| entry.is_written) {
-            let Some(generation) = entry.current.as_ref().and_then(|row| life_of(&row.value)) else { continue };
+            let Some(generation) = entry.current.as_ref().and_then(|row| generation_of(&row.value)) else { continue };
             // Stale rows, from before and after a `RENAME`, can show one generation under two keys. Skip the second. The transaction's
             // conditions will refuse it anyway.
             if !generations.insert(generation) {

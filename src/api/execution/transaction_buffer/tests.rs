@@ -30,10 +30,16 @@ fn only_keys_whose_original_row_was_read_get_a_condition() {
     assert_eq!(buffer.get(&key("a")), Some("4".into()), "a read must see the buffer's own write");
     assert_eq!(buffer.get(&key("b")), Some("2".into()));
     assert_eq!(buffer.get(&key("none")), None);
-    assert_eq!(buffer.update(&key("new"), &Update::always(Change::Add(5)), NEEDS_OUTCOME).after.unwrap().value, "5".into());
+    assert_eq!(
+        buffer.update(&key("new"), &Update::always(Change::Add(5)), NEEDS_OUTCOME).after.unwrap().value,
+        "5".into()
+    );
     let transaction = buffer.transaction();
-    let when =
-        [(key("b"), Condition::UpdIs(LOADED_VERSION)), (key("new"), Condition::Absent), (key("none"), Condition::Absent)];
+    let when = [
+        (key("b"), Condition::UpdIs(LOADED_VERSION)),
+        (key("new"), Condition::Absent),
+        (key("none"), Condition::Absent),
+    ];
     assert_eq!(transaction.when, when);
     assert_eq!(transaction.then, [(key("a"), Change::Put("4".into())), (key("new"), Change::Put("5".into()))]);
 }
@@ -42,10 +48,12 @@ fn only_keys_whose_original_row_was_read_get_a_condition() {
 fn a_command_that_is_undone_leaves_no_write_and_no_condition() {
     let mut buffer = buffer(&[("a", "1".into()), ("b", "2".into())]);
     buffer.begin_command();
-    buffer.replace(&key("a"), "34".into());
+    buffer.put_keeping_expiry(&key("a"), "34".into());
     let (before, bytes) = (buffer.transaction(), buffer.bytes());
     buffer.begin_command();
-    assert!(!buffer.has_version(&key("a"), Some(LOADED_VERSION)) && buffer.has_version(&key("b"), Some(LOADED_VERSION)));
+    assert!(
+        !buffer.has_version(&key("a"), Some(LOADED_VERSION)) && buffer.has_version(&key("b"), Some(LOADED_VERSION))
+    );
     assert!(!buffer.effect().writes, "this command has written nothing yet");
     buffer.put(&key("a"), None);
     buffer.put(&key("c"), Some("567".into()));
@@ -63,10 +71,10 @@ fn a_move_counts_as_growth_only_if_its_destination_is_new() {
     let mut buffer = buffer(&[]);
     let mut write_destination = || {
         buffer.begin_command();
-        buffer.set_only_removes_or_moves(true);
+        buffer.set_removing_or_moving(true);
         buffer.put(&key("new"), Some("45".into()));
         let effect = buffer.effect();
-        assert!(effect.only_moves, "a move must not count as adding data");
+        assert!(effect.adds_no_data, "a move must not count as adding data");
         effect.growth
     };
     assert_eq!(write_destination(), Some(5), "the first move creates the key: 3 bytes of key and 2 of value");
@@ -77,7 +85,11 @@ fn a_move_counts_as_growth_only_if_its_destination_is_new() {
 fn a_blind_delete_is_written_even_if_the_key_looks_absent() {
     let mut buffer = buffer(&[]);
     buffer.update(&key("a"), &Update::del(), IGNORES_OUTCOME);
-    assert_eq!(buffer.transaction().then, [(key("a"), Change::Del)], "the delete must be proposed, as another node may have a value");
+    assert_eq!(
+        buffer.transaction().then,
+        [(key("a"), Change::Del)],
+        "the delete must be proposed, as another node may have a value"
+    );
 }
 
 #[test]
@@ -106,7 +118,7 @@ fn a_loaded_row_is_live_even_if_this_clock_is_past_its_expiry() {
 #[test]
 fn moving_a_paged_collection_to_an_unread_key_writes_its_anchor() {
     // A minimal head: the format byte, and the generation 9.
-    let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);
+    let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).with_type(ValueType::List);
     let mut buffer = buffer(&[("from", head.clone()), ("to", head)]);
     let moved = buffer.get(&key("from"));
     buffer.put(&key("from"), None);

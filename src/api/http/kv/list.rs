@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
-use super::{KEY_PATH, other_method};
+use super::{KEY_PATH, method_not_allowed};
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Consistency, List, Scope};
@@ -58,7 +58,7 @@ struct ListOptions {
 /// Checks the query, and responds with a page or a stream.
 pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result<Response, ApiError> {
     if !matches!(parts.method, Method::GET | Method::HEAD) {
-        return Ok(other_method(&parts.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
+        return Ok(method_not_allowed(&parts.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
     }
     let options: ListOptions = request::query(&parts.uri)?;
     if request::consistency(options.consistency.as_deref(), Consistency::Local)? == Consistency::Quorum {
@@ -156,7 +156,7 @@ impl ItemBody {
         let expires = item.value.as_ref().and_then(Value::expires).map(|expires| clock_offset.to_date(expires));
         let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
         let paged = item.value.as_ref().filter(|value| value.is_paged());
-        let length = paged.map(|paged| collections::len_of(paged).unwrap_or_default());
+        let length = paged.map(|paged| collections::count_elements(paged).unwrap_or_default());
         let value = item.value.filter(|_| length.is_none()).map(|value| Blob(value.into_bytes()));
         Self { key: item.key, kind, value, length, upd: item.upd, expires, reason: None }
     }

@@ -28,7 +28,7 @@ use self::list::list;
 use super::conditions::{Conditions, ReadVerdict};
 use super::request::{self, Options, PutOptions};
 use super::typed::{self, JSON_EXPANSION_MAX, JsonConverter, TYPE, UPLOAD_ADVICE};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, date};
 use crate::api::execution::command::{Address, Consistency, Get, Scope, Write};
@@ -81,12 +81,12 @@ async fn one_key(
         Method::GET | Method::HEAD => get(caller, shared, at, parts).await,
         Method::PUT => put(caller, shared, at, parts, body).await,
         Method::DELETE => delete(caller, shared, at, parts).await,
-        ref method => Ok(other_method(method, "a key", "GET,HEAD,PUT,DELETE")),
+        ref method => Ok(method_not_allowed(method, "a key", "GET,HEAD,PUT,DELETE")),
     }
 }
 
 /// Responds to a method that `what` does not support: 204 for `OPTIONS`, otherwise 405. Both list the allowed methods.
-pub(super) fn other_method(method: &Method, what: &str, allowed: &'static str) -> Response {
+pub(super) fn method_not_allowed(method: &Method, what: &str, allowed: &'static str) -> Response {
     let mut response = if *method == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
     } else {
@@ -115,7 +115,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
     };
     if let Some(paged) = row.take_if(needs_pages) {
         let bytes = collections::stored_bytes(&paged.value).min(ASSEMBLED_BYTES_MAX);
-        reservation.resize_before(bytes, &caller.deadline(caller.timeout(timeout))).await?;
+        reservation.resize_with_deadline(bytes, &caller.deadline(caller.timeout(timeout))).await?;
         row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
@@ -160,7 +160,7 @@ async fn put(
     check_local_write(consistency, &condition)?;
     let expires = ttl_options.expires(caller)?;
     // Check the permission before the body takes up memory.
-    caller.check(Want::Write(&at.shard))?;
+    caller.check(Permission::Write(&at.shard))?;
     let value_bytes_max = caller.config().value_bytes_max;
     let received = read_value(caller, body, kind).await?;
     // The body's memory stays reserved until the request ends.

@@ -42,7 +42,7 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-pub(super) fn is_asked_for<B>(request: &Request<B>) -> bool {
+pub(super) fn matches_request<B>(request: &Request<B>) -> bool {
     request.uri().path() == "/" && matches!(*request.method(), Method::GET | Method::HEAD)
 }
 

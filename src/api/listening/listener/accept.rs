@@ -129,7 +129,7 @@ impl AcceptContext {
         if let Some(permits) = self.take_permits(&caller) {
             let accept_context = self.clone();
             self.signals.connections.spawn(async move {
-                let abort = Cancellation::of(accept_context.signals.abort.clone());
+                let abort = Cancellation::new(accept_context.signals.abort.clone());
                 let _ = abort.unless_cancelled(pin!(accept_context.serve_connection(stream, caller, permits))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
@@ -154,7 +154,7 @@ impl AcceptContext {
                 (self.permits_max, "")
             };
         // Name what lowered the limit, if anything did: the limit of open files, or the memory limit.
-        let advice = if self.permits_max < self.service.memory().connections {
+        let advice = if self.permits_max < self.service.memory_bounds().connections {
             ", or raise the node's limit of open files (ulimit -Hn)"
         } else if self.permits_max < CONNECTIONS_MAX {
             ", or raise [node] memory_max"

@@ -42,7 +42,7 @@ impl AcceptContext {
     /// Whether this client must use TLS on this port.
     fn needs_tls(&self, caller: &Caller) -> bool {
         let Some(bound) = self.bound.filter(|_| self.tls.is_some()) else { return false };
-        !caller.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
+        !caller.client_probe().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
     }
 
     /// Serves one connection, from detecting its dialect to closing it.
@@ -83,7 +83,7 @@ impl AcceptContext {
         let has_unread_input = if is_resp {
             match resp::serve(&mut buffered, input, caller, self.shared, backlog).await {
                 resp::Ended::Killed => return,
-                ended => ended == resp::Ended::Unread,
+                ended => ended == resp::Ended::Aborted,
             }
         } else {
             http::serve(&mut buffered, caller, self.shared, backlog).await == http::HttpEnd::Unread

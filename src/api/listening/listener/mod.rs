@@ -24,7 +24,7 @@ use crate::api::access::authorizer::Authorizer;
 use crate::api::admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use crate::api::execution::service::Service;
 use crate::api::resp::Shared;
-use crate::transport::port_identity::PortIdentity;
+use crate::transport::port_identity::PortTlsPaths;
 
 /// The default limit on concurrent connections.
 pub const CONNECTIONS_MAX: usize = 2_048;
@@ -80,7 +80,7 @@ pub struct Server {
     unreachable_reason: watch::Receiver<Option<String>>,
     accept_context: AcceptContext,
     accepting: JoinHandle<()>,
-    tls: Option<PortIdentity>,
+    tls: Option<PortTlsPaths>,
 }
 
 /// Listens on the socket and serves every connection, until [`Server::shutdown`].
@@ -94,7 +94,10 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
     signals.connections.spawn(Arc::clone(&authorizer).watch_token_files(signals.stop.clone()));
     let (report_unreachable, unreachable_reason) = watch::channel(None);
     let shared = Shared::new(&config.path, config.connections_max, &service);
-    let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
+    let replies = WaitingReplies::new(
+        config.replies_bytes_max,
+        service.pools.socket_output_buffers(config.replies_total_bytes_max),
+    );
     let accept_context = AcceptContext {
         service,
         authorizer,
@@ -131,7 +134,7 @@ impl Server {
     }
 
     /// Sets the certificate for the TCP ports that are opened from now on.
-    pub(crate) fn set_tls(&mut self, files: Option<PortIdentity>) {
+    pub(crate) fn set_tls(&mut self, files: Option<PortTlsPaths>) {
         self.tls = files;
     }
 

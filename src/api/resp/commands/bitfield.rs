@@ -27,7 +27,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, is_read_only: bool) -> Result<R
     let steps = parse(args)?;
     if let Some(fields) = fields_if_read_only(&steps) {
         return Ok(Request::query([key.clone()], move |workspace, reply| {
-            workspace.budget.pay(fields.len() * ITEM_STEPS)?;
+            workspace.budget.charge(fields.len() * ITEM_STEPS)?;
             let value = workspace.buffer.get(&key).unwrap_or_default();
             if reply.wrong_type_if_collection(Some(&value)) {
                 return Ok(());
@@ -42,7 +42,7 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, is_read_only: bool) -> Result<R
     }
     let length = length(&steps);
     Ok(Request::edit(key, length, move |key, workspace, reply| {
-        workspace.budget.pay(steps.len() * ITEM_STEPS)?;
+        workspace.budget.charge(steps.len() * ITEM_STEPS)?;
         workspace.pad_and_modify(key, length, reply, |value, reply| {
             reply.array(steps.len());
             for step in &steps {

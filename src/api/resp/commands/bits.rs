@@ -1,6 +1,6 @@
 //! Commands that treat a value as a bitmap, with the highest bit of each byte first. Pure.
 //!
-//! Each command's function parses its arguments into a `Request`: a `view` reads one key, an `edit` changes one, and an `atomic` request
+//! Each command's function parses its arguments into a `Request`: a `costly_read` reads one key, an `edit` changes one, and an `atomic` request
 //! works on several. An *offset* is the position of a bit in the value.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::api::admission::budget::{Budget, Stop, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::api::resp::views::View;
+use crate::api::resp::views::ReadCommand;
 use crate::types::{Key, Value};
 
 /// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
@@ -33,7 +33,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 ];
 
 fn get_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::view(limits.key(args.at(1))?, BitQuery::At(parse_bit_offset(args.at(2))?)))
+    Ok(Request::costly_read(limits.key(args.at(1))?, BitQuery::At(parse_bit_offset(args.at(2))?)))
 }
 
 fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -55,7 +55,7 @@ fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn count_bits(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     Ok(match parse_bitcount_range(args) {
-        Ok(range) => Request::view(key, BitQuery::Count(range)),
+        Ok(range) => Request::costly_read(key, BitQuery::Count(range)),
         Err(refusal) => Request::error_if_key_exists(key, refusal, Some(0)),
     })
 }
@@ -87,7 +87,7 @@ fn find_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         _ => Err(syntax()),
     };
     Ok(match range {
-        Ok(range) => Request::view(key, BitQuery::First { is_set, range, has_end: args.len() > 4 }),
+        Ok(range) => Request::costly_read(key, BitQuery::First { is_set, range, has_end: args.len() > 4 }),
         // Without a value, Redis replies -1 to a search for a set bit and 0 to one for a clear bit, whatever the range is.
         Err(refusal) => Request::error_if_key_exists(key, refusal, Some(if is_set { -1 } else { 0 })),
     })
@@ -151,7 +151,7 @@ impl BitRange {
     }
 }
 
-impl View for BitQuery {
+impl ReadCommand for BitQuery {
     /// The cost of the query, in steps of the work budget: two for each byte that it looks at.
     fn steps(&self, length: usize) -> usize {
         match *self {
@@ -273,12 +273,12 @@ impl Operator {
             *times += 1;
         }
         let length = named.values().map(|(value, _)| value.as_bytes().len()).max().unwrap_or_default();
-        budget.pay(copy_steps(length))?;
+        budget.charge(copy_steps(length))?;
         // NOT is done as an XOR with all ones.
         let neutral = if matches!(self, Operator::And | Operator::Not) { 0xff } else { 0 };
         let mut combined = vec![neutral; length];
         for (value, times) in named.values() {
-            budget.pay(copy_steps(length))?;
+            budget.charge(copy_steps(length))?;
             let (overlap, beyond) = combined.split_at_mut(value.as_bytes().len());
             let pairs = overlap.iter_mut().zip(value.as_bytes());
             match self {

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
 use crate::api::glob::Glob;
 use crate::api::messages::{Hub, Topic, TopicKind};
@@ -107,7 +107,7 @@ fn subscribers(args: Args<'_>, kind: TopicKind) -> Request {
     subscription_query(move |hub, scope, budget, reply| {
         reply.array(2 * names.len());
         for name in &names {
-            budget.pay(ITEM_STEPS + name.len())?;
+            budget.charge(ITEM_STEPS + name.len())?;
             reply.bulk(name);
             reply.count(hub.subscribers(&Topic::new(scope.clone(), kind, name.clone())));
         }
@@ -118,26 +118,28 @@ fn subscribers(args: Args<'_>, kind: TopicKind) -> Request {
 /// `PUBSUB NUMPAT`.
 fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
     reply.count(
-        hub.topics(scope, TopicKind::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?,
+        hub.topics(scope, TopicKind::Pattern).try_fold(0, |count, _| budget.charge(ITEM_STEPS).map(|()| count + 1))?,
     );
     Ok(())
 }
 
 /// Builds a read request whose reply `answer` writes from the subscriptions of the caller's namespace. `answer` pays for its work from the
 /// `Budget`, and stops if that is spent.
-fn subscription_query(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
+fn subscription_query(
+    answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static,
+) -> Request {
     Request::from(Job::reading(|context| async move {
         // `keyspace.base_shard()` is the shard of database 0, so all Redis databases of a namespace share their channels.
         let (caller, scope, version) = (context.caller.clone(), context.keyspace.base_shard(), context.version);
-        caller.check(Want::Read(&scope))?;
+        caller.check(Permission::Read(&scope))?;
         caller.charge_request(&scope.org)?;
         // Resized to the reply's length below.
         let mut reservation = caller.reply_reservation(&scope.org);
         let compute_reply = move |budget: &Budget| {
-            CommandResponse::unless_stopped(version, |reply| answer(caller.messages(), &scope, budget, reply))
+            CommandResponse::try_new(version, |reply| answer(caller.messages(), &scope, budget, reply))
         };
         let response = context.compute_read(SLICE_STEPS, compute_reply).await?;
-        reservation.resize(response.out.len())?;
+        reservation.resize(response.encoded_reply.len())?;
         Ok(CommandResponse { reservation: Some(reservation), ..response })
     }))
 }

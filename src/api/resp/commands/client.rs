@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::introspection::help;
-use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
+use super::spec::{NO_KEY, O_1, Spec, TABLE_SCAN_STEPS};
 use crate::api::execution::command::Consistency;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, excerpt, integer, syntax};
 use crate::api::resp::clients::{ClientFilter, ClientKind};
@@ -29,10 +29,10 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "6.2.0", O_1, "What CLIENT LIST tells, of this connection alone"),
     Spec::new("client|kill", -3, "admin", NO_KEY, kill)
         .about("connection", "2.4.0", O_CLIENTS, "Ends connections")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("client|list", -2, "admin", NO_KEY, list)
         .about("connection", "2.4.0", O_CLIENTS, "The connections that speak RESP, as far as you may see them")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("client|no-evict", 3, "admin", NO_KEY, on_or_off)
         .about("connection", "7.0.0", O_1, "Nothing: no connection is evicted"),
     Spec::new("client|no-touch", 3, "", NO_KEY, on_or_off)
@@ -137,7 +137,7 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         return Err(syntax());
     }
     Ok(Request::server_query(move |handler_context, reply| {
-        let is_blocked = |id| handler_context.shared.executor.blocked.is_blocked(id);
+        let is_blocked = |id| handler_context.shared.executor.blocked_clients.is_blocked(id);
         reply.verbatim(&handler_context.shared.clients.list(
             &filter,
             handler_context.client,
@@ -184,13 +184,15 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let id = integer(args.at(2))?;
     Ok(Request::action(move |handler_context, reply| {
-        reply.count(handler_context.shared.executor.blocked.unblock(id, is_error, handler_context.caller).into());
+        reply.count(
+            handler_context.shared.executor.blocked_clients.unblock(id, is_error, handler_context.caller).into(),
+        );
     }))
 }
 
 /// Kills the matching connections, and returns their number.
 fn end(filter: &ClientFilter, handler_context: &mut HandlerContext<'_>) -> usize {
     let (count, is_me) = handler_context.shared.clients.kill(filter, handler_context.client, handler_context.caller);
-    handler_context.session.ended |= is_me;
+    handler_context.session.is_closing |= is_me;
     count
 }

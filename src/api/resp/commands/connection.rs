@@ -32,7 +32,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .in_scripts(true),
     Spec::new("reset", 1, "fast", NO_KEY, |_, _| Ok(Request::Immediate(Immediate::Reset)))
         .about("connection", "6.2.0", O_1, "Makes the connection as it was at its beginning"),
-    Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.ended = true)))
+    Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.is_closing = true)))
         .about("connection", "1.0.0", O_1, "Ends the connection"),
     Spec::new("readonly", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Local)))
         .about("cluster", "3.0.0", O_1, "Reads are of this node's copy, as they are by default"),
@@ -80,7 +80,11 @@ fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let not_a_number = |_| Refusal::new("ERR Protocol version is not an integer or out of range");
     let version = match args.len() {
-        1 => return Ok(Request::server_query(|handler_context, reply| write_hello_reply(handler_context.session, reply))),
+        1 => {
+            return Ok(Request::server_query(|handler_context, reply| {
+                write_hello_reply(handler_context.session, reply)
+            }));
+        }
         _ => match integer(args.at(1)).map_err(not_a_number)? {
             2 => Version::Resp2,
             3 => Version::Resp3,

@@ -62,11 +62,11 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         // A sum of small numbers is cheap. Any other may have thousands of digits.
         let is_small = increment.is_small() && Float::looks_small(workspace.buffer.peek(key));
-        workspace.budget.pay(if is_small { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
+        workspace.budget.charge(if is_small { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
         match float_sum(key, increment, workspace) {
             Ok(sum) => {
                 reply.bulk(&sum);
-                workspace.buffer.replace(key, Value::from(sum));
+                workspace.buffer.put_keeping_expiry(key, Value::from(sum));
             }
             Err(why) => reply.failure(&why),
         }

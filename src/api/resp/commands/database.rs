@@ -8,15 +8,15 @@
 use bytes::{Bytes, BytesMut};
 
 use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
-use crate::api::access::Want;
-use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Slice, Stop};
+use crate::api::access::Permission;
+use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Stop, TimeSlice};
 use crate::api::error::ApiError;
 use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::glob::{Glob, literal_prefix};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::api::resp::keyspace::{Keyspace, several_shards_error};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
@@ -55,7 +55,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
     let job = Job::writing(move |context| async move {
         context.caller.clear(&context.keyspace.shard, context.write_consistency).await?;
         for other in others(&context.keyspace) {
-            if other != context.keyspace && context.caller.may(Want::Write(&other.shard)) {
+            if other != context.keyspace && context.caller.may(Permission::Write(&other.shard)) {
                 context.caller.clear(&other.shard, context.write_consistency).await?;
             }
         }
@@ -67,16 +67,17 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
 async fn random_key(mut context: Context) -> Result<CommandResponse, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let key = context.caller.random_key(&context.keyspace.shard).await?;
-    Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
+    Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(decode_key).as_deref())))
 }
 
 fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pattern = limits.pattern(args.at(1))?;
     let in_script = Some(keys_in_script(pattern.clone()));
     let job = Job::reading(|mut context| async move {
-        let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
+        let ((shard, prefix), glob) =
+            (context.keyspace.shard_and_prefix(&literal_prefix(&pattern))?, Glob::new(&pattern));
         context.catch_up_to_list(&shard).await?;
-        let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&bytes_of(key), budget);
+        let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&decode_key(key), budget);
         let keys = context.caller.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
     });
@@ -86,24 +87,24 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn keys_in_script(pattern: Bytes) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
-        workspace.budget.pay(LARGE_ITEM_STEPS)?;
+        workspace.budget.charge(LARGE_ITEM_STEPS)?;
         copy.each_key(prefix_in(copy, workspace.keyspace, &pattern)?, workspace.buffer, |key| {
-            workspace.budget.pay(ITEM_STEPS)?;
-            if glob.matches(&bytes_of(&key), workspace.budget)? {
+            workspace.budget.charge(ITEM_STEPS)?;
+            if glob.matches(&decode_key(&key), workspace.budget)? {
                 bytes += size_of::<Key>() + key.as_str().len();
                 keys.push(key);
             }
             Ok(check_reply_bytes(bytes)?)
         })?;
         reply.array(keys.len());
-        keys.iter().for_each(|key| reply.bulk(&bytes_of(key)));
+        keys.iter().for_each(|key| reply.bulk(&decode_key(key)));
         Ok(())
     })
 }
 
 /// The prefix of the keys that match a pattern. Fails unless they live in the script's shard.
 fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<String, ApiError> {
-    let (shard, prefix) = keyspace.of_pattern(&literal_prefix(pattern))?;
+    let (shard, prefix) = keyspace.shard_and_prefix(&literal_prefix(pattern))?;
     if shard == copy.shard { Ok(prefix) } else { Err(several_shards_error()) }
 }
 
@@ -129,7 +130,7 @@ impl Scan {
                 let count = usize::try_from(integer(options.next_arg())?).ok();
                 scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
             } else if takes_type && options.take_with_operands("TYPE", 1) {
-                scan.type_filter = ValueType::named(options.next_arg());
+                scan.type_filter = ValueType::from_name(options.next_arg());
                 scan.is_type_known = scan.type_filter.is_some();
             } else {
                 return Err(syntax());
@@ -158,7 +159,7 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
 
 async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<CommandResponse, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
-    let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
+    let ((shard, _), glob) = (context.keyspace.shard_and_prefix(&literal_prefix(pattern))?, Glob::new(pattern));
     // A scan has to return the keys that exist from its first page on, so a new scan catches up first. A scan is new here unless its
     // cursor came from this node's file of the shard.
     if !context.caller.service().store().loaded_shard(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
@@ -171,14 +172,14 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Comm
         reply.array(2);
         reply.bulk(listed.cursor.to_string().as_bytes());
     });
-    answer_keys(&context, head.out, keys).await
+    answer_keys(&context, head.encoded_reply, keys).await
 }
 
 fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, workspace.keyspace, pattern)?;
-        workspace.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
+        workspace.budget.charge(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
         let listed = copy.scan_page(scan.type_filter, cursor, limit, workspace.buffer)?;
         let keys = if scan.is_type_known {
             matching(&listed.keys, &Glob::new(pattern), workspace.budget)?
@@ -188,13 +189,13 @@ fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
         reply.array(2);
         reply.bulk(listed.cursor.to_string().as_bytes());
         reply.array(keys.len());
-        keys.iter().for_each(|key| reply.bulk(&bytes_of(key)));
+        keys.iter().for_each(|key| reply.bulk(&decode_key(key)));
         Ok(())
     })
 }
 
 fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop> {
-    let kept = |key: &Key| glob.matches(&bytes_of(key), budget).map(|is| is.then(|| key.clone()));
+    let kept = |key: &Key| glob.matches(&decode_key(key), budget).map(|is| is.then(|| key.clone()));
     keys.iter().filter_map(|key| kept(key).transpose()).collect()
 }
 
@@ -203,11 +204,11 @@ async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Re
     // Reserve the reply's memory. The reply carries the reservation with it.
     let mut reservation = context.caller.reply_reservation(&context.keyspace.shard.org);
     reservation.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
-    let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
+    let (mut reply, mut slice) = (Reply::new(&mut out, context.version), TimeSlice::default());
     reply.array(keys.len());
     for key in keys {
-        reply.bulk(&bytes_of(&key));
+        reply.bulk(&decode_key(&key));
         slice.spend_and_yield(ITEM_STEPS).await;
     }
-    Ok(CommandResponse { out, reservation: Some(reservation), ..CommandResponse::default() })
+    Ok(CommandResponse { encoded_reply: out, reservation: Some(reservation), ..CommandResponse::default() })
 }

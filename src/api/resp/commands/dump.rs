@@ -7,8 +7,8 @@
 //! A small collection is *flat*: one value. A large one is *paged*: its key holds a *head*, and its elements are in further rows. CPU work
 //! is charged to a budget, in *steps* of about a nanosecond.
 
-use super::collections::HELD_ELEMENT_BYTES;
-use super::expiry::{Since, Unit, expiry};
+use super::collections::ELEMENT_MEMORY_BYTES;
+use super::expiry::{TtlOrigin, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
@@ -17,9 +17,9 @@ use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, synta
 use crate::api::resp::invalid_arguments::BUSY_KEY;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
-use crate::api::resp::views::{OutcomeReply, PagedView, View};
+use crate::api::resp::views::{OutcomeReply, PagedReadCommand, ReadCommand};
 use crate::api::resp::workspace::Workspace;
-use crate::collections::Form;
+use crate::collections::RawCollection;
 use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
 use crate::collections::stream::STREAM_NAME_BYTES_MAX;
@@ -31,7 +31,7 @@ use crate::types::{Expiry, InvalidInput, Key, Value};
 /// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, Dump)))
+    Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::costly_read(l.key(a.at(1))?, Dump)))
         .about("generic", "2.6.0", O_LENGTH, "A value as RESTORE takes it, here or in Redis"),
     Spec::new("restore", -4, "write", ONE_KEY, restore)
         .about("generic", "2.6.0", O_LENGTH, "Sets a key to what DUMP returned, here or in Redis")
@@ -62,10 +62,10 @@ pub(super) fn restore_steps(bytes: usize) -> usize {
     ITEM_STEPS + 128 * bytes
 }
 
-/// The read that `DUMP` does. `View` answers from a value in one row, and `PagedView` from a large collection with its pages.
+/// The read that `DUMP` does. `ReadCommand` answers from a value in one row, and `PagedReadCommand` from a large collection with its pages.
 struct Dump;
 
-impl View for Dump {
+impl ReadCommand for Dump {
     fn steps(&self, length: usize) -> usize {
         3 * length
     }
@@ -74,19 +74,19 @@ impl View for Dump {
         reply.bulk_or_nil(value.map(dump).as_deref());
     }
 
-    fn as_paged(&self) -> Option<&dyn PagedView> {
+    fn as_paged(&self) -> Option<&dyn PagedReadCommand> {
         Some(self)
     }
 }
 
-impl PagedView for Dump {
+impl PagedReadCommand for Dump {
     fn reply_bytes(&self, head: &Value) -> usize {
-        Form::without_pages(head).map_or(0, |form| form.weight())
+        RawCollection::without_pages(head).map_or(0, |form| form.approximate_bytes())
     }
 
     fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let flat = workspace.flattened(head, REPLY_BYTES_MAX)?;
-        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.value_type())));
+        reply.bulk(&dump(&Value::from(flat.bytes().clone()).with_type(head.value_type())));
         Ok(())
     }
 }
@@ -103,11 +103,11 @@ fn dump(value: &Value) -> Vec<u8> {
 struct RestoreOptions {
     replaces: bool,
     /// What the time to live counts from.
-    since: Since,
+    since: TtlOrigin,
 }
 
 fn parse_restore_options(args: Args<'_>) -> Result<RestoreOptions, Refusal> {
-    let (mut replaces, mut since) = (false, Since::Now);
+    let (mut replaces, mut since) = (false, TtlOrigin::Now);
     let mut options = OptionReader::new(args, 4);
     // These options give the usage statistics of a value in Redis, which are of no use here.
     let (mut has_idle_time, mut has_frequency) = (false, false);
@@ -115,7 +115,7 @@ fn parse_restore_options(args: Args<'_>) -> Result<RestoreOptions, Refusal> {
         if options.take_flag("REPLACE") {
             replaces = true;
         } else if options.take_flag("ABSTTL") {
-            since = Since::Epoch;
+            since = TtlOrigin::Epoch;
         } else if !has_frequency && options.take_with_operands("IDLETIME", 1) {
             has_idle_time = true;
             if integer(options.next_arg())? < 0 {
@@ -169,13 +169,14 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             return Ok(());
         }
         workspace.require_long_timeout()?;
-        workspace.budget.pay(restore_steps(dumped.len()))?;
-        let MemoryBounds { transaction: max, held: elements_memory_max, .. } = *workspace.resources.memory_bounds();
+        workspace.budget.charge(restore_steps(dumped.len()))?;
+        let MemoryBounds { transaction: max, command_data: elements_memory_max, .. } =
+            *workspace.resources.memory_bounds();
         // Reserve memory for the worst case. A stream can expand beyond `EXPANSION_FACTOR_MAX`, because its dump names a field only once
         // for a hundred entries.
         let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(EXPANSION_FACTOR_MAX * dumped.len()) };
         workspace.reserve_memory(MemoryUse::Copies, MEMORY_FACTOR * unpacked)?;
-        let members_max = elements_memory_max / HELD_ELEMENT_BYTES;
+        let members_max = elements_memory_max / ELEMENT_MEMORY_BYTES;
         let flat = match decode_dump_within(&dumped, max, members_max) {
             Ok(flat) => flat,
             Err(Unreadable::TooLarge { .. }) => {
@@ -189,8 +190,8 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
                 return Ok(());
             }
         };
-        let form = Form::flat(&flat).unwrap_or_default();
-        workspace.check_element(form.longest(flat.value_type()))?;
+        let form = RawCollection::flat(&flat).unwrap_or_default();
+        workspace.check_element_size(form.largest_element_bytes(flat.value_type()))?;
         // Split the collection into pages, which are written when the command ends, and get its head.
         let is_first_change = true;
         let head = workspace.encode_collection(&form, flat.value_type(), is_first_change)?;
@@ -201,7 +202,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
     })
 }
 
-fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<Expiry>, Refusal> {
+fn expiry_of(args: Args<'_>, since: TtlOrigin, limits: Limits<'_>) -> Result<Option<Expiry>, Refusal> {
     match integer(args.at(2))? {
         0 => Ok(None),
         ..0 => Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
@@ -224,7 +225,7 @@ fn decode_dump_within(dumped: &[u8], bytes_max: usize, members_max: usize) -> Re
         return Err(Unreadable::WrongChecksum);
     }
     let (object, _version) = checked.split_last_chunk::<2>().ok_or(Unreadable::WrongChecksum)?;
-    rdb::read_within(object, bytes_max, members_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
+    rdb::read_within(object, bytes_max, members_max).map(|(kind, bytes)| Value::from(bytes).with_type(kind))
 }
 
 fn refusal_of(why: Unreadable, max: usize) -> Refusal {

@@ -11,23 +11,23 @@ use crate::types::Expiry;
 /// and the `Limits`, which also supply the current time.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("expire", -3, "write", ONE_KEY, |a, l| expire("expire", a, l, Unit::Seconds, Since::Now))
+    Spec::new("expire", -3, "write", ONE_KEY, |a, l| expire("expire", a, l, Unit::Seconds, TtlOrigin::Now))
         .about("generic", "1.0.0", O_1, "Has a value expire, in seconds"),
-    Spec::new("pexpire", -3, "write", ONE_KEY, |a, l| expire("pexpire", a, l, Unit::Millis, Since::Now))
+    Spec::new("pexpire", -3, "write", ONE_KEY, |a, l| expire("pexpire", a, l, Unit::Millis, TtlOrigin::Now))
         .about("generic", "2.6.0", O_1, "Has a value expire, in milliseconds"),
-    Spec::new("expireat", -3, "write", ONE_KEY, |a, l| expire("expireat", a, l, Unit::Seconds, Since::Epoch))
+    Spec::new("expireat", -3, "write", ONE_KEY, |a, l| expire("expireat", a, l, Unit::Seconds, TtlOrigin::Epoch))
         .about("generic", "1.2.0", O_1, "Has a value expire at a Unix time in seconds"),
-    Spec::new("pexpireat", -3, "write", ONE_KEY, |a, l| expire("pexpireat", a, l, Unit::Millis, Since::Epoch))
+    Spec::new("pexpireat", -3, "write", ONE_KEY, |a, l| expire("pexpireat", a, l, Unit::Millis, TtlOrigin::Epoch))
         .about("generic", "2.6.0", O_1, "Has a value expire at a Unix time in milliseconds"),
     Spec::new("persist", 2, "write", ONE_KEY, persist)
         .about("generic", "2.2.0", O_1, "Has a value never expire"),
-    Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, Since::Now))
+    Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, TtlOrigin::Now))
         .about("generic", "1.0.0", O_1, "How long a value has left, in seconds"),
-    Spec::new("pttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, Since::Now))
+    Spec::new("pttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, TtlOrigin::Now))
         .about("generic", "2.6.0", O_1, "How long a value has left, in milliseconds"),
-    Spec::new("expiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, Since::Epoch))
+    Spec::new("expiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, TtlOrigin::Epoch))
         .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in seconds"),
-    Spec::new("pexpiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, Since::Epoch))
+    Spec::new("pexpiretime", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Millis, TtlOrigin::Epoch))
         .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in milliseconds"),
 ];
 
@@ -40,7 +40,7 @@ pub(super) enum Unit {
 
 /// What a time counts from: the present, or the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Since {
+pub(super) enum TtlOrigin {
     Now,
     Epoch,
 }
@@ -51,11 +51,11 @@ const ONE_IF_MET: &OutcomeReply = &OutcomeReply::of(|outcome, reply| {
 });
 
 /// The options of `SET` and `GETEX` that give an expiry.
-const OPTIONS: [(&str, Unit, Since); 4] = [
-    ("EX", Unit::Seconds, Since::Now),
-    ("PX", Unit::Millis, Since::Now),
-    ("EXAT", Unit::Seconds, Since::Epoch),
-    ("PXAT", Unit::Millis, Since::Epoch),
+const OPTIONS: [(&str, Unit, TtlOrigin); 4] = [
+    ("EX", Unit::Seconds, TtlOrigin::Now),
+    ("PX", Unit::Millis, TtlOrigin::Now),
+    ("EXAT", Unit::Seconds, TtlOrigin::Epoch),
+    ("PXAT", Unit::Millis, TtlOrigin::Epoch),
 ];
 
 /// Parses the expiry option of `command` at index `index`. `None` if there is no such option with an argument.
@@ -69,15 +69,15 @@ pub(super) fn option(
     if index + 1 >= args.len() {
         return Err(syntax());
     }
-    positive(command, integer(args.at(index + 1))?, *unit, *since, limits).map(Some)
+    positive_expiry(command, integer(args.at(index + 1))?, *unit, *since, limits).map(Some)
 }
 
 /// Like `expiry`, for the commands that refuse a time of zero or less.
-pub(super) fn positive(
+pub(super) fn positive_expiry(
     command: &str,
     count: i64,
     unit: Unit,
-    since: Since,
+    since: TtlOrigin,
     limits: Limits<'_>,
 ) -> Result<Expiry, Refusal> {
     if count <= 0 { Err(invalid(command)) } else { expiry(command, count, unit, since, limits) }
@@ -89,12 +89,12 @@ pub(super) fn expiry(
     command: &str,
     count: i64,
     unit: Unit,
-    since: Since,
+    since: TtlOrigin,
     limits: Limits<'_>,
 ) -> Result<Expiry, Refusal> {
     let millis = if unit == Unit::Seconds { count.checked_mul(1_000) } else { Some(count) };
     let millis = millis.ok_or_else(|| invalid(command))?;
-    if since == Since::Epoch {
+    if since == TtlOrigin::Epoch {
         return Ok(Expiry(limits.clock_offset().time_at(Expiry::at_millis(millis).0)));
     }
     let now = limits.time();
@@ -111,7 +111,7 @@ fn persist(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::write(limits.key(args.at(1))?, update, ONE_IF_MET))
 }
 
-fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: TtlOrigin) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let mut options = OptionReader::new(args, 3);
     let [nx, xx, gt, lt] = options.flags(["NX", "XX", "GT", "LT"]);
@@ -138,9 +138,9 @@ fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: 
 }
 
 /// `TTL` and its relatives. The reply is -2 if the key has no value, and -1 if the value never expires.
-fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: TtlOrigin) -> Result<Request, Refusal> {
     // The moment that the reply counts from, in the cluster's time: now, or the Unix epoch.
-    let since = if since == Since::Now { limits.time() } else { limits.clock_offset().time_at(0) };
+    let since = if since == TtlOrigin::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
         let Some(value) = value else { return reply.integer(-2) };
         let Some(expires) = value.expires() else { return reply.integer(-1) };

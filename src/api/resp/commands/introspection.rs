@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::spec::{MovableKeys, NO_KEY, O_1, O_KEYS, O_NAMES, Spec, TABLE_STEPS};
+use super::spec::{MovableKeys, NO_KEY, O_1, O_KEYS, O_NAMES, Spec, TABLE_SCAN_STEPS};
 use super::{commands, spec_of, specs, subcommands};
 use crate::api::resp::args::{Args, Refusal, queried_names};
 use crate::api::resp::inline::OwnedArgs;
@@ -18,19 +18,19 @@ use crate::api::resp::request::Request;
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("command", -1, "", NO_KEY, |_, _| Ok(Request::constant(describe_all)))
         .about("server", "2.8.13", O_NAMES, "Describes every command")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("command|count", 2, "", NO_KEY, |_, _| Ok(Request::constant(|reply| reply.count(commands().count()))))
         .about("server", "2.8.13", O_1, "How many commands there are"),
     Spec::new("command|docs", -2, "", NO_KEY, |a, _| with_command_names(a, docs))
         .about("server", "7.0.0", O_NAMES, "What commands do")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("command|getkeys", -3, "", NO_KEY, |a, _| get_keys(a))
         .about("server", "2.8.13", O_KEYS, "The keys that a command names"),
     Spec::new("command|help", 2, "", NO_KEY, |_, _| Ok(help("command")))
         .about("server", "5.0.0", O_1, "The subcommands of COMMAND"),
     Spec::new("command|info", -2, "", NO_KEY, |a, _| with_command_names(a, info))
         .about("server", "2.8.13", O_NAMES, "Describes commands")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("command|list", 2, "", NO_KEY, |_, _| Ok(Request::constant(list_names)))
         .about("server", "7.0.0", O_NAMES, "The names of all commands"),
 ];

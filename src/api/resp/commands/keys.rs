@@ -89,7 +89,7 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         let is_free = from != to && workspace.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
             // A rename only moves data, so a full quota allows it. `add_keyspace_event` names the event for keyspace notifications.
-            workspace.buffer.set_only_removes_or_moves(true);
+            workspace.buffer.set_removing_or_moving(true);
             workspace.buffer.put(&from, None);
             workspace.buffer.put(&to, Some(value));
             workspace.buffer.add_keyspace_event(&to, "rename_to");

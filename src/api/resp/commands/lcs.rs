@@ -101,7 +101,7 @@ impl Lcs {
     /// Takes time proportional to the number of byte pairs of `one` and `other`, and one bit of memory for each pair.
     fn of(one: &[u8], other: &[u8], form: LcsForm, budget: &Budget) -> Result<Self, Stop> {
         // Charge the whole cost first, so that a budget that is too small stops the work before it begins.
-        budget.pay(steps(one, other))?;
+        budget.charge(steps(one, other))?;
         // One bit for each pair of prefixes: whether dropping the last byte of the first leaves a longer common subsequence than
         // dropping the last byte of the second.
         let mut drops_first = vec![0; if form == LcsForm::Length { 0 } else { (one.len() * other.len()).div_ceil(8) }];
@@ -109,7 +109,7 @@ impl Lcs {
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
             // Charge each row again: a budget of time checks its deadline only when it is charged.
-            budget.pay(steps(&[], other))?;
+            budget.charge(steps(&[], other))?;
             // `diagonal`, `left` and `above` are the neighbours of the current cell in the usual dynamic-programming table.
             let (mut diagonal, mut left) = (0, 0);
             for (column, (length, candidate)) in lengths.iter_mut().skip(1).zip(other).enumerate() {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::introspection::help;
-use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_STEPS};
-use crate::api::access::Want;
+use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_SCAN_STEPS};
+use crate::api::access::Permission;
 use crate::api::admission::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowercase_args, syntax};
 use crate::api::resp::request::{Exclusive, Job, Request};
@@ -35,7 +35,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("scripting", "2.6.0", O_NAMES, "Which of these scripts the node knows"),
     Spec::new("script|flush", -2, "", NO_KEY, flush)
         .about("scripting", "2.6.0", O_NAMES, "Forgets all scripts of the connection's org")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("script|help", 2, "", NO_KEY, |_, _| Ok(help("script")))
         .about("scripting", "5.0.0", O_1, "The subcommands of SCRIPT"),
     Spec::new("script|load", 3, "", NO_KEY, |a, _| Ok(load(copy(a.at(2)))))
@@ -62,7 +62,7 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
     let keys = limits.keys(args.from(3).take(count))?;
     let arguments = args.from(3 + count).map(copy).collect();
     let is_read_only = args.is(0, "EVAL_RO") || args.is(0, "EVALSHA_RO");
-    let call = if is_digest { ScriptCall::of_digest } else { ScriptCall::of_text };
+    let call = if is_digest { ScriptCall::from_digest } else { ScriptCall::from_text };
     Ok(Request::Exclusive(Exclusive::Script(call(script, keys, arguments, is_read_only))))
 }
 
@@ -82,10 +82,10 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     Ok(Request::action(|handler_context, reply| {
         let shard = &handler_context.session.keyspace.shard;
-        if let Err(why) = handler_context.caller.check(Want::Write(shard)) {
+        if let Err(why) = handler_context.caller.check(Permission::Write(shard)) {
             return reply.failure(&why);
         }
-        handler_context.shared.scripts.forget(&shard.org);
+        handler_context.shared.scripts.flush(&shard.org);
         reply.ok();
     }))
 }
@@ -94,11 +94,11 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn load(text: Bytes) -> Request {
     Request::from(Job::writing(|context| async move {
         let (caller, org) = (&context.caller, &context.keyspace.shard.org);
-        caller.check(Want::Anything)?;
+        caller.check(Permission::Anything)?;
         let (shared, owner, deadline) =
             (Arc::clone(&context.shared), org.clone(), caller.deadline(caller.timeout(None)));
         let load =
-            move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| shared.scripts.keep(&owner, text)));
+            move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| shared.scripts.load(&owner, text)));
         let loaded =
             caller.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.timeout))?;
         Ok(context.answer(|reply| match loaded {

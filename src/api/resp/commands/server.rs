@@ -123,11 +123,11 @@ fn clients(shared: &Shared) -> Vec<String> {
     let connected = shared.connections.load(Ordering::Relaxed);
     let max = shared.connections_max;
     // The keys that blocked clients wait for, and how many of those an `XREADGROUP` waits for.
-    let (keys, of_groups) = shared.executor.blocked.keys();
+    let (keys, of_groups) = shared.executor.blocked_clients.keys();
     vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
-        format!("blocked_clients:{}", shared.executor.blocked.count()),
+        format!("blocked_clients:{}", shared.executor.blocked_clients.count()),
         format!("tracking_clients:{}", shared.clients.tracking()),
         format!("total_blocking_keys:{keys}"),
         format!("total_blocking_keys_on_nokey:{of_groups}"),
@@ -165,7 +165,7 @@ fn persistence(caller: &Caller) -> Vec<String> {
 fn stats(caller: &Caller, shared: &Shared) -> Vec<String> {
     let (statistics, removed) = (&shared.statistics, caller.service().store().removed());
     vec![
-        format!("total_connections_received:{}", shared.clients.entered()),
+        format!("total_connections_received:{}", shared.clients.total_registered()),
         format!("total_commands_processed:{}", shared.commands.load(Ordering::Relaxed)),
         format!("total_net_input_bytes:{}", statistics.input_bytes.get()),
         format!("total_net_output_bytes:{}", statistics.output_bytes.get()),
@@ -206,7 +206,8 @@ fn settings(
     let databases = DATABASES.to_string();
     let memory_max = memory_max(caller).to_string();
     let port = shared.port.load(Ordering::Relaxed).to_string();
-    let (slow_from, slow_entries) = (slow_log::SLOW_FROM.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
+    let (slow_from, slow_entries) =
+        (slow_log::SLOW_LOG_THRESHOLD.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
     let settings = [
         ("appendonly", "yes"),
         ("cluster-enabled", "no"),

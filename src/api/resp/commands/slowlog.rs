@@ -1,8 +1,8 @@
 //! `SLOWLOG`. A caller sees the commands on shards that it may read, and removes those on shards that it may write.
 
 use super::introspection::help;
-use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
-use crate::api::access::Want;
+use super::spec::{NO_KEY, O_1, Spec, TABLE_SCAN_STEPS};
+use crate::api::access::Permission;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, wrong_arity};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
@@ -16,13 +16,13 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("server", "2.2.12", "Depends on the subcommand", "Commands about the log of slow commands"),
     Spec::new("slowlog|get", -2, "admin", NO_KEY, get)
         .about("server", "2.2.12", O_ENTRIES, "The last commands that took long")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("slowlog|len", 2, "admin", NO_KEY, |_, _| Ok(Request::server_query(length)))
         .about("server", "2.2.12", O_ENTRIES, "How many commands the log has")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("slowlog|reset", 2, "admin", NO_KEY, |_, _| Ok(Request::server_query(reset)))
         .about("server", "2.2.12", O_ENTRIES, "Empties the log")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("slowlog|help", 2, "", NO_KEY, |_, _| Ok(help("slowlog")))
         .about("server", "6.2.0", O_1, "The subcommands of SLOWLOG"),
 ];
@@ -31,7 +31,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 fn visible(handler_context: &HandlerContext<'_>, limit: usize) -> Vec<(i64, SlowCommand)> {
     let log = handler_context.shared.slow_log.lock();
     log.entries()
-        .filter(|(_, command)| handler_context.caller.may(Want::Read(&command.shard)))
+        .filter(|(_, command)| handler_context.caller.may(Permission::Read(&command.shard)))
         .take(limit)
         .cloned()
         .collect()
@@ -68,6 +68,6 @@ fn length(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
 }
 
 fn reset(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
-    handler_context.shared.slow_log.lock().remove(|shard| handler_context.caller.may(Want::Write(shard)));
+    handler_context.shared.slow_log.lock().remove(|shard| handler_context.caller.may(Permission::Write(shard)));
     reply.ok();
 }

@@ -38,7 +38,7 @@ pub(super) const O_LENGTH: &str = "O(N) where N is the length of the value";
 pub(super) const O_NAMES: &str = "O(N) where N is the number of names";
 
 /// The cost in steps of going through all connections, scripts or commands.
-pub(super) const TABLE_STEPS: usize = SLICE_STEPS / 2;
+pub(super) const TABLE_SCAN_STEPS: usize = SLICE_STEPS / 2;
 
 type Parse = fn(Args<'_>, Limits<'_>) -> Result<Request, Refusal>;
 

@@ -2,11 +2,11 @@
 //!
 //! Each function parses a command into a `Request`:
 //!
-//! - `view` and `read` answer from one value.
+//! - `costly_read` and `read` answer from one value.
 //! - `write` is one `Update`, with an `OutcomeReply` that turns its outcome into the reply.
 //! - `edit` and `atomic` run a closure on the transaction buffer, for one key and for several.
 
-use super::expiry::{self, Since, Unit};
+use super::expiry::{self, TtlOrigin, Unit};
 use super::span::Span;
 use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, copy_steps};
@@ -14,7 +14,7 @@ use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong
 use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::api::resp::views::{Needs, OutcomeReply, WholeValue};
+use crate::api::resp::views::{OutcomeReply, ReplyNeeds, WholeValue};
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Key, Value};
 
@@ -23,7 +23,7 @@ use crate::types::{Key, Value};
 /// `costs` replaces the default estimate of the CPU work of parsing.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("get", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, WholeValue)))
+    Spec::new("get", 2, "readonly", ONE_KEY, |a, l| Ok(Request::costly_read(l.key(a.at(1))?, WholeValue)))
         .about("string", "1.0.0", O_1, "The value of a key")
         .costs(|bytes| ITEM_STEPS + copy_steps(bytes)),
     Spec::new("set", -3, "write", ONE_KEY, set)
@@ -106,7 +106,8 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         };
     }
     // `IFEQ` and `IFNE` compare strings, so their reply is an error for a collection. With `GET` that is so already.
-    if matches!(condition, Condition::ValueIs(_) | Condition::ValueIsNot(_)) && answer.needs != Needs::ValueBefore {
+    if matches!(condition, Condition::ValueIs(_) | Condition::ValueIsNot(_)) && answer.needs != ReplyNeeds::ValueBefore
+    {
         answer = OutcomeReply::OK_IF_COMPARED;
     }
     let change = match expiry_option.index {
@@ -141,7 +142,7 @@ fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
         index += expiry_option.parse(args, index, "PERSIST")?;
     }
     Ok(match expiry_option.index.map(|index| expiry::option("getex", args, index, limits)) {
-        None => Request::view(key, WholeValue),
+        None => Request::costly_read(key, WholeValue),
         Some(Ok(expires)) => Request::write(key, Update::always(Change::Expire(expires)), OutcomeReply::BEFORE),
         Some(Err(refusal)) => Request::error_if_key_exists(key, refusal, None),
     })
@@ -149,7 +150,7 @@ fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
 
 /// `SETEX` and `PSETEX`.
 fn set_expiring(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit) -> Result<Request, Refusal> {
-    let expires = expiry::positive(command, integer(args.at(2))?, unit, Since::Now, limits)?;
+    let expires = expiry::positive_expiry(command, integer(args.at(2))?, unit, TtlOrigin::Now, limits)?;
     let value = limits.value(args.at(3))?.expiring(Some(expires));
     Ok(Request::write(limits.key(args.at(1))?, Update::put(value), OutcomeReply::OK_OR_NIL))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
+use super::spec::{NO_KEY, O_1, Spec, TABLE_SCAN_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, excerpt, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Request};
@@ -20,7 +20,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "6.0.0", O_1, "The connection that gets this one's invalidations"),
     Spec::new("client|tracking", -3, "", NO_KEY, tracking)
         .about("connection", "6.0.0", O_1, "Has this connection told when keys that it has read change")
-        .costs(|_| TABLE_STEPS),
+        .costs(|_| TABLE_SCAN_STEPS),
     Spec::new("client|trackinginfo", 2, "", NO_KEY, |_, _| Ok(Request::server_query(info)))
         .about("connection", "6.2.0", O_1, "How this connection tracks keys"),
 ];
@@ -154,8 +154,8 @@ fn caching(args: Args<'_>) -> Request {
             let why = format!("ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode.");
             return Err(Refusal::new(why));
         }
-        // `commands` counts the connection's commands, so this is the number of the next one.
-        tracking.caching_command_number = handler_context.session.commands + 1;
+        // `command_count` counts the connection's commands, so this is the number of the next one.
+        tracking.caching_command_number = handler_context.session.command_count + 1;
         Ok(())
     })
 }
@@ -173,7 +173,7 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
             TrackingMode::Broadcast => &["bcast"],
         };
         // The second word applies only directly after `CLIENT CACHING`.
-        flags.extend(words.iter().take(if tracking.caching_command_number == handler_context.session.commands {
+        flags.extend(words.iter().take(if tracking.caching_command_number == handler_context.session.command_count {
             2
         } else {
             1

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::batch_execution::{BatchEvaluator, BatchExecution, EntryResult};
-use super::batched_transaction::leave_to_proposer;
+use super::batched_transaction::retry_in_proposer_error;
 use super::command::{CommandWork, QueuedCommand};
 use super::lease::HomeLease;
 use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
@@ -34,7 +34,7 @@ const SPLIT_AFTER_REFUSALS: usize = 2;
 
 pub(super) enum BatchEnd {
     /// The run has ended. Entries that are still in the batch are left to a later one.
-    Over,
+    Finished,
     /// Nothing was written. Other nodes also use these keys, and the batch can be forwarded to the home.
     Contended(Vec<Key>),
 }
@@ -50,14 +50,14 @@ enum ProposalEnd {
 /// Executes the batch and proposes its write, again and again, until that is agreed on, fails, or is better forwarded.
 pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     let Some(first) = batch.entries().next().and_then(|entry| entry.commands().first()).cloned() else {
-        return BatchEnd::Over;
+        return BatchEnd::Finished;
     };
     let service = Arc::clone(&batch.service);
     // The size of the first command's value, if known. It goes into the estimate of the batch's memory and time.
     let stored_bytes = batch.entry_mut(0).and_then(|entry| entry.stored_bytes.take());
     // Commands that may add data wait while the shard throttles writes. They do so here, before the batch's timeout starts.
     if first.growth().is_some() || first.is_atomic() {
-        service.wait_for_credit(&first.shard).await;
+        service.wait_while_throttled(&first.shard).await;
     }
     let mut attempts =
         match service.attempts(&first.shard, &first.keys, first.growth().unwrap_or(0), stored_bytes).await {
@@ -65,7 +65,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             Err(why) => return fail_first(batch, why),
         };
     // In a shard with job queue workers, a batch waits for a lost majority to return instead of failing (`outage.rs`).
-    attempts.timeout_extension = outage::timeout_extension(batch);
+    attempts.outage_grace = outage::timeout_extension(batch);
     attempt_until_done(batch, &service, &mut attempts, &first).await
 }
 
@@ -82,11 +82,11 @@ async fn attempt_until_done(
         // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
         let execution = match BatchEvaluator::new(batch, attempts).evaluate().await {
             Ok(execution) => execution,
-            Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
+            Err(stop) => match Box::pin(attempts.resolve_stop(first.name(), stop)).await {
                 Ok(()) => continue,
                 Err(why) if outage::should_hold(batch, &why) => {
-                    outage::hold(batch, &why).await;
-                    return BatchEnd::Over;
+                    outage::pause_and_keep_queued(batch, &why).await;
+                    return BatchEnd::Finished;
                 }
                 Err(why) => return fail_first(batch, why),
             },
@@ -99,10 +99,10 @@ async fn attempt_until_done(
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
         let end = propose(batch, attempts, execution, first).await;
-        if attempts.timeout_extension.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
-            outage::note_wait(batch);
+        if attempts.outage_grace.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
+            outage::record_wait(batch);
         }
-        let ProposalEnd::Conflict(conflicts) = end else { return BatchEnd::Over };
+        let ProposalEnd::Conflict(conflicts) = end else { return BatchEnd::Finished };
         // Step 4: after a conflict, choose where to try again: at the home, in the Paxos proposer, or here.
         add_new_arrivals(batch, attempts);
         let hot_after_conflict = batch.executor().hot_among(service, &batch.shard, conflicts.iter().chain(&hot));
@@ -111,12 +111,12 @@ async fn attempt_until_done(
         }
         if attempts.proposals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
             // The code that has queued the transaction catches this error, and then proposes the transaction directly.
-            return fail_first(batch, leave_to_proposer());
+            return fail_first(batch, retry_in_proposer_error());
         }
-        if !hot_after_conflict.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
+        if !hot_after_conflict.is_empty() && lease.as_ref().is_none_or(HomeLease::has_ended) {
             // The batch cannot be forwarded, so ask the home to keep its own batches off the hot keys for a while.
             let attempt_duration = service.monotonic() - attempt_started_at;
-            let request = Box::pin(HomeLease::take(batch, hot_after_conflict, attempt_duration));
+            let request = Box::pin(HomeLease::request(batch, hot_after_conflict, attempt_duration));
             lease = tokio::time::timeout(attempts.deadline.left(), request).await.ok().flatten();
         }
     }
@@ -146,13 +146,13 @@ async fn propose(
 ) -> ProposalEnd {
     let version = match attempts.try_commit(&execution.buffer).await {
         // The write took effect. It may have blindly overwritten keys that other nodes had changed meanwhile, which also shows contention.
-        Ok(CommitResult::Done { version, overtaken: overwritten_keys }) => {
+        Ok(CommitResult::Done { version, changed_by_others: overwritten_keys }) => {
             let conflict_count = 1;
             contention::record_conflicts(batch, &overwritten_keys, conflict_count);
             version
         }
         // Rows that the batch has read have changed.
-        Ok(CommitResult::Refused { overtaken: changed_keys }) => {
+        Ok(CommitResult::Refused { changed_by_others: changed_keys }) => {
             if attempts.proposals() >= SPLIT_AFTER_REFUSALS && !changed_keys.is_empty() {
                 isolate_conflicting_entries(batch, &changed_keys);
             }
@@ -164,13 +164,13 @@ async fn propose(
         // The round lost to the higher ballots of other nodes.
         Ok(CommitResult::LostRound) => {
             let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
-            Box::pin(contention::record_outbid(batch, &keys)).await;
+            Box::pin(contention::record_preempted(batch, &keys)).await;
             return ProposalEnd::Conflict(keys);
         }
         // Nothing was written, for lack of a majority or of capacity. The entries stay queued, and run again after a pause.
         Err(why) if outage::should_hold_write(batch, attempts, &why) => {
             drop(execution);
-            outage::hold(batch, &why).await;
+            outage::pause_and_keep_queued(batch, &why).await;
             return ProposalEnd::Finished;
         }
         Err(why) => {
@@ -179,7 +179,7 @@ async fn propose(
         }
     };
     // The write is agreed on. Publish its messages, reply to the blocked clients that it has popped elements for, and then to its entries.
-    let BatchExecution { entry_results, served, messages, .. } = execution;
+    let BatchExecution { entry_results, served_waiters: served, messages, .. } = execution;
     if !messages.is_empty() {
         Box::pin(first.context.caller.messages().publish_all(messages)).await;
     }
@@ -202,7 +202,9 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
                 }
                 drop(result_tx.send(result));
             }
-            (Some(EntrySource::Origin(_, result_tx)), EntryResult::Origin(result)) => drop(result_tx.send(result)),
+            (Some(EntrySource::Forwarded(_, result_tx)), EntryResult::Forwarded(result)) => {
+                drop(result_tx.send(result))
+            }
             _ => {}
         }
     }
@@ -216,7 +218,11 @@ fn isolate_conflicting_entries(batch: &mut RunningBatch, changed_keys: &[(Key, R
         entry.commands().iter().flat_map(|command| &command.keys).any(|key| changed_keys.contains(key))
     };
     if 2 * batch.entries().filter(|entry| names_changed_key(entry)).count() <= batch.latched.entries.len() {
-        batch.latched.entries.iter_mut().for_each(|queued| queued.entry.is_alone |= names_changed_key(&queued.entry));
+        batch
+            .latched
+            .entries
+            .iter_mut()
+            .for_each(|queued| queued.entry.must_run_alone |= names_changed_key(&queued.entry));
     }
 }
 
@@ -224,17 +230,17 @@ fn isolate_conflicting_entries(batch: &mut RunningBatch, changed_keys: &[(Key, R
 fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, result_tx)) => drop(result_tx.send(Err(why))),
-        Some(EntrySource::Origin(_, result_tx)) if may_be_caused_by_one_command(&why) => {
+        Some(EntrySource::Forwarded(_, result_tx)) if may_be_caused_by_one_command(&why) => {
             drop(result_tx.send(Err(ForwardError::CommandFailed(why))));
         }
         // Contention is not the fault of this node, the home. If it were reported as a failed batch, the origin would avoid this home.
-        Some(EntrySource::Origin(_, result_tx)) if why == contention_error().into() => {
+        Some(EntrySource::Forwarded(_, result_tx)) if why == contention_error().into() => {
             drop(result_tx.send(Err(ForwardError::RunAtOrigin)));
         }
-        Some(EntrySource::Origin(_, result_tx)) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
+        Some(EntrySource::Forwarded(_, result_tx)) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
         None => {}
     }
-    BatchEnd::Over
+    BatchEnd::Finished
 }
 
 /// Whether nothing was written, for a reason that may apply to one command of the batch and not to the next.
@@ -243,11 +249,15 @@ fn may_be_caused_by_one_command(why: &ApiError) -> bool {
 }
 
 /// Handles an attempt whose write has failed.
-fn fail_attempt(batch: &mut RunningBatch, BatchExecution { entry_results, served, .. }: BatchExecution, why: &ApiError) {
+fn fail_attempt(
+    batch: &mut RunningBatch,
+    BatchExecution { entry_results, served_waiters: served, .. }: BatchExecution,
+    why: &ApiError,
+) {
     if may_be_caused_by_one_command(why) && entry_results.len() + served.len() > 1 {
         // One command may be to blame, so each entry runs again by itself. The waiters are retried by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(entry_results.len());
-        return entries.for_each(|queued| queued.entry.is_alone = true);
+        return entries.for_each(|queued| queued.entry.must_run_alone = true);
     }
     for (waiter, result) in served {
         waiter.finish_try(result.and(Err(why.clone())));

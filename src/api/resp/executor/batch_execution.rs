@@ -20,7 +20,7 @@ use super::command::{CommandResult, QueuedCommand};
 use super::queue_entry::{EntrySource, ForwardError};
 use super::state::RunningBatch;
 use super::waiters::ReservedWaiter;
-use crate::api::admission::budget::{Slice, Stop};
+use crate::api::admission::budget::{Stop, TimeSlice};
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
 use crate::api::execution::command::Address;
@@ -41,7 +41,7 @@ pub(super) struct BatchExecution {
     /// The results of the entries that have run, which are a prefix of the batch.
     pub(super) entry_results: Vec<EntryResult>,
     /// The blocked clients that this attempt has popped an element for, with their replies.
-    pub(super) served: Vec<(ReservedWaiter, CommandResult)>,
+    pub(super) served_waiters: Vec<(ReservedWaiter, CommandResult)>,
     /// The messages to publish, in this order, once the write has taken effect.
     pub(super) messages: Vec<Publication>,
 }
@@ -49,7 +49,7 @@ pub(super) struct BatchExecution {
 /// The result of an entry: a local client's command, or a forwarded batch, whose replies are in its receipt.
 pub(super) enum EntryResult {
     Client(CommandResult),
-    Origin(Result<(), ForwardError>),
+    Forwarded(Result<(), ForwardError>),
 }
 
 /// The outcome of running one command. In every case but the first, the command is undone.
@@ -60,7 +60,7 @@ pub(super) enum CommandRun {
     /// The command is left to a later batch.
     Deferred,
     /// The command is the first of the batch. It has to run again once it has been given what it stopped for.
-    Needs(Stop),
+    Interrupted(Stop),
 }
 
 /// On whose behalf a command runs.
@@ -76,20 +76,20 @@ pub(super) enum RunFor {
 pub(super) struct BatchEvaluator<'a, 'b> {
     pub(super) batch: &'a mut RunningBatch,
     /// What all attempts of the batch share. It loads rows, and has the batch's deadline.
-    pub(super) attempts: &'a Attempts<'b>,
+    pub(super) shared_state: &'a Attempts<'b>,
     pub(super) execution: BatchExecution,
     /// The index of the entry that is being executed.
-    pub(super) index: usize,
+    pub(super) entry_index: usize,
     /// Whether the command of any entry has succeeded in this attempt.
-    pub(super) has_done_any: bool,
+    pub(super) has_run_a_command: bool,
     /// No further command joins this attempt.
-    pub(super) is_closed: bool,
+    pub(super) accepts_no_more: bool,
     /// The size of the replies and messages so far.
     reply_bytes: usize,
     /// When `WORK_MAX` is used up, by the monotonic clock.
     closes_at: Duration,
     /// Yields to other tasks after each time slice.
-    pub(super) slice: Slice,
+    pub(super) time_slice: TimeSlice,
 }
 
 impl<'a, 'b> BatchEvaluator<'a, 'b> {
@@ -97,40 +97,40 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let execution = BatchExecution {
             buffer: attempts.buffer(),
             entry_results: Vec::new(),
-            served: Vec::new(),
+            served_waiters: Vec::new(),
             messages: Vec::new(),
         };
-        let (closes_at, slice) = (batch.service.monotonic() + WORK_MAX, Slice::default());
+        let (closes_at, slice) = (batch.service.monotonic() + WORK_MAX, TimeSlice::default());
         Self {
             batch,
-            attempts,
+            shared_state: attempts,
             execution,
-            index: 0,
-            has_done_any: false,
-            is_closed: false,
+            entry_index: 0,
+            has_run_a_command: false,
+            accepts_no_more: false,
             reply_bytes: 0,
             closes_at,
-            slice,
+            time_slice: slice,
         }
     }
 
     /// Executes the entries. An error says what the first command needs before it can run.
     pub(super) async fn evaluate(mut self) -> Result<BatchExecution, Stop> {
         // An entry that must run alone, for example because it may have made a shared write fail, is the first and last of its attempt.
-        while !self.is_closed
-            && let Some(entry) = self.batch.entry(self.index)
-            && (self.index == 0 || !entry.is_alone)
+        while !self.accepts_no_more
+            && let Some(entry) = self.batch.entry(self.entry_index)
+            && (self.entry_index == 0 || !entry.must_run_alone)
         {
-            let must_run_alone = entry.is_alone;
+            let must_run_alone = entry.must_run_alone;
             // `None` if the entry is left to a later batch.
             let result = match &entry.source {
                 _ if entry.is_abandoned() => Some(EntryResult::Client(Err(client_disconnected()))),
                 EntrySource::Client(command, _) => self.run_client_entry(&Arc::clone(command)).await?,
-                EntrySource::Origin(..) => Box::pin(self.run_forwarded_entry()).await?,
+                EntrySource::Forwarded(..) => Box::pin(self.run_forwarded_entry()).await?,
             };
-            self.is_closed |= must_run_alone || result.is_none();
+            self.accepts_no_more |= must_run_alone || result.is_none();
             self.execution.entry_results.extend(result);
-            self.index += 1;
+            self.entry_index += 1;
         }
         Ok(self.execution)
     }
@@ -138,13 +138,13 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     /// Runs the command of a local client. `None` if it is left to a later batch.
     async fn run_client_entry(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryResult>, Stop> {
         // The key of a waiter's queued pop. No waiter is served inline from it, because it could overtake this pop or other queued ones.
-        let key_of_queued_pop = command.keys.first().filter(|_| command.is_waiter_try());
+        let key_of_queued_pop = command.keys.first().filter(|_| command.is_blocked_pop_retry());
         // The key may hold an element that another node has pushed. Waiters came before this command, so they get it first. Scripts and
         // other atomic commands are the exception: waiters are served only after them.
-        if self.has_waiters()
+        if self.should_serve_waiters()
             && key_of_queued_pop.is_none()
             && !command.is_atomic()
-            && self.attempts.load(&command.keys, &mut self.execution.buffer).await.is_ok()
+            && self.shared_state.load(&command.keys, &mut self.execution.buffer).await.is_ok()
         {
             Box::pin(self.serve_waiters(command.keys.clone())).await;
         }
@@ -152,38 +152,42 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             CommandRun::Done(response, _) => Ok(response),
             CommandRun::Failed(why) => Err(why),
             CommandRun::Deferred => return Ok(None),
-            CommandRun::Needs(stop) => return Err(stop),
+            CommandRun::Interrupted(stop) => return Err(stop),
         };
         self.execution.messages.extend(self.execution.buffer.take_messages());
         // The command may have pushed elements.
-        if result.is_ok() && self.has_waiters() {
-            let used = self.execution.buffer.used_keys().filter(|key| Some(*key) != key_of_queued_pop).cloned().collect();
+        if result.is_ok() && self.should_serve_waiters() {
+            let used =
+                self.execution.buffer.used_keys().filter(|key| Some(*key) != key_of_queued_pop).cloned().collect();
             Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryResult::Client(result)))
     }
 
     /// Whether there may be blocked clients to serve in this write. An entry that must run alone shares its write with no waiter either.
-    pub(super) fn has_waiters(&self) -> bool {
-        self.batch.executor().blocked.count() > 0 && !self.batch.entries().next().is_some_and(|first| first.is_alone)
+    pub(super) fn should_serve_waiters(&self) -> bool {
+        self.batch.executor().blocked_clients.count() > 0
+            && !self.batch.entries().next().is_some_and(|first| first.must_run_alone)
     }
 
     /// Gives the elements of these keys to the blocked clients of this node, before a later command can take them.
     pub(super) async fn serve_waiters(&mut self, mut keys: Vec<Key>) {
         loop {
             let poppable_keys: Vec<_> = keys.iter().filter_map(|key| self.poppable(key)).collect();
-            let Some((waiter, source)) = self.batch.executor().blocked.reserve_first(&poppable_keys) else { return };
+            let Some((waiter, source)) = self.batch.executor().blocked_clients.reserve_first(&poppable_keys) else {
+                return;
+            };
             // The waiter's pop, as a non-blocking command on the key `source`.
-            let pop = waiter.try_at(source);
+            let pop = waiter.pop_command(source);
             let result = match self.run_or_undo(&pop, RunFor::Waiter).await {
                 CommandRun::Done(response, _) => Ok(response),
                 CommandRun::Failed(why) => Err(why),
                 // The task that watches the key will serve the waiter.
-                CommandRun::Deferred | CommandRun::Needs(_) => return,
+                CommandRun::Deferred | CommandRun::Interrupted(_) => return,
             };
             // A move has pushed its element to a second key, for which other clients may wait.
             keys.extend(pop.keys.get(1).filter(|target| !keys.contains(target)).cloned());
-            self.execution.served.push((waiter, result));
+            self.execution.served_waiters.push((waiter, result));
         }
     }
 
@@ -199,16 +203,18 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let outcome = self.run_or_undo(command, RunFor::Entry).await;
         match &outcome {
             CommandRun::Done(response, _) => {
-                self.has_done_any = true;
+                self.has_run_a_command = true;
                 self.reply_bytes += response.as_ref().map_or(0, |response| {
-                    response.out.len() + response.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())
+                    response.encoded_reply.len()
+                        + response.transaction.as_ref().map_or(0, |evaluated| evaluated.size_bytes())
                 });
                 self.reply_bytes += self.execution.buffer.message_bytes();
             }
-            CommandRun::Deferred => self.is_closed = true,
-            CommandRun::Failed(_) | CommandRun::Needs(_) => {}
+            CommandRun::Deferred => self.accepts_no_more = true,
+            CommandRun::Failed(_) | CommandRun::Interrupted(_) => {}
         }
-        self.is_closed |= self.reply_bytes >= REPLIES_BYTES_MAX || self.batch.service.monotonic() >= self.closes_at;
+        self.accepts_no_more |=
+            self.reply_bytes >= REPLIES_BYTES_MAX || self.batch.service.monotonic() >= self.closes_at;
         outcome
     }
 }

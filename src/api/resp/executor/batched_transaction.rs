@@ -9,7 +9,7 @@ use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::replication::register::contention_error;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
@@ -18,14 +18,14 @@ const OUTCOME_OVERHEAD_BYTES: usize = 64;
 
 /// The error that makes `transactions.rs` take a transaction out of the executor, and hand it to the Paxos proposer instead. That evaluates
 /// it inside a round, on the current rows, so no other write can come between its read and its write.
-pub(super) fn leave_to_proposer() -> ApiError {
+pub(super) fn retry_in_proposer_error() -> ApiError {
     contention_error().into()
 }
 
 /// The result of a transaction in one attempt of a batch. Each outcome keeps only `after`, and for a write omits the value's bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::api::resp) struct EvaluatedTransaction {
-    pub(super) transacted: Transacted,
+    pub(super) transacted: TransactionOutcome,
     /// The indexes of the outcomes whose rows the batch writes.
     #[serde(rename = "sealed")]
     frozen: Vec<usize>,
@@ -39,7 +39,7 @@ impl EvaluatedTransaction {
         budget: &Budget,
     ) -> Result<Self, Stop> {
         let Transaction { when, then, otherwise } = transaction;
-        budget.pay((when.len() + then.len() + otherwise.len()) * ITEM_STEPS + transaction.weight())?;
+        budget.charge((when.len() + then.len() + otherwise.len()) * ITEM_STEPS + transaction.weight())?;
         let succeeded = when.iter().all(|(key, condition)| holds(key, condition, buffer));
         let branch = if succeeded { then } else { otherwise };
         // Gets run first, so that they see the rows as they were before the transaction.
@@ -48,7 +48,7 @@ impl EvaluatedTransaction {
         for (index, (key, change)) in gets.into_iter().chain(writes) {
             // The transaction buffer keeps no expired value, so this value would get no version.
             if matches!(change, Change::Put(value) if value.has_expired(buffer.time())) {
-                return Err(leave_to_proposer().into());
+                return Err(retry_in_proposer_error().into());
             }
             // A put then does not make the batch depend on the key's earlier value.
             let needs_earlier_value = false;
@@ -68,7 +68,7 @@ impl EvaluatedTransaction {
         }
         outcomes.sort_unstable_by_key(|(index, _)| *index);
         let outcomes = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
-        Ok(Self { transacted: Transacted { succeeded, outcomes }, frozen })
+        Ok(Self { transacted: TransactionOutcome { succeeded, outcomes }, frozen })
     }
 
     /// Fills in the version of the frozen rows, once the batch is agreed on.
@@ -81,7 +81,7 @@ impl EvaluatedTransaction {
     }
 
     /// The approximate size in bytes: the values, plus a fixed overhead for each outcome.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         let bytes = |outcome: &Outcome| outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len());
         self.transacted.outcomes.iter().map(|outcome| OUTCOME_OVERHEAD_BYTES + bytes(outcome)).sum()
     }
@@ -138,7 +138,7 @@ mod tests {
 
     /// Executes the waiting transactions as a batch does, up to the first that fails or writes a frozen key. Commits the result to `rows`
     /// with this version.
-    fn run_batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<Transacted> {
+    fn run_batch(rows: &mut BTreeMap<Key, Row>, waiting: &[Transaction], version: Ballot) -> Vec<TransactionOutcome> {
         let (mut buffer, mut results) =
             (TransactionBuffer::new(&*rows, version.0, ClockOffset::NONE, VALUE_BYTES_MAX), Vec::new());
         for transaction in waiting {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     /// Evaluates one transaction directly on `reference`, and applies its writes with this version.
-    fn run_alone(reference: &mut BTreeMap<Key, Row>, transaction: &Transaction, version: Ballot) -> Transacted {
+    fn run_alone(reference: &mut BTreeMap<Key, Row>, transaction: &Transaction, version: Ballot) -> TransactionOutcome {
         // No client can know the batch's version yet, so no condition may match it. The transaction sees zero instead.
         let mask_version = |(key, row): (&Key, &Row)| {
             let upd = if row.upd == version { Ballot::ZERO } else { row.upd };
@@ -197,8 +197,8 @@ mod tests {
     /// Checks a batched transaction's result against the expected one. `stored_row` finds the row that was stored with a given version.
     fn assert_same_result<'a>(
         transaction: &Transaction,
-        actual: &Transacted,
-        expected: &Transacted,
+        actual: &TransactionOutcome,
+        expected: &TransactionOutcome,
         stored_row: impl Fn(&Key, Ballot) -> Option<&'a Row>,
     ) {
         assert_eq!(actual.succeeded, expected.succeeded);

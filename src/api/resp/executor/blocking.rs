@@ -18,11 +18,11 @@ use std::time::Duration;
 use futures_util::future::{Either, join_all};
 use tokio::sync::Notify;
 
-use super::command::{CommandResult, QueuedCommand, ended_early};
+use super::command::{CommandResult, QueuedCommand, missing_outcome_error};
 use super::readiness::Readiness;
 use super::runner::{spawn_unless_stopped, submit};
 use super::waiters::{Waiter, is_transient};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::listening::presence::client_hung_up;
@@ -30,10 +30,10 @@ use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::WAITED_KEYS_MAX;
 use crate::api::resp::wait::{Awaited, BlockingPop};
 use crate::api::resp::workers::is_outage;
-use crate::api::resp::workspace::Program;
+use crate::api::resp::workspace::CommandFn;
 use crate::collections::stream::{Stream, StreamId};
-use crate::collections::{Collection as _, Form};
-use crate::replication::register::OnLoss;
+use crate::collections::{Collection as _, RawCollection};
+use crate::replication::register::OnConflict;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::types::{ShardId, Value};
 
@@ -52,13 +52,14 @@ impl Context {
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
         // The Redis command that returns an element to its key, in case the client has left by the time the element is taken.
-        let put_back_command = pop.wait.put_back;
+        let put_back_command = pop.wait.give_back_command;
         let response = self.take_or_wait(pop, client).await?;
-        let Some(command) = put_back_command.filter(|_| response.error.is_none() && self.caller.presence().is_disconnected())
+        let Some(command) =
+            put_back_command.filter(|_| response.error.is_none() && self.caller.client_probe().is_disconnected())
         else {
             return Ok(response);
         };
-        if let Err(why) = Box::pin(self.give_back(command, &response.out)).await {
+        if let Err(why) = Box::pin(self.give_back(command, &response.encoded_reply)).await {
             tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
             // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
             let is_still_popped = why.row().written == Written::No;
@@ -73,14 +74,14 @@ impl Context {
 
     /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
     async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<CommandResponse, ApiError> {
-        let blocked_clients = &self.shared.executor.blocked;
+        let blocked_clients = &self.shared.executor.blocked_clients;
         let started_at = self.caller.monotonic();
         // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
-            sources.iter().try_for_each(|address| self.caller.check(Want::Read(&address.shard)))?;
+            sources.iter().try_for_each(|address| self.caller.check(Permission::Read(&address.shard)))?;
             Box::pin(self.prepare_xread(&pop)).await?;
         } else {
             sources.iter().try_for_each(|address| self.check_edit(address))?;
@@ -92,7 +93,8 @@ impl Context {
             _ => {}
         }
         // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
-        let watch = |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
+        let watch =
+            |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
         let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
         let timed_out = async {
             match pop.wait.timeout {
@@ -108,7 +110,7 @@ impl Context {
         let give_up = async {
             let result = tokio::select! {
                 () = timed_out => Ok(None),
-                () = self.caller.presence().hung_up() => Err(client_hung_up()),
+                () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
                 () = blocked_clients.all_waits_ended() => Ok(Some(close_without_reply())),
                 response = registration.unblocker.unblocked(self) => Ok(response),
             };
@@ -118,7 +120,7 @@ impl Context {
             result = &mut result_rx => result,
             () = give_up => result_rx.await,
         };
-        Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(ended_early()))))
+        Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(missing_outcome_error()))))
     }
 
     /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
@@ -145,13 +147,14 @@ impl Context {
             if id.get().is_some() && consistency == Consistency::Local {
                 continue;
             }
-            let value = match self.shared.get(&self.caller, Get { at: address.clone(), consistency, timeout: None }).await {
-                Err(why) if is_outage(&why) => {
-                    consistency = Consistency::Local;
-                    self.local_value(&address).await?
-                }
-                row => row?.map(|row| row.value),
-            };
+            let value =
+                match self.shared.get(&self.caller, Get { at: address.clone(), consistency, timeout: None }).await {
+                    Err(why) if is_outage(&why) => {
+                        consistency = Consistency::Local;
+                        self.local_value(&address).await?
+                    }
+                    row => row?.map(|row| row.value),
+                };
             id.get_or_init(|| last_stream_id(value));
         }
         Ok(())
@@ -177,7 +180,7 @@ impl Context {
     async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
         let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
         let has_found_in_program = Arc::clone(&has_found);
-        let program: Program = Box::new(move |workspace, reply| {
+        let program: CommandFn = Box::new(move |workspace, reply| {
             (pop.program)(workspace, reply).map(|found| has_found_in_program.store(found, Ordering::Relaxed))
         });
         let response = self.query(keys, program).await?;
@@ -187,11 +190,11 @@ impl Context {
     /// Tries each key once, until one has an element.
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
         // A single try covers all the streams.
-        let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
+        let sources = if pop.wait.awaited.is_stream_wait() { sources.get(..1).unwrap_or_default() } else { sources };
         let has_many_keys = sources.len() > TRIED_KEYS_MAX;
         let mut remaining = sources;
         while let Some(first) = remaining.first()
-            && !self.shared.executor.blocked.are_pops_paused()
+            && !self.shared.executor.blocked_clients.are_pops_paused()
         {
             // Take the next key, or all the next keys that seem empty. One quorum read can rule those out together.
             let empty_count = if has_many_keys { self.count_leading_empty(&first.shard, remaining) } else { 0 };
@@ -214,17 +217,18 @@ impl Context {
     /// transaction can read.
     fn count_leading_empty(&self, shard: &ShardId, keys: &[Address]) -> usize {
         let (executor, service) = (&self.shared.executor, self.caller.service());
-        let seems_empty =
-            |address: &Address| self.caller.value_bytes(address) == Some(0) && !executor.must_queue_write(address, service);
+        let seems_empty = |address: &Address| {
+            self.caller.value_bytes(address) == Some(0) && !executor.must_queue_write(address, service)
+        };
         keys.iter().take(SMALL_KEYS_MAX).take_while(|address| address.shard == *shard && seems_empty(address)).count()
     }
 
     /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
         let read = Transaction::read(keys.iter().map(|address| address.key.clone()));
-        let service = self.caller.admit_transaction(shard, &read).await?;
+        let service = self.caller.authorize_transaction(shard, &read).await?;
         // If the round loses to that of another node, it is not retried.
-        match Box::pin(service.transact_with_conflict_policy(shard, read, None, OnLoss::Return)).await {
+        match Box::pin(service.transact_with_conflict_policy(shard, read, None, OnConflict::ReturnToCaller)).await {
             Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
             Err(why) if is_outage(&why) => Err(why),
             // Other nodes are writing the keys, or their values are large.
@@ -239,8 +243,8 @@ impl Context {
             let why = format!("a command waits for at most {WAITED_KEYS_MAX} keys; this one names {}", keys.len());
             return Err(ApiError::TooLarge(why));
         }
-        if pop.wait.target.is_some() || pop.wait.awaited.is_of_streams() {
-            self.check_same_shard(keys.iter().chain(&pop.wait.target).collect())?;
+        if pop.wait.destination.is_some() || pop.wait.awaited.is_stream_wait() {
+            self.check_same_shard(keys.iter().chain(&pop.wait.destination).collect())?;
         }
         let mut seen = BTreeSet::new();
         keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
@@ -251,9 +255,9 @@ impl Context {
     async fn watch_key(self, address: Address, notifier: Arc<Notify>) {
         let mut fruitless_checks = 0;
         // The last call removes the key's empty queue, which ends this task.
-        while let Some(waiters) = self.shared.executor.blocked.waiters_or_close(&address) {
+        while let Some(waiters) = self.shared.executor.blocked_clients.waiters_or_remove_queue(&address) {
             if self.caller.is_draining() {
-                self.shared.executor.blocked.end_all_waits();
+                self.shared.executor.blocked_clients.end_all_waits();
             }
             match self.serve(&address, &waiters).await {
                 KeyCheck::Idle => {
@@ -274,16 +278,17 @@ impl Context {
         let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
         // Counts what the key has to offer, so that no more tries are queued than are likely to succeed.
         let mut readiness = Readiness::new(self.caller.service(), address, value.as_ref(), waits);
-        let (blocked_clients, mut tries) = (&self.shared.executor.blocked, Vec::new());
+        let (blocked_clients, mut tries) = (&self.shared.executor.blocked_clients, Vec::new());
         for waiter in waiters {
-            if !readiness.can_serve(&waiter.pop.wait, &address.key) || !blocked_clients.is_free(waiter) {
+            if !readiness.can_serve(&waiter.pop.wait, &address.key) || !blocked_clients.can_reserve(waiter) {
                 continue;
             }
             let source = self.first_source(waiter, address).await;
             let has_blocked = true;
-            let queued = blocked_clients.reserve_and(waiter, || waiter.context.try_pop(source, &waiter.pop, has_blocked));
+            let queued =
+                blocked_clients.reserve_and_queue(waiter, || waiter.context.try_pop(source, &waiter.pop, has_blocked));
             let Some((reserved, result)) = queued else { continue };
-            readiness.take(&waiter.pop.wait);
+            readiness.deduct(&waiter.pop.wait);
             tries.push(async move {
                 let result = result.await;
                 let has_failed = result.is_err();
@@ -324,7 +329,7 @@ impl Context {
 /// The last id of the stream in `value`. Anything else counts as an empty stream.
 fn last_stream_id(value: Option<Value>) -> StreamId {
     // The id is in the key's own row, so no page of a large stream has to be read.
-    let decoded = value.filter(Value::is_stream).and_then(|value| Form::without_pages(&value).ok());
+    let decoded = value.filter(Value::is_stream).and_then(|value| RawCollection::without_pages(&value).ok());
     Stream::of(decoded.unwrap_or_default()).header().last_id
 }
 

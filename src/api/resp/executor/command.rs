@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 use super::batched_transaction::EvaluatedTransaction;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES};
 use crate::api::error::{ApiError, Written};
@@ -130,17 +130,17 @@ impl QueuedCommand {
 
     /// One try of a blocking pop on the key `from`. A move also names its target, and a read of streams names all its streams.
     pub(super) fn pop(context: Context, from: Address, pop: Arc<BlockingPop>, has_blocked: bool) -> Arc<Self> {
-        let keys = if pop.wait.awaited.is_of_streams() {
+        let keys = if pop.wait.awaited.is_stream_wait() {
             pop.wait.keys.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
         } else {
-            let target = pop.wait.target.clone().filter(|target| *target != from.key);
+            let target = pop.wait.destination.clone().filter(|target| *target != from.key);
             [from.key].into_iter().chain(target).collect()
         };
         Self::new(context, from.shard, keys, CommandWork::Pop { pop, has_blocked })
     }
 
     /// Whether this is a try on behalf of a blocked client.
-    pub(super) fn is_waiter_try(&self) -> bool {
+    pub(super) fn is_blocked_pop_retry(&self) -> bool {
         matches!(self.work, CommandWork::Pop { has_blocked: true, .. })
     }
 
@@ -180,7 +180,7 @@ impl QueuedCommand {
     }
 
     /// Whether the command is skipped once no client waits for its reply. Edits and pops are not skipped.
-    pub(super) fn ends_with_its_client(&self) -> bool {
+    pub(super) fn is_cancelled_on_disconnect(&self) -> bool {
         !matches!(self.work, CommandWork::Edit { .. } | CommandWork::Pop { .. })
     }
 
@@ -189,16 +189,16 @@ impl QueuedCommand {
         let caller = &self.context.caller;
         match &self.work {
             // The client's timeout has passed.
-            CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
+            CommandWork::Transaction { permit, .. } if !permit.take() => Err(queue_timeout_error()),
             CommandWork::Transaction { transaction, .. } if transaction.is_read() => {
-                caller.check(Want::Read(&self.shard))
+                caller.check(Permission::Read(&self.shard))
             }
             // Whether it writes is known only after it has run. `admit_effect` checks and charges that.
-            CommandWork::Atomic { .. } => caller.check(Want::Read(&self.shard)),
+            CommandWork::Atomic { .. } => caller.check(Permission::Read(&self.shard)),
             _ => {
                 self.check_pop_client()?;
                 let operations = 1;
-                self.charge(Want::Write(&self.shard), operations, self.growth().map(|bytes| bytes as u64)).await
+                self.charge(Permission::Write(&self.shard), operations, self.growth().map(|bytes| bytes as u64)).await
             }
         }
     }
@@ -206,9 +206,9 @@ impl QueuedCommand {
     /// Refuses a blocking pop whose client is no longer there to receive the element. A client that is already waiting counts as gone once
     /// it has ended its input, by closing its sending side. The first try is refused only if the client is fully disconnected.
     pub(super) fn check_pop_client(&self) -> Result<(), ApiError> {
-        let presence = self.context.caller.presence();
+        let presence = self.context.caller.client_probe();
         match &self.work {
-            CommandWork::Pop { has_blocked: true, .. } if presence.has_ended_input() => Err(client_hung_up()),
+            CommandWork::Pop { has_blocked: true, .. } if presence.has_hung_up() => Err(client_hung_up()),
             CommandWork::Pop { has_blocked: false, .. } if presence.is_disconnected() => Err(client_disconnected()),
             _ => Ok(()),
         }
@@ -218,23 +218,23 @@ impl QueuedCommand {
     pub(super) async fn admit_to_forward(&self) -> Result<(), ApiError> {
         self.admit().await?;
         // `Atomic` work is charged after it has run, but it will run elsewhere. So charge one operation for each key that it names.
-        if self.is_atomic() { self.charge(Want::Read(&self.shard), self.keys.len(), None).await } else { Ok(()) }
+        if self.is_atomic() { self.charge(Permission::Read(&self.shard), self.keys.len(), None).await } else { Ok(()) }
     }
 
     /// Checks rights and limits after the command has run. Each key counts as one operation, as it would in a command of its own.
     pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
         if self.is_atomic() && effect.keys > 0 {
-            let permission = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
+            let permission = if effect.writes { Permission::Write(&self.shard) } else { Permission::Read(&self.shard) };
             self.charge(permission, effect.keys.max(self.keys.len()), None).await?;
         }
         match self.actual_growth(effect) {
-            Some(growth) => self.context.caller.reserve_bytes(&self.shard, growth, effect.only_moves).await,
+            Some(growth) => self.context.caller.reserve_bytes(&self.shard, growth, effect.adds_no_data).await,
             None => Ok(()),
         }
     }
 
     /// Checks the right, and charges the org for those of the `operations` that an earlier run has not paid for.
-    async fn charge(&self, permission: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
+    async fn charge(&self, permission: Permission<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
         if unpaid == 0 {
             // The token may have been revoked in the meantime.
@@ -253,12 +253,12 @@ impl QueuedCommand {
         resources: &Arc<RequestResources>,
         budget: &Budget,
     ) -> Result<Option<CommandResponse>, Stop> {
-        budget.pay(ITEM_STEPS)?;
+        budget.charge(ITEM_STEPS)?;
         let Context { caller, keyspace, version: resp_version, .. } = &self.context;
         let fetch: Fetch<'_> = &|key, buffer| copy.load(key, caller, buffer, budget);
         let mut workspace = Workspace::new(buffer, budget, keyspace, resources, None);
         let mut output = RunOutput::default();
-        let mut response = CommandResponse::unless_stopped(*resp_version, |reply| {
+        let mut response = CommandResponse::try_new(*resp_version, |reply| {
             output = self.run_in(&mut workspace, copy, fetch, reply)?;
             Ok(())
         })?;
@@ -269,7 +269,7 @@ impl QueuedCommand {
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
         let mut reply_memory = caller.reply_reservation(&self.shard.org);
-        reply_memory.resize(response.out.len())?;
+        reply_memory.resize(response.encoded_reply.len())?;
         let RunOutput { is_empty_pop, selected_database, transaction } = output;
         Ok((!is_empty_pop).then_some(CommandResponse {
             reservation: Some(reply_memory),
@@ -305,9 +305,9 @@ impl QueuedCommand {
                 }
             }
             CommandWork::Pop { pop, .. } => {
-                workspace.source = self.keys.first();
+                workspace.blocking_pop_key = self.keys.first();
                 // A pop only removes or moves data, which is allowed even at the quota.
-                workspace.buffer.set_only_removes_or_moves(true);
+                workspace.buffer.set_removing_or_moving(true);
                 let has_found = workspace.run_command(|workspace| (pop.program)(workspace, reply))?;
                 output.is_empty_pop = !has_found;
             }
@@ -321,12 +321,12 @@ impl QueuedCommand {
     }
 }
 
-pub(super) fn waited_too_long() -> ApiError {
+pub(super) fn queue_timeout_error() -> ApiError {
     ApiError::Busy(
         "the transaction waited for others on the same keys until its time was over; nothing was written".to_owned(),
     )
 }
 
-pub(super) fn ended_early() -> ApiError {
+pub(super) fn missing_outcome_error() -> ApiError {
     ApiError::Internal { detail: "the command's batch ended early".to_owned(), written: Written::Unknown }
 }

@@ -36,14 +36,14 @@ const REQUEUES_MAX: u8 = 2;
 impl BatchEvaluator<'_, '_> {
     /// Runs a command, and undoes it unless it is `Done`.
     pub(super) async fn run_or_undo(&mut self, command: &Arc<QueuedCommand>, run_for: RunFor) -> CommandRun {
-        let is_first = self.index == 0 && !self.has_done_any;
+        let is_first = self.entry_index == 0 && !self.has_run_a_command;
         let rows_before = if is_first { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
         let outcome = match self.admit_and_run(command, is_first).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
             Err(Stop::Failed(ApiError::TooLarge(_))) if !is_first => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
-            Err(stop) if is_first => CommandRun::Needs(stop),
+            Err(stop) if is_first => CommandRun::Interrupted(stop),
             Err(_) => CommandRun::Deferred,
             // An HTTP transaction reports the version of each row that it writes, so its rows are *frozen*: no later command of the same
             // write may change them.
@@ -77,13 +77,13 @@ impl BatchEvaluator<'_, '_> {
         is_first: bool,
     ) -> Result<Option<CommandResponse>, Stop> {
         command.admit().await?;
-        let (attempts, buffer) = (self.attempts, &mut self.execution.buffer);
+        let (attempts, buffer) = (self.shared_state, &mut self.execution.buffer);
         attempts.load(&command.keys, buffer).await?;
         // The budget runs out if the command needs more steps than an async task may take.
         let budget = Budget::of_steps(command.steps_max());
-        let outcome = command.run(buffer, attempts.local_copy(), attempts.pages(), &budget);
+        let outcome = command.run(buffer, attempts.local_copy(), attempts.resources(), &budget);
         let steps_spent = command.steps_max() - budget.steps_left();
-        self.slice.spend_and_yield(ITEM_STEPS + steps_spent).await;
+        self.time_slice.spend_and_yield(ITEM_STEPS + steps_spent).await;
         if !matches!(outcome, Err(Stop::BudgetExhausted)) {
             return outcome;
         }
@@ -99,11 +99,12 @@ impl BatchEvaluator<'_, '_> {
         is_first: bool,
     ) -> Result<Option<CommandResponse>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
-        let deadline = if is_first { self.attempts.deadline.clone() } else { service.deadline(LATER_COMMAND_TIME_MAX) };
+        let deadline =
+            if is_first { self.shared_state.deadline.clone() } else { service.deadline(LATER_COMMAND_TIME_MAX) };
         let queued_since = self.waits_since();
         // Refuse a script that has already waited a whole timeout in the queue. Otherwise each of a queue of endless scripts would hold
         // the key for its full timeout. A batch that is large, or has had to wait or retry, is late for other reasons and is exempt.
-        let is_exempt = || !self.attempts.is_light() || self.attempts.proposals() > 0;
+        let is_exempt = || !self.shared_state.is_light() || self.shared_state.proposals() > 0;
         let must_be_on_time = is_first && command.has_script() && !is_exempt();
         if must_be_on_time && service.monotonic() >= queued_since + deadline.timeout {
             return Err(Stop::WaitTimedOut);
@@ -111,9 +112,9 @@ impl BatchEvaluator<'_, '_> {
         // While this guard lives, plain writes of the shard bypass the schedule, so that they do not queue behind a long command.
         let _long_command = is_first.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut buffer) = (Arc::clone(command), self.execution.buffer.clone());
-        let (copy, resources) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
+        let (copy, resources) = (self.shared_state.local_copy().clone(), Arc::clone(self.shared_state.resources()));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &resources, budget)?, buffer));
-        let Some(entry) = self.batch.entry_mut(self.index) else { return Err(Stop::WaitTimedOut) };
+        let Some(entry) = self.batch.entry_mut(self.entry_index) else { return Err(Stop::WaitTimedOut) };
         let (response, buffer) = tokio::select! {
             biased;
             () = entry.abandoned(), if is_first => return Err(client_disconnected().into()),
@@ -125,7 +126,7 @@ impl BatchEvaluator<'_, '_> {
 
     /// Since when the current entry has been waiting in the queue. Time up to the last wait for a majority does not count.
     fn waits_since(&self) -> Duration {
-        let since = self.batch.entry(self.index).map_or(Duration::ZERO, QueueEntry::waits_since);
+        let since = self.batch.entry(self.entry_index).map_or(Duration::ZERO, QueueEntry::waits_since);
         since.max(*self.batch.executor().last_outage.lock())
     }
 
@@ -147,7 +148,7 @@ impl BatchEvaluator<'_, '_> {
             return true;
         }
         // A waiter's pop has no entry that could wait for the latches.
-        let Some(queued) = latched.entries.get_mut(self.index).filter(|_| run_for == RunFor::Entry) else {
+        let Some(queued) = latched.entries.get_mut(self.entry_index).filter(|_| run_for == RunFor::Entry) else {
             return false;
         };
         if queued.entry.requeues >= REQUEUES_MAX {

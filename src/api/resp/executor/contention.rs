@@ -15,19 +15,19 @@ use crate::types::Key;
 
 /// Records in the hot key table that this node's own clients use these keys. Forwarded batches were recorded when they arrived.
 pub(super) fn record_local_use(batch: &RunningBatch, execution: &BatchExecution) {
-    let mut hot_keys = batch.executor().hot.lock();
+    let mut hot_keys = batch.executor().hot_keys.lock();
     if !hot_keys.is_empty() && execution.entry_results.iter().any(|result| matches!(result, EntryResult::Client(_))) {
         let now = batch.service.monotonic();
         for key in execution.buffer.keys() {
             // An origin of `None` stands for this node.
-            hot_keys.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
+            hot_keys.record_use(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
         }
     }
 }
 
 /// Handles a round that was preempted on some of these keys. Marks the keys as hot, and announces that to the
 /// replicas and to the nodes that wrote the keys last.
-pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
+pub(super) async fn record_preempted(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let Some(peers) = service.peers.get() else { return };
     let mut announcements = Vec::new();
@@ -36,12 +36,13 @@ pub(super) async fn record_outbid(batch: &mut RunningBatch, keys: &[Key]) {
     for key in keys {
         // A row's version is the ballot that wrote it, and a ballot identifies its node.
         let version = service.peek_row_async(shard, key).await.map(|row| row.upd);
-        let last_writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
+        let last_writer =
+            version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
         // The replicas get the announcement anyway, and no node is to get it twice.
         let writer_outside_replicas = last_writer.filter(|writer| !replicas.contains(writer));
         announcements.extend(replicas.iter().cloned().chain(writer_outside_replicas).map(|node| (node, key.clone())));
     }
-    origin::announce(batch, announcements);
+    origin::announce_hot_keys(batch, announcements);
 }
 
 /// Records a conflict on these keys, each with its actual version. `conflict_count` is the number of the batch's conflicts so far. A node
@@ -56,10 +57,10 @@ pub(super) fn record_conflicts(batch: &RunningBatch, changed_keys: &[(Key, RowVe
         // A missing row may have expired, so it is no sign of another writer.
         let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
         let address = Address { shard: shard.clone(), key: key.clone() };
-        let is_hot = batch.executor().hot.lock().on_conflict(address, real_conflicts, now);
+        let is_hot = batch.executor().hot_keys.lock().record_conflict(address, real_conflicts, now);
         if is_hot {
             announcements.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));
         }
     }
-    origin::announce(batch, announcements);
+    origin::announce_hot_keys(batch, announcements);
 }

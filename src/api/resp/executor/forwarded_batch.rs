@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{CommandWork, QueuedCommand};
 use super::receipt::RecordedReply;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::api::resp::args::{Limits, Refusal};
@@ -164,20 +164,23 @@ impl QueuedCommand {
     /// Whether the command's client may write to the shard and publish. Publishing needs the right to write to database 0.
     fn has_all_rights(&self) -> bool {
         let Context { caller, keyspace, .. } = &self.context;
-        caller.may(Want::Write(&self.shard)) && caller.may(Want::Write(&keyspace.base_shard()))
+        caller.may(Permission::Write(&self.shard)) && caller.may(Permission::Write(&keyspace.base_shard()))
     }
 
     /// The approximate size that the command adds to a forwarded batch, including script texts. `None` if it cannot be forwarded, for
     /// example because its arguments were not kept.
     pub(super) fn forwarded_bytes(&self) -> Option<usize> {
-        let key_bytes = self.keys.iter().map(|key| KEY_COPIES * (key.as_str().len() + KEY_FRAMING_BYTES)).sum::<usize>();
+        let key_bytes =
+            self.keys.iter().map(|key| KEY_COPIES * (key.as_str().len() + KEY_FRAMING_BYTES)).sum::<usize>();
         let script_bytes = self.scripts().map(|call| call.script.len()).sum::<usize>();
         let argument_bytes: usize = match &self.work {
             // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
             CommandWork::Atomic { group, .. } if group.selected_database.is_some() => return None,
             CommandWork::Atomic { group, .. } if group.is_multi => {
-                let ready_replies =
-                    group.items.iter().map(|item| if let AtomicItem::ReadyReply(reply) = item { reply.len() } else { 0 });
+                let ready_replies = group
+                    .items
+                    .iter()
+                    .map(|item| if let AtomicItem::ReadyReply(reply) = item { reply.len() } else { 0 });
                 group.raw_args.as_ref()?.iter().map(|raw_args| raw_args.memory_bytes()).chain(ready_replies).sum()
             }
             CommandWork::Transaction { transaction: transaction @ Transaction { when, then, otherwise }, .. } => {
@@ -185,7 +188,8 @@ impl QueuedCommand {
             }
             _ => self.context.raw_args.as_ref()?.memory_bytes(),
         };
-        Some(COMMAND_FRAMING_BYTES + key_bytes + script_bytes + argument_bytes).filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
+        Some(COMMAND_FRAMING_BYTES + key_bytes + script_bytes + argument_bytes)
+            .filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
     }
 }
 
@@ -234,11 +238,11 @@ impl ForwardedCommand {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };
         let work = match self.work {
-            ForwardedWork::Edit(raw_args) => match parsed(&raw_args, &context)? {
+            ForwardedWork::Edit(raw_args) => match parse_request(&raw_args, &context)? {
                 Request::OnKey(_, single_key_op) => CommandWork::Edit { growth: single_key_op.growth(), single_key_op },
                 _ => return Err(UnpackError::Refused),
             },
-            ForwardedWork::Pop(raw_args) => match (parsed(&raw_args, &context)?, self.keys.into_iter().next()) {
+            ForwardedWork::Pop(raw_args) => match (parse_request(&raw_args, &context)?, self.keys.into_iter().next()) {
                 (Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(pop))), Some(key)) => {
                     // The home treats each try as a first one.
                     let has_blocked = false;
@@ -277,11 +281,13 @@ impl ForwardedItem {
         Ok(match self {
             Self::ReadyReply(reply) => AtomicItem::ReadyReply(reply.into()),
             Self::Script { digest, keys, arguments, is_read_only } => {
-                let call = ScriptCall::of_digest(digest, keys, arguments, is_read_only);
+                let call = ScriptCall::from_digest(digest, keys, arguments, is_read_only);
                 AtomicItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
             Self::Args(raw_args) => parse_item(&raw_args, &context.caller, |request| match request {
-                Request::OnKey(key, single_key_op) => Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op))),
+                Request::OnKey(key, single_key_op) => {
+                    Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op)))
+                }
                 Request::Exclusive(Exclusive::Keys(multi_key_op)) => Ok(multi_key_op.into()),
                 Request::Publish(publish) => Ok(AtomicItem::Publish(publish)),
                 _ => Err(UnpackError::Refused),
@@ -291,7 +297,7 @@ impl ForwardedItem {
 }
 
 /// Parses a command's arguments with this node's limits and clock.
-pub(super) fn parsed(raw_args: &OwnedArgs, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
+pub(super) fn parse_request(raw_args: &OwnedArgs, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
     Ok(parse(raw_args.args(), limits)?.1)

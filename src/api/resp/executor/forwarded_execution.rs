@@ -25,34 +25,38 @@ impl BatchEvaluator<'_, '_> {
     /// Runs a prefix of the current entry's commands, and writes their receipt. `None` if the whole entry is left to a later batch. After
     /// a `Stop`, the batch gets the pages, memory or time that its first command lacks, and starts over.
     pub(super) async fn run_forwarded_entry(&mut self) -> Result<Option<EntryResult>, Stop> {
-        let Some(EntrySource::Origin(forwarded, _)) = self.batch.entry(self.index).map(|entry| &entry.source) else {
+        let Some(EntrySource::Forwarded(forwarded, _)) = self.batch.entry(self.entry_index).map(|entry| &entry.source)
+        else {
             return Ok(None);
         };
-        let (receipt_key, sequence_number, commands) = (forwarded.receipt_key.clone(), forwarded.sequence_number, forwarded.commands.clone());
+        let (receipt_key, sequence_number, commands) =
+            (forwarded.receipt_key.clone(), forwarded.sequence_number, forwarded.commands.clone());
         let hot_at_origin = forwarded.hot_keys.clone();
         // `None` if the org has no quota.
         let mut quota_left = forwarded.quota_bytes_left;
 
         // The receipt is one more row, and must not turn the earlier entries' write into a large transaction.
-        if self.has_done_any && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
+        if self.has_run_a_command && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        if let Err(why) = self.attempts.load(std::slice::from_ref(&receipt_key), &mut self.execution.buffer).await {
-            let is_first_entry = self.index == 0;
+        if let Err(why) = self.shared_state.load(std::slice::from_ref(&receipt_key), &mut self.execution.buffer).await {
+            let is_first_entry = self.entry_index == 0;
             return if is_first_entry { Err(why) } else { Ok(None) };
         }
         self.execution.buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
         // cancelled them, and at most once.
-        if Receipt::outcome(self.execution.buffer.get(&receipt_key).as_ref(), sequence_number) != ForwardOutcome::Open {
-            return Ok(Some(EntryResult::Origin(Err(ForwardError::ReceiptUnusable))));
+        if Receipt::outcome(self.execution.buffer.get(&receipt_key).as_ref(), sequence_number)
+            != ForwardOutcome::NotYetRun
+        {
+            return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
         }
 
         let (mut replies, mut used_keys, mut error) = (Vec::new(), BTreeSet::new(), None);
         for command in &commands {
             let (response, effect) = match self.run_entry_command(command).await {
                 CommandRun::Done(response, effect) => (response, effect),
-                CommandRun::Needs(stop) => return Err(stop),
+                CommandRun::Interrupted(stop) => return Err(stop),
                 CommandRun::Deferred => break,
                 CommandRun::Failed(why) => {
                     error = Some(ForwardError::CommandFailed(why));
@@ -75,16 +79,16 @@ impl BatchEvaluator<'_, '_> {
             let keys: Vec<_> = self.execution.buffer.used_keys().cloned().collect();
             used_keys.extend(keys.iter().cloned());
             // The command may have pushed elements, for which clients are blocked in a pop.
-            if self.has_waiters() {
+            if self.should_serve_waiters() {
                 Box::pin(self.serve_waiters(keys)).await;
             }
-            if self.is_closed {
+            if self.accepts_no_more {
                 break;
             }
         }
         // Only an error of the very first command is reported, because there is no receipt then.
         if replies.is_empty() {
-            return Ok(error.map(|error| EntryResult::Origin(Err(error))));
+            return Ok(error.map(|error| EntryResult::Forwarded(Err(error))));
         }
 
         // The receipt also names the keys that are still hot (written by several nodes), so that the origin keeps forwarding on them.
@@ -92,7 +96,7 @@ impl BatchEvaluator<'_, '_> {
         let receipt = Receipt { number: sequence_number, replies, keys: used_keys.into_iter().collect(), still_hot };
         self.execution.buffer.begin_command();
         self.execution.buffer.put(&receipt_key, Some(receipt.value(self.execution.buffer.time())));
-        Ok(Some(EntryResult::Origin(Ok(()))))
+        Ok(Some(EntryResult::Forwarded(Ok(()))))
     }
 }
 
@@ -104,7 +108,8 @@ fn to_recorded_reply(
     messages: Vec<Publication>,
 ) -> RecordedReply {
     let transaction = response.as_mut().and_then(|response| response.transaction.take());
-    let (error, out) = response.map(|response| (response.error.map(str::to_owned), response.out.freeze())).unzip();
+    let (error, out) =
+        response.map(|response| (response.error.map(str::to_owned), response.encoded_reply.freeze())).unzip();
     // What the origin still has to count against the org's limits: the keys used beyond those named, the messages, and the added bytes.
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
     let growth = command.actual_growth(effect);
@@ -114,6 +119,6 @@ fn to_recorded_reply(
 /// The approximate size of a reply in a receipt, in bytes.
 fn recorded_bytes(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
-        + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.weight())
+        + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.size_bytes())
         + reply.messages.iter().map(Publication::weight).sum::<usize>()
 }

@@ -23,7 +23,7 @@ use metrics::counter;
 
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest};
-use super::outbound::{ForwardResult, OriginReceipt, OutboundBatch};
+use super::outbound::{ForwardResult, OutboundBatch, ReceiptHandle};
 use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::execution::attempts::is_refused;
@@ -31,7 +31,7 @@ use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::peers::Home;
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::unchanged_since;
-use crate::api::listening::presence::Presence;
+use crate::api::listening::presence::ClientProbe;
 use crate::api::resp::Shared;
 use crate::api::resp::context::CommandResponse;
 use crate::api::resp::workers::{is_outage, retry_in_outage};
@@ -109,7 +109,8 @@ impl Forwarder {
     async fn run(&self) {
         let (outbound, mut receipt) = (&self.shared.executor.outbound, None);
         loop {
-            let batches = outbound.next(&self.shard, &mut receipt, FORWARDED_BYTES_MAX, self.service.monotonic());
+            let batches =
+                outbound.take_batches(&self.shard, &mut receipt, FORWARDED_BYTES_MAX, self.service.monotonic());
             if batches.is_empty() {
                 return;
             }
@@ -117,7 +118,7 @@ impl Forwarder {
             // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
             // command without a result, so only that command's batch gets it.
             let mut results = results.into_iter();
-            for OutboundBatch { commands, done, .. } in batches {
+            for OutboundBatch { commands, result_tx: done, .. } in batches {
                 let results: Vec<_> = results.by_ref().take(commands.len()).collect();
                 let next_runs_locally = results.len() < commands.len() && std::mem::take(&mut next_runs_locally);
                 let _ = done.send(ForwardResult { results, next_runs_locally });
@@ -126,9 +127,9 @@ impl Forwarder {
     }
 
     /// Forwards the batches as one request. After an error the receipt's state is not known, so it is not used again.
-    async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<OriginReceipt>) -> ForwardResult {
+    async fn forward(&self, batches: &[OutboundBatch], receipt: &mut Option<ReceiptHandle>) -> ForwardResult {
         let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
-        let hot = batches.iter().flat_map(|batch| &batch.hot).cloned().collect();
+        let hot = batches.iter().flat_map(|batch| &batch.hot_keys).cloned().collect();
         let forwarded = self.try_to_forward(&commands, hot, receipt).await;
         forwarded.unwrap_or_else(|why| {
             *receipt = None;
@@ -141,7 +142,7 @@ impl Forwarder {
         &self,
         commands: &[&Arc<QueuedCommand>],
         hot: Vec<Key>,
-        receipt_handle: &mut Option<OriginReceipt>,
+        receipt_handle: &mut Option<ReceiptHandle>,
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
         let _in_flight = self.service.track_request_unless_draining()?;
@@ -252,20 +253,20 @@ impl Forwarder {
         let Some(wait) = self.outage_wait() else { return attempt().await };
         let retry = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
         // An in-memory client never counts as having left, so the retries go on whatever the commands' clients do.
-        Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, retry)).await
+        Box::pin(retry_in_outage(&self.service, &ClientProbe::InMemory, wait, retry)).await
     }
 
     /// Creates a receipt's row. `None` if the cluster's protocol level does not allow internal rows yet.
-    async fn create_receipt(&self) -> Result<Option<OriginReceipt>, ApiError> {
+    async fn create_receipt(&self) -> Result<Option<ReceiptHandle>, ApiError> {
         // Internal rows need the same protocol level as pages, so ask the cluster to raise its level to that.
-        self.service.ask_for_pages().await?;
+        self.service.raise_protocol_level_for_pages().await?;
         if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(None);
         }
         let (key, value) =
             (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
         match self.service.write_internal_row(self.address(&key), Update::put(value)).await {
-            Ok(_) => Ok(Some(OriginReceipt { key, number: 0, written_at: self.service.monotonic() })),
+            Ok(_) => Ok(Some(ReceiptHandle { key, number: 0, written_at: self.service.monotonic() })),
             // None of the commands has left this node.
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             Err(why) => Err(why),
@@ -282,7 +283,7 @@ impl Forwarder {
         number: u64,
     ) -> CallEnd {
         let (receipt_watch, silence_max) =
-            (self.shared.executor.outbound.notifiers.listen(key), SILENCE_MAX + 2 * home.round_trip);
+            (self.shared.executor.outbound.receipt_watches.listen(key), SILENCE_MAX + 2 * home.round_trip);
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
         let Ok(Ok(mut answers)) = tokio::time::timeout(silence_max, peers.call(&home.node, request)).await else {
             return CallEnd::Lost;
@@ -326,7 +327,7 @@ impl Forwarder {
             let change = match (Receipt::outcome(row.as_ref().map(|row| &row.value), number), &row) {
                 (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
                 // A receipt without replies cancels the request.
-                (ForwardOutcome::Open, _) => {
+                (ForwardOutcome::NotYetRun, _) => {
                     Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
                 }
                 // The row is missing, or has a later number. If a majority says so too, the outcome cannot be known.
@@ -388,7 +389,7 @@ impl Forwarder {
         // The error's label for metrics has arrived as text. Find the same label among the static ones.
         let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
         Ok(Some(CommandResponse {
-            out: BytesMut::from(encoded_reply),
+            encoded_reply: BytesMut::from(encoded_reply),
             error,
             reservation: Some(reply_memory),
             transaction: reply.transaction,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::command::{CommandWork, QueuedCommand};
-use super::forwarded_batch::parsed;
+use super::forwarded_batch::parse_request;
 use super::runner::submit;
 use crate::api::error::ApiError;
 use crate::api::resp::context::Context;
@@ -17,7 +17,7 @@ impl Context {
     /// the command that adds them where they were taken from, such as `LPUSH` or `ZADD NX`.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = undo_command(command, reply) else { return Ok(()) };
-        let Ok(Request::OnKey(key, single_key_op)) = parsed(&words, self) else { return Ok(()) };
+        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&words, self) else { return Ok(()) };
         // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
         let context = Context { caller: self.caller.for_undoing(), raw_args: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
@@ -83,7 +83,7 @@ mod tests {
             ("LPUSH", "*-1 ", None),
             ("LPUSH", "-WRONGTYPE ", None),
         ] {
-            let expected = line.and_then(|line| OwnedArgs::of(line.as_bytes()));
+            let expected = line.and_then(|line| OwnedArgs::parse_inline(line.as_bytes()));
             assert_eq!(undo_command(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
         }
     }

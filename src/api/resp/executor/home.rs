@@ -18,7 +18,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{ForwardedBatch, ForwardedCommand, HomeAnswer, PeerRequest, UnpackError};
 use super::forwarder::SILENCE_MAX;
-use super::queue_entry::{ArrivedBatch, EntrySource, ForwardError, LatchName, QueueEntry};
+use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::state::Executor;
@@ -27,7 +27,7 @@ use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
-use crate::api::listening::presence::Presence;
+use crate::api::listening::presence::ClientProbe;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Context;
 use crate::messagepack;
@@ -42,14 +42,14 @@ struct CallAborted;
 
 /// Makes this node serve as a home for as long as `shared` lives. Also subscribes the executor to commits, so that as an origin it sees its
 /// receipts arrive.
-pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Service>) {
+pub(in crate::api::resp) fn accept_forwarded_commands(shared: &Arc<Shared>, service: &Arc<Service>) {
     let Some(peers) = service.peers.get() else { return };
-    service.replicator.subscribe(Arc::clone(&shared.executor.outbound.notifiers) as _);
+    service.replicator.subscribe(Arc::clone(&shared.executor.outbound.receipt_watches) as _);
     let (shared, service, authorizer) = (Arc::downgrade(shared), Arc::downgrade(service), Authorizer::open());
     peers.set_handler(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
         // The authorizer allows everything, because the origin has checked the access rules.
-        let caller = Caller::new(service, Arc::clone(&authorizer), None, Presence::InMemory);
+        let caller = Caller::new(service, Arc::clone(&authorizer), None, ClientProbe::InMemory);
         tokio::spawn(serve_call(Context::without_connection(caller, shared), call));
     });
 }
@@ -96,7 +96,7 @@ fn final_answer(context: &Context, result: Result<(), ForwardError>, has_resp_re
         Err(ForwardError::CommandFailed(_)) if !has_resp_reply => HomeAnswer::RunAtOrigin,
         Err(ForwardError::CommandFailed(why)) => {
             let response = context.answer(|reply| reply.failure(&why));
-            let (out, error) = (Some(response.out.freeze()), response.error.map(str::to_owned));
+            let (out, error) = (Some(response.encoded_reply.freeze()), response.error.map(str::to_owned));
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
         Err(ForwardError::BatchFailed(why)) => {
@@ -139,7 +139,7 @@ async fn grant_lease(
     let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
     let mut entry = QueueEntry::new(EntrySource::Client(command, result_tx), service.monotonic());
     // It shares no batch with commands, and is never forwarded.
-    (entry.is_alone, entry.is_local_only) = (true, true);
+    (entry.must_run_alone, entry.is_local_only) = (true, true);
     enqueue(&shared.executor, latches, entry);
     tokio::select! {
         biased;
@@ -214,7 +214,7 @@ fn queue_forwarded(
         return Err(HomeAnswer::CannotBeHome);
     }
     for text in scripts {
-        context.shared.scripts.keep(&shard.org, text).map_err(|_| HomeAnswer::RunAtOrigin)?;
+        context.shared.scripts.load(&shard.org, text).map_err(|_| HomeAnswer::RunAtOrigin)?;
     }
     let mut unpacked = Vec::with_capacity(commands.len());
     for command in commands {
@@ -230,13 +230,13 @@ fn queue_forwarded(
     let now = service.monotonic();
     // Record which node uses the keys. They stay hot for as long as their commands come from different nodes.
     for key in &hot_keys {
-        executor.hot.lock().on_run(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
+        executor.hot_keys.lock().record_use(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
     }
     let named_keys = unpacked.iter().flat_map(|command| &command.keys);
     let keys: BTreeSet<_> = named_keys.chain(&hot_keys).chain([&receipt_key]).collect();
     let latches = keys.into_iter().map(|key| LatchName::of(&shard, key)).collect();
-    let arrived = ArrivedBatch { receipt_key, sequence_number, hot_keys, quota_bytes_left, commands: unpacked };
+    let arrived = ReceivedBatch { receipt_key, sequence_number, hot_keys, quota_bytes_left, commands: unpacked };
     let (result_tx, result_rx) = oneshot::channel();
-    enqueue(executor, latches, QueueEntry::new(EntrySource::Origin(Box::new(arrived), result_tx), now));
+    enqueue(executor, latches, QueueEntry::new(EntrySource::Forwarded(Box::new(arrived), result_tx), now));
     Ok(result_rx)
 }

@@ -48,13 +48,13 @@ impl HotKeys {
     /// Records a conflict: another node wrote the key between this node's read and its write. A single conflict may be due to a lagging
     /// copy, so it takes two to make the key hot: either within `HOT_FOR`, or in one batch, however long its attempts take.
     /// `conflict_count` counts that batch's conflicts so far. Returns whether the key is hot.
-    pub(super) fn on_conflict(&mut self, address: Address, conflict_count: usize, now: Duration) -> bool {
+    pub(super) fn record_conflict(&mut self, address: Address, conflict_count: usize, now: Duration) -> bool {
         self.mark_hot_if(address, now, |mark| std::mem::replace(&mut mark.has_had_conflict, true) || conflict_count > 1)
     }
 
     /// Records that a command from `origin` (`None` for this node) runs here. Returns whether the key is hot, in which case the origin
     /// should keep forwarding.
-    pub(super) fn on_run(&mut self, address: Address, origin: Option<&NodeId>, now: Duration) -> bool {
+    pub(super) fn record_use(&mut self, address: Address, origin: Option<&NodeId>, now: Duration) -> bool {
         // This node's own commands create no mark. Otherwise the key becomes hot if the last command came from a different node.
         if origin.is_none() && self.marks.get(&address).is_none_or(|mark| mark.kept_until <= now) {
             return false;
@@ -102,23 +102,26 @@ mod tests {
     #[test]
     fn a_key_is_hot_after_two_losses_within_a_second() {
         let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
-        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_conflict(at(0), 1, ms(now))), [false, false, true]);
+        assert_eq!([0, 1_000, 1_999].map(|now| keys.record_conflict(at(0), 1, ms(now))), [false, false, true]);
         assert_eq!([2_998, 2_999].map(|now| keys.is_hot(&at(0), ms(now))), [true, false]);
         assert_eq!([2_998, 2_999].map(|now| keys.has_any(ms(now))), [true, false]);
         assert!(!keys.is_hot(&at(1), ms(2_000)));
         // Two losses of one batch are enough too.
-        assert!(keys.on_conflict(at(1), 2, ms(9_000)), "or of one batch");
+        assert!(keys.record_conflict(at(1), 2, ms(9_000)), "or of one batch");
     }
 
     #[test]
     fn at_the_home_a_key_is_hot_while_its_commands_come_from_different_nodes() {
         let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
         let [b, c] = ["b", "c"].map(|name| NodeId::parse(name).unwrap());
-        assert!(!keys.on_run(at(0), None, ms(0)) && keys.is_empty());
+        assert!(!keys.record_use(at(0), None, ms(0)) && keys.is_empty());
         let runs = [(&b, 0), (&b, 500), (&c, 600), (&c, 1_500), (&c, 1_600)];
-        assert_eq!(runs.map(|(node, now)| keys.on_run(at(0), Some(node), ms(now))), [false, false, true, true, false]);
+        assert_eq!(
+            runs.map(|(node, now)| keys.record_use(at(0), Some(node), ms(now))),
+            [false, false, true, true, false]
+        );
         // The home's own clients count as one more origin.
-        assert!(keys.on_run(at(0), None, ms(1_700)), "its own clients count");
+        assert!(keys.record_use(at(0), None, ms(1_700)), "its own clients count");
     }
 
     #[test]

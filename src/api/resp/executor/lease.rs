@@ -30,7 +30,7 @@ pub(super) struct HomeLease {
 impl HomeLease {
     /// Requests a lease for a batch that needs the time `attempt` per attempt. `None` if this node is the home, or the home grants
     /// none.
-    pub(super) async fn take(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
+    pub(super) async fn request(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
         let RunningBatch { service, shard, .. } = batch;
         let (peers, outbound) = (service.peers.get()?, &batch.executor().outbound);
         // A node is *avoided* for a while after it has failed a request, as below. It is then not chosen as the home.
@@ -57,7 +57,7 @@ impl HomeLease {
         granted
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.call.is_closed()
     }
 }

@@ -49,7 +49,7 @@ use std::sync::Arc;
 pub(super) use self::batched_transaction::EvaluatedTransaction;
 use self::command::{CommandWork, QueuedCommand};
 pub(super) use self::forwarded_batch::FORWARDED_BYTES_MAX;
-pub(super) use self::home::serve_origins;
+pub(super) use self::home::accept_forwarded_commands;
 use self::runner::{submit, submit_with_size};
 pub(super) use self::state::Executor;
 use super::atomic::AtomicGroup;
@@ -58,7 +58,7 @@ use super::keyspace::several_shards_error;
 use super::operation::SingleKeyOp;
 use super::sequence::SequenceTag;
 use super::watched::Watched;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 
@@ -88,7 +88,7 @@ impl Context {
         sequence: Option<Arc<SequenceTag>>,
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let queued = self.check_quorum_writes().and_then(|()| {
-            watched.failed.map_or(Ok(()), Err)?;
+            watched.error.map_or(Ok(()), Err)?;
             let named = group.keys().chain(watched.keys.keys().map(|address| &address.key)).collect();
             // All keys must be in one shard. They come back sorted, without duplicates.
             let (shard, keys) = self.shard_and_keys(named, group.is_multi)?;
@@ -96,7 +96,7 @@ impl Context {
             if watched.keys.keys().any(|address| address.shard != shard) {
                 return Err(several_shards_error());
             }
-            self.caller.check(Want::Read(&shard))?;
+            self.caller.check(Permission::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(address, version)| (address.key, version)).collect();
             Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { group, watched }), sequence))
         });
@@ -106,6 +106,6 @@ impl Context {
     /// Fails if the connection has chosen local writes, or may not write to the shard.
     fn check_edit(&self, address: &Address) -> Result<(), ApiError> {
         self.check_quorum_writes()?;
-        self.caller.check(Want::Write(&address.shard))
+        self.caller.check(Permission::Write(&address.shard))
     }
 }

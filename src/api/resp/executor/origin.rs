@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::command::{QueuedCommand, ended_early};
+use super::command::{QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, PeerRequest};
 use super::forwarder::Forwarder;
 use super::outbound::OutboundBatch;
@@ -69,12 +69,13 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
     // Queue them for a forwarder task, starting one if needed, and wait for the results.
     let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
-    let needs_forwarder = batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done });
+    let needs_forwarder =
+        batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx: done });
     if needs_forwarder {
         tokio::spawn(forwarder(batch).start());
     }
     let Ok(forwarded) = forwarded.await else {
-        return batch.latched.entries.drain(..count).for_each(|queued| queued.entry.fail(ended_early()));
+        return batch.latched.entries.drain(..count).for_each(|queued| queued.entry.fail(missing_outcome_error()));
     };
     for result in forwarded.results {
         if let Some(EntrySource::Client(_, result_tx)) = batch.take_first().map(|entry| entry.source) {
@@ -90,7 +91,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
 
 /// Announces to other nodes that keys are hot. Each of `conflicts` is a node, and a key on which this node's write has lost to that node's.
 /// Nothing depends on the message arriving.
-pub(super) fn announce(batch: &RunningBatch, conflicts: Vec<(NodeId, Key)>) {
+pub(super) fn announce_hot_keys(batch: &RunningBatch, conflicts: Vec<(NodeId, Key)>) {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     conflicts.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));
     for (node, keys) in by_node {

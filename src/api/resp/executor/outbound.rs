@@ -26,7 +26,7 @@ pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
     /// For each home that is avoided: until when, and the length of that back-off.
     back_offs: Mutex<HashMap<NodeId, (Duration, Duration)>>,
-    pub(super) notifiers: Arc<ReceiptWatches>,
+    pub(super) receipt_watches: Arc<ReceiptWatches>,
 }
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct ShardOutbound {
     /// The number of forwarder tasks, which send batches to the home and wait for the results. Each has its own receipt.
     forwarders: usize,
     /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
-    idle: Vec<OriginReceipt>,
+    idle: Vec<ReceiptHandle>,
 }
 
 /// Commands to forward. The origin holds their latches until the result is known.
@@ -43,8 +43,8 @@ pub(super) struct OutboundBatch {
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     pub(super) bytes: usize,
     /// The hot keys because of which the commands are forwarded.
-    pub(super) hot: Vec<Key>,
-    pub(super) done: oneshot::Sender<ForwardResult>,
+    pub(super) hot_keys: Vec<Key>,
+    pub(super) result_tx: oneshot::Sender<ForwardResult>,
 }
 
 /// The result of an [`OutboundBatch`].
@@ -73,7 +73,7 @@ impl ForwardResult {
 }
 
 /// A receipt whose row this node has created.
-pub(super) struct OriginReceipt {
+pub(super) struct ReceiptHandle {
     pub(super) key: Key,
     /// The number of the last batch that was forwarded with this receipt.
     pub(super) number: u64,
@@ -81,7 +81,7 @@ pub(super) struct OriginReceipt {
     pub(super) written_at: Duration,
 }
 
-impl OriginReceipt {
+impl ReceiptHandle {
     fn is_fresh(&self, now: Duration) -> bool {
         now < self.written_at + RECEIPT_IDLE_MAX
     }
@@ -101,10 +101,10 @@ impl Outbound {
 
     /// Takes the batches to forward together next, and puts an idle receipt into `receipt` if there is one. If no batches are returned,
     /// the calling task has to end.
-    pub(super) fn next(
+    pub(super) fn take_batches(
         &self,
         shard: &ShardId,
-        receipt: &mut Option<OriginReceipt>,
+        receipt: &mut Option<ReceiptHandle>,
         bytes_max: usize,
         now: Duration,
     ) -> Vec<OutboundBatch> {

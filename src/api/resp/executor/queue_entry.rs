@@ -38,15 +38,15 @@ impl LatchName {
 pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
     /// When the entry was queued, by the monotonic clock.
-    pub(super) since: Duration,
+    pub(super) queued_at: Duration,
     /// Set if the command is part of its connection's sequence.
     pub(super) sequence: Option<Arc<SequenceTag>>,
     /// For a command on one key: the size of the key's current value, if it is known. It goes into the estimate of the batch's memory.
     pub(super) stored_bytes: Option<usize>,
     /// The trace span of the wait. It ends when a batch starts to run the entry.
-    pub(super) waiting: Option<TraceSpan>,
+    pub(super) wait_span: Option<TraceSpan>,
     /// The entry gets a batch of its own: it is a lease, or it was in a refused batch and may have caused the refusal.
-    pub(super) is_alone: bool,
+    pub(super) must_run_alone: bool,
     /// The entry cannot be forwarded.
     pub(super) is_local_only: bool,
     /// How often the entry was queued again to wait for a key that it had not named.
@@ -56,11 +56,11 @@ pub(super) struct QueueEntry {
 /// Who waits for an entry, with the channel for its result: a client of this node, or another node that has forwarded commands.
 pub(super) enum EntrySource {
     Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
-    Origin(Box<ArrivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
+    Forwarded(Box<ReceivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
 }
 
 /// The commands that another node has forwarded for its clients.
-pub(super) struct ArrivedBatch {
+pub(super) struct ReceivedBatch {
     /// The key of the receipt, the row in which the home records the replies.
     pub(super) receipt_key: Key,
     /// The batch's number among those that use this receipt.
@@ -88,11 +88,11 @@ impl QueueEntry {
     pub(super) fn new(source: EntrySource, since: Duration) -> Self {
         Self {
             source,
-            since,
+            queued_at: since,
             sequence: None,
             stored_bytes: None,
-            waiting: None,
-            is_alone: false,
+            wait_span: None,
+            must_run_alone: false,
             is_local_only: false,
             requeues: 0,
         }
@@ -101,7 +101,7 @@ impl QueueEntry {
     pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
         match &self.source {
             EntrySource::Client(command, _) => std::slice::from_ref(command),
-            EntrySource::Origin(forwarded_batch, _) => &forwarded_batch.commands,
+            EntrySource::Forwarded(forwarded_batch, _) => &forwarded_batch.commands,
         }
     }
 
@@ -111,14 +111,14 @@ impl QueueEntry {
 
     /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection.
     pub(super) fn waits_since(&self) -> Duration {
-        self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
+        self.sequence.as_ref().map_or(self.queued_at, |sequence| sequence.last_reply().max(self.queued_at))
     }
 
     /// Whether the entry should no longer run, because its client is gone.
     pub(super) fn is_abandoned(&self) -> bool {
         let EntrySource::Client(command, result_tx) = &self.source else { return false };
         // The connection of a script or transaction was killed, or its client has given up.
-        if command.ends_with_its_client() && result_tx.is_closed() {
+        if command.is_cancelled_on_disconnect() && result_tx.is_closed() {
             return true;
         }
         self.has_client_left_during_long_wait(command)
@@ -133,8 +133,8 @@ impl QueueEntry {
             return false;
         }
         let default_timeout = caller.timeout(None);
-        let is_overdue = caller.monotonic() >= self.since + default_timeout;
-        is_overdue && shared.workers.has_any_in(&command.shard) && caller.presence().is_disconnected()
+        let is_overdue = caller.monotonic() >= self.queued_at + default_timeout;
+        is_overdue && shared.workers.has_any_in(&command.shard) && caller.client_probe().is_disconnected()
     }
 
     /// Fails the entry with an error that none of its commands has caused.
@@ -142,16 +142,16 @@ impl QueueEntry {
         // A client that has disconnected needs no reply.
         match self.source {
             EntrySource::Client(_, result_tx) => drop(result_tx.send(Err(why))),
-            EntrySource::Origin(_, result_tx) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
+            EntrySource::Forwarded(_, result_tx) => drop(result_tx.send(Err(ForwardError::BatchFailed(why)))),
         }
     }
 
     /// Waits until the entry's client abandons it, or its origin cancels it.
     pub(super) async fn abandoned(&mut self) {
         match &mut self.source {
-            EntrySource::Client(command, result_tx) if command.ends_with_its_client() => result_tx.closed().await,
+            EntrySource::Client(command, result_tx) if command.is_cancelled_on_disconnect() => result_tx.closed().await,
             EntrySource::Client(..) => std::future::pending().await,
-            EntrySource::Origin(_, result_tx) => result_tx.closed().await,
+            EntrySource::Forwarded(_, result_tx) => result_tx.closed().await,
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::api::execution::service::Service;
 use crate::api::resp::wait::{Awaited, Wait};
 use crate::collections::paged::PageSource;
 use crate::collections::stream::{Stream, StreamId};
-use crate::collections::{self, Collection as _, Form};
+use crate::collections::{self, Collection as _, RawCollection};
 use crate::types::{Key, Value, ValueType};
 
 /// What a key still has to offer to the next waiter.
@@ -41,13 +41,18 @@ impl<'a> Readiness<'a> {
             Some(value) if value.value_type() == ValueType::Stream => Self::of_stream(service, address, value, waits),
             Some(value) => {
                 // A malformed collection has no length. Allow one try, which reports the error to its client.
-                let length = collections::len_of(value).unwrap_or(1);
+                let length = collections::count_elements(value).unwrap_or(1);
                 Self { elements: Some((value.value_type(), length)), ..Self::default() }
             }
         }
     }
 
-    fn of_stream(service: &Arc<Service>, address: &Address, value: &Value, waits: impl Iterator<Item = &'a Wait>) -> Self {
+    fn of_stream(
+        service: &Arc<Service>,
+        address: &Address,
+        value: &Value,
+        waits: impl Iterator<Item = &'a Wait>,
+    ) -> Self {
         let (stream, page_reader) = open_stream(service, address, value);
         // Look up only what some waiter needs, and that only once. A group's count is `None` if there is no such group.
         let (mut groups, mut last_entry) = (BTreeMap::new(), None);
@@ -89,7 +94,7 @@ impl<'a> Readiness<'a> {
     }
 
     /// Subtracts what this waiter's try will take.
-    pub(super) fn take(&mut self, wait: &Wait) {
+    pub(super) fn deduct(&mut self, wait: &Wait) {
         let (left, taken) = match &wait.awaited {
             Awaited::Element(_) => (self.elements.as_mut().map(|(_, left)| left), 1),
             // A plain read leaves the entries for the other waiters.
@@ -106,7 +111,8 @@ impl<'a> Readiness<'a> {
 /// first: the returned reader records it, and has to be checked after the stream was used.
 fn open_stream(service: &Arc<Service>, address: &Address, value: &Value) -> (Stream, Rc<PageReader>) {
     let budget = Budget::of_steps(SLICE_STEPS);
-    let reader = PageReader::new(&service.unlimited_resources(&address.shard), WrittenPages::default(), &budget);
-    let form = Form::open(value, || Rc::clone(&reader) as Rc<dyn PageSource>).unwrap_or_default();
+    let reader =
+        PageReader::new(&service.resources_without_page_limit(&address.shard), WrittenPages::default(), &budget);
+    let form = RawCollection::open(value, || Rc::clone(&reader) as Rc<dyn PageSource>).unwrap_or_default();
     (Stream::of(form), reader)
 }

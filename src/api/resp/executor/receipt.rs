@@ -49,7 +49,7 @@ pub(super) struct RecordedReply {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ForwardOutcome {
     /// Nothing of the batch has taken effect so far. The home may run it, and the origin may cancel it.
-    Open,
+    NotYetRun,
     Ended(Receipt),
     /// The row has expired, or already records a later batch. Nothing of this batch may run any more.
     Forgotten,
@@ -69,7 +69,7 @@ impl Receipt {
     /// What the receipt's `row` says about the forwarded batch with this `number`.
     pub(super) fn outcome(row: Option<&Value>, number: u64) -> ForwardOutcome {
         match row.and_then(|row| messagepack::decode::<Self>(row.as_bytes()).ok()) {
-            Some(receipt) if receipt.number < number => ForwardOutcome::Open,
+            Some(receipt) if receipt.number < number => ForwardOutcome::NotYetRun,
             Some(receipt) if receipt.number == number => ForwardOutcome::Ended(receipt),
             _ => ForwardOutcome::Forgotten,
         }
@@ -157,7 +157,7 @@ mod tests {
             let number = index as u64 + 1;
             let creates = self.row.is_none() && omitted == Some(Omission::HomeNeverCreates);
             self.homes[index] = match self.homes[index].clone() {
-                HomeStep::Sent if creates || outcome(&self.row, number) == ForwardOutcome::Open => {
+                HomeStep::Sent if creates || outcome(&self.row, number) == ForwardOutcome::NotYetRun => {
                     HomeStep::Read(self.row.clone())
                 }
                 HomeStep::Read(row) if row == self.row || omitted == Some(Omission::HomeCondition) => {
@@ -184,8 +184,8 @@ mod tests {
                 OriginStep::Waiting => match outcome(&self.row, number) {
                     ForwardOutcome::Ended(receipt) if receipt.replies.is_empty() => OriginStep::Free,
                     ForwardOutcome::Ended(_) => OriginStep::Answered(true),
-                    ForwardOutcome::Open if omitted == Some(Omission::Cancelling) => OriginStep::Free,
-                    ForwardOutcome::Open => OriginStep::Read(self.row.clone()),
+                    ForwardOutcome::NotYetRun if omitted == Some(Omission::Cancelling) => OriginStep::Free,
+                    ForwardOutcome::NotYetRun => OriginStep::Read(self.row.clone()),
                     ForwardOutcome::Forgotten if omitted == Some(Omission::UnknownIfForgotten) => OriginStep::Free,
                     ForwardOutcome::Forgotten => OriginStep::Answered(false),
                 },

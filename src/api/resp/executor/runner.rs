@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::batch::{self, BatchEnd};
-use super::command::{CommandResult, CommandWork, QueuedCommand, ended_early};
+use super::command::{CommandResult, CommandWork, QueuedCommand, missing_outcome_error};
 use super::queue_entry::{EntrySource, LatchName, QueueEntry};
 use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
@@ -40,14 +40,14 @@ pub(super) fn submit_with_size(
     let latches = keys.chain(connection).collect();
     let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), result_tx), context.caller.monotonic());
     entry.sequence = sequence;
-    entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
+    entry.wait_span = context.span.as_ref().map(|span| span.child("wait for key"));
     let ready = context.shared.executor.schedule.lock().push(latches, entry);
     if let Some(mut latched) = ready {
         // The size is only valid for a command that does not have to wait.
         latched.entries.iter_mut().for_each(|queued| queued.entry.stored_bytes = stored_bytes);
         start(latched);
     }
-    async { result.await.unwrap_or_else(|_| Err(ended_early())) }
+    async { result.await.unwrap_or_else(|_| Err(missing_outcome_error())) }
 }
 
 /// Queues an entry that another node has sent, and starts it if its latches are free.
@@ -90,7 +90,7 @@ impl BatchTask {
         batch.absorb_waiting();
         refuse_overdue(batch);
         // Run the batch, inside a trace span if any of its commands is traced.
-        match end_waits(batch) {
+        match end_wait_spans(batch) {
             None => run_or_forward(batch).await,
             span => Box::pin(async { traces::within(span, std::pin::pin!(run_or_forward(batch))).await }).await,
         }
@@ -158,9 +158,9 @@ fn refuse_overdue(batch: &mut RunningBatch) {
 }
 
 /// Ends the wait spans of the traced entries. The batch appears in the trace of each of them.
-fn end_waits(batch: &mut RunningBatch) -> Option<SpanParent> {
+fn end_wait_spans(batch: &mut RunningBatch) -> Option<SpanParent> {
     batch.service.tracer.get()?;
-    batch.latched.entries.iter_mut().for_each(|queued| queued.entry.waiting = None);
+    batch.latched.entries.iter_mut().for_each(|queued| queued.entry.wait_span = None);
     SpanParent::merged(
         batch.entries().flat_map(QueueEntry::commands).filter_map(|command| command.context.span.as_ref()),
     )

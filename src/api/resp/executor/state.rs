@@ -23,7 +23,7 @@ use crate::types::{Key, ShardId};
 #[derive(Default)]
 pub(in crate::api::resp) struct Executor {
     pub(super) schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
-    pub(super) hot: Mutex<HotKeys>,
+    pub(super) hot_keys: Mutex<HotKeys>,
     pub(super) outbound: Outbound,
     /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     pub(super) long_commands: Arc<ShardCounts>,
@@ -31,7 +31,7 @@ pub(in crate::api::resp) struct Executor {
     pub(super) batches_awaiting_majority: Arc<()>,
     /// When a batch last waited for a majority, by the monotonic clock.
     pub(super) last_outage: Mutex<Duration>,
-    pub(in crate::api::resp) blocked: BlockedClients,
+    pub(in crate::api::resp) blocked_clients: BlockedClients,
 }
 
 impl fmt::Debug for Executor {
@@ -42,7 +42,7 @@ impl fmt::Debug for Executor {
 
 impl Executor {
     pub(in crate::api::resp) fn has_hot_keys(&self, service: &Service) -> bool {
-        let hot = self.hot.lock();
+        let hot = self.hot_keys.lock();
         !hot.is_empty() && hot.has_any(service.monotonic())
     }
 
@@ -60,7 +60,7 @@ impl Executor {
 
     /// Marks keys as hot, because other nodes are known to write them too.
     pub(super) fn mark_hot<'a>(&self, service: &Service, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
-        let (now, mut hot) = (service.monotonic(), self.hot.lock());
+        let (now, mut hot) = (service.monotonic(), self.hot_keys.lock());
         keys.into_iter().for_each(|key| hot.mark_hot(Address { shard: shard.clone(), key: key.clone() }, now));
     }
 
@@ -74,7 +74,7 @@ impl Executor {
         if !self.has_hot_keys(service) {
             return Vec::new();
         }
-        let (now, hot) = (service.monotonic(), self.hot.lock());
+        let (now, hot) = (service.monotonic(), self.hot_keys.lock());
         let is_hot = |key: &&Key| hot.is_hot(&Address { shard: shard.clone(), key: (*key).clone() }, now);
         let mut found: Vec<_> = keys.into_iter().filter(is_hot).collect();
         found.sort_unstable();

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandWork, QueuedCommand, StartPermit, ended_early, waited_too_long};
+use super::command::{CommandWork, QueuedCommand, StartPermit, missing_outcome_error, queue_timeout_error};
 use super::runner::submit;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
@@ -14,8 +14,8 @@ use crate::api::execution::command::Address;
 use crate::api::execution::service::REPLICATOR_TIMEOUT_MARGIN;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Context;
-use crate::replication::register::{OnLoss, contention_error};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::replication::register::{OnConflict, contention_error};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::traces;
 use crate::types::{Key, ShardId};
 
@@ -30,8 +30,8 @@ impl Shared {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Result<Transacted, ApiError> {
-        let service = caller.admit_transaction(shard, &transaction).await?;
+    ) -> Result<TransactionOutcome, ApiError> {
+        let service = caller.authorize_transaction(shard, &transaction).await?;
         if !service.replicator.has_copy(shard) || transaction.is_read() || transaction.is_large() {
             return service.transact(shard, transaction, timeout).await;
         }
@@ -46,8 +46,9 @@ impl Shared {
         let at = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
         // First way: no batch uses the keys, so propose directly. If that loses to other nodes, mark the keys as hot (contended).
         if !keys.iter().any(|key| self.executor.must_queue_write(&at(key), service)) {
-            let result =
-                service.transact_with_conflict_policy(shard, transaction.clone(), timeout, OnLoss::Return).await;
+            let result = service
+                .transact_with_conflict_policy(shard, transaction.clone(), timeout, OnConflict::ReturnToCaller)
+                .await;
             if !has_lost_race(&result) {
                 return result;
             }
@@ -55,7 +56,7 @@ impl Shared {
         }
         // Second way: join a batch, unless a long-running command in the shard could hold the queue up.
         if !self.executor.long_commands.has_any_in(shard) {
-            let result = self.queue(caller, shard, keys, transaction.clone(), left()).await;
+            let result = self.run_in_schedule(caller, shard, keys, transaction.clone(), left()).await;
             if !has_lost_race(&result) {
                 return result;
             }
@@ -65,14 +66,14 @@ impl Shared {
     }
 
     /// Runs an admitted transaction as an entry of the schedule. `keys` are all its keys, sorted.
-    pub(super) async fn queue(
+    pub(super) async fn run_in_schedule(
         self: &Arc<Self>,
         caller: &Caller,
         shard: &ShardId,
         keys: Vec<Key>,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Result<Transacted, ApiError> {
+    ) -> Result<TransactionOutcome, ApiError> {
         let context =
             Context { span: traces::current(), ..Context::without_connection(caller.clone(), Arc::clone(self)) };
         // The permit decides the race between the transaction's first run and the timeout. `revoke` returns true if it has never run.
@@ -82,7 +83,7 @@ impl Shared {
         let response = match tokio::time::timeout(caller.service().timeout(timeout), &mut result).await {
             Ok(response) => response,
             // The time is over and the transaction has never run. Now it never will, so nothing was written.
-            Err(_) if permit.revoke() => Err(waited_too_long()),
+            Err(_) if permit.revoke() => Err(queue_timeout_error()),
             // The caller named no timeout, so the batch's own applies, which depends on its keys.
             Err(_) if timeout.is_none() => result.await,
             // It has run, and its write may be under way. Wait a little longer for the outcome.
@@ -93,6 +94,6 @@ impl Shared {
         response?
             .and_then(|response| response.transaction)
             .map(|evaluated| evaluated.transacted)
-            .ok_or_else(ended_early)
+            .ok_or_else(missing_outcome_error)
     }
 }

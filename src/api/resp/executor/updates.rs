@@ -14,7 +14,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::api::resp::Shared;
 use crate::replication::register::contention_error;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 
 /// After this many barriers (see `get_hot`), a read falls back to rounds of its own.
@@ -41,7 +41,7 @@ impl Shared {
         get: Get,
     ) -> Result<(Option<Row>, Reservation), ApiError> {
         if !self.is_hot(caller, &get.at, caller.consistency_of(&get)) {
-            return caller.get_to_send(get).await;
+            return caller.get_with_reservation(get).await;
         }
         Box::pin(caller.read_within_budget(&get, || self.get_hot(caller, get.clone()))).await
     }
@@ -69,7 +69,7 @@ impl Shared {
             && !executor.hot_among(service, &at.shard, [&at.key]).is_empty()
             && !executor.long_commands.has_any_in(&at.shard)
             && service.replicator.has_copy(&at.shard)
-            && !service.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_own(&at.key))
+            && !service.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key))
     }
 
     /// Reads a hot key. The read first tries a round of its own, so that readers alone do not keep a key hot. If that round loses, a
@@ -86,9 +86,9 @@ impl Shared {
         let time_left = || deadline.as_ref().map(|deadline| deadline.left());
         for _ in 0..BARRIERS_MAX {
             let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
-            match self.queue(caller, shard, vec![key.clone()], barrier, time_left()).await {
+            match self.run_in_schedule(caller, shard, vec![key.clone()], barrier, time_left()).await {
                 // The condition "is present" has failed, so the key has no value.
-                Ok(Transacted { succeeded: false, .. }) => return Ok(None),
+                Ok(TransactionOutcome { succeeded: false, .. }) => return Ok(None),
                 Ok(_) => {}
                 Err(why) if is_contention(&why) => break,
                 // A barrier changes nothing, so the timeout can say for sure that nothing was written.
@@ -116,10 +116,10 @@ impl Shared {
             transaction.when = vec![(key.clone(), condition)];
             transaction.otherwise = vec![(key.clone(), Change::Read)];
         }
-        match self.queue(caller, shard, vec![key.clone()], transaction, write.timeout).await {
-            Ok(Transacted { succeeded, mut outcomes }) => {
+        match self.run_in_schedule(caller, shard, vec![key.clone()], transaction, write.timeout).await {
+            Ok(TransactionOutcome { succeeded, mut outcomes }) => {
                 // Either branch has exactly one outcome. After a failed condition it is the read, whose row is the unchanged one.
-                let outcome = outcomes.pop().ok_or_else(super::command::ended_early)?;
+                let outcome = outcomes.pop().ok_or_else(super::command::missing_outcome_error)?;
                 let failed_outcome = || Outcome {
                     verdict: Verdict::ConditionFailed,
                     before: outcome.after.clone(),

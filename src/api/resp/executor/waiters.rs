@@ -12,7 +12,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::command::{CommandResult, QueuedCommand};
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
@@ -91,7 +91,7 @@ pub(super) struct ReservedWaiter {
 
 impl ReservedWaiter {
     /// The command for a try on the key `source`.
-    pub(super) fn try_at(&self, source: Address) -> Arc<QueuedCommand> {
+    pub(super) fn pop_command(&self, source: Address) -> Arc<QueuedCommand> {
         QueuedCommand::pop(self.waiter.context.clone(), source, Arc::clone(&self.waiter.pop), true)
     }
 
@@ -147,7 +147,12 @@ impl BlockedClients {
     pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> PopRegistration<'_> {
         let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
         self.unblockers.lock().insert(client, Arc::clone(&unblocker));
-        PopRegistration { table: self, client, arrival_number: self.next_arrival_number.fetch_add(1, Ordering::Relaxed), unblocker }
+        PopRegistration {
+            table: self,
+            client,
+            arrival_number: self.next_arrival_number.fetch_add(1, Ordering::Relaxed),
+            unblocker,
+        }
     }
 
     /// Adds a pop to the queues of its `sources`. For each key that has no watching task yet, `watch` starts one, and is given the
@@ -173,9 +178,13 @@ impl BlockedClients {
                 },
             ))
         };
-        let new: Vec<_> =
-            sources.iter().filter(|address| !by_key.contains_key(*address)).map(queue).collect::<Result<_, ApiError>>()?;
-        let unwatched: Vec<_> = new.iter().map(|(address, queue)| (address.clone(), Arc::clone(&queue.notifier))).collect();
+        let new: Vec<_> = sources
+            .iter()
+            .filter(|address| !by_key.contains_key(*address))
+            .map(queue)
+            .collect::<Result<_, ApiError>>()?;
+        let unwatched: Vec<_> =
+            new.iter().map(|(address, queue)| (address.clone(), Arc::clone(&queue.notifier))).collect();
         by_key.extend(new);
         let notifiers = sources.iter().filter_map(|address| Some(Arc::clone(&by_key.get(address)?.notifier))).collect();
         let (answer, pending) = oneshot::channel();
@@ -238,7 +247,7 @@ impl BlockedClients {
     /// `CLIENT UNBLOCK`. Returns false if that connection has no pop in progress in a shard that `caller` may write.
     pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, caller: &Caller) -> bool {
         let found = self.unblockers.lock().get(&client).cloned();
-        let found = found.filter(|unblocker| caller.may(Want::Write(&unblocker.shard)));
+        let found = found.filter(|unblocker| caller.may(Permission::Write(&unblocker.shard)));
         found.inspect(|found| if is_error { &found.fail } else { &found.time_out }.notify_one()).is_some()
     }
 }
@@ -267,13 +276,13 @@ impl BlockedClients {
     }
 
     /// Whether the waiter may be served, and is not reserved.
-    pub(super) fn is_free(&self, waiter: &Waiter) -> bool {
+    pub(super) fn can_reserve(&self, waiter: &Waiter) -> bool {
         let _table = self.by_key.lock();
         waiter.is_free() && !self.are_pops_paused()
     }
 
     /// Reserves a waiter and queues its try, as one atomic step. Otherwise the tasks that watch its keys could reorder the tries.
-    pub(super) fn reserve_and<T>(
+    pub(super) fn reserve_and_queue<T>(
         &self,
         waiter: &Arc<Waiter>,
         queue: impl FnOnce() -> T,
@@ -286,7 +295,7 @@ impl BlockedClients {
     }
 
     /// The waiters of a key, oldest first. If there are none, removes the key and returns `None`: the task that watches it has to end.
-    pub(super) fn waiters_or_close(&self, address: &Address) -> Option<Vec<Arc<Waiter>>> {
+    pub(super) fn waiters_or_remove_queue(&self, address: &Address) -> Option<Vec<Arc<Waiter>>> {
         let mut by_key = self.by_key.lock();
         let waiters: Vec<_> = by_key.get(address)?.waiters.values().cloned().collect();
         if waiters.is_empty() {

@@ -13,16 +13,16 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::{FAN_OUT_MAX, value_of};
-use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::operation::MultiReadReply;
-use crate::api::resp::reply::{Reply, check_reply_bytes};
-use crate::api::resp::views::string_or_nil;
-use crate::api::resp::workspace::{Program, Workspace};
-use crate::api::admission::budget::{Budget, READ_STEPS, SMALL_STEPS_MAX, Slice};
+use crate::api::admission::budget::{Budget, READ_STEPS, SMALL_STEPS_MAX, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::operation::MultiReadReply;
+use crate::api::resp::reply::{Reply, check_reply_bytes};
+use crate::api::resp::views::string_or_nil;
+use crate::api::resp::workspace::{CommandFn, Workspace};
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
@@ -45,13 +45,17 @@ impl ValuesMemory {
 
 impl Context {
     /// Reads the rows of `keys`, which are all in one shard, and runs the read-only `program` on them.
-    pub(in crate::api::resp) async fn query(self, keys: Vec<Key>, program: Program) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) async fn query(
+        self,
+        keys: Vec<Key>,
+        program: CommandFn,
+    ) -> Result<CommandResponse, ApiError> {
         let shard = match keys.first() {
             Some(key) => self.keyspace.shard_of(key.as_str())?.into_owned(),
             None => self.keyspace.shard.clone(),
         };
         let rows = self.read_rows(&keys).await?;
-        keys.iter().for_each(|key| self.shared.statistics.note_lookup(rows.contains_key(key)));
+        keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
         self.query_rows(shard, keys, rows, program).await
     }
 
@@ -81,29 +85,28 @@ impl Context {
         shard: ShardId,
         keys: Vec<Key>,
         mut rows: BTreeMap<Key, Row>,
-        program: Program,
+        program: CommandFn,
     ) -> Result<CommandResponse, ApiError> {
         let program = Arc::new(program);
         let deadline = self.caller.deadline(self.caller.config().timeout_max);
         // Provides the pages of large collections, without a limit on their number, and accounts for memory.
-        let mut resources = self.caller.service().unlimited_resources(&shard);
+        let mut resources = self.caller.service().resources_without_page_limit(&shard);
         loop {
             // The attempt may move to another thread, so it owns all that it uses.
-            let (buffer, program, attempt_resources) = (self.new_buffer(&rows), Arc::clone(&program), Arc::clone(&resources));
+            let (buffer, program, attempt_resources) =
+                (self.new_buffer(&rows), Arc::clone(&program), Arc::clone(&resources));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let attempt = move |budget: &Budget| {
                 attempt_resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
                 let mut buffer = buffer.clone();
                 let mut workspace = Workspace::new(&mut buffer, budget, &keyspace, &attempt_resources, None);
-                CommandResponse::unless_stopped(version, |reply| {
-                    workspace.run_command(|workspace| program(workspace, reply))
-                })
+                CommandResponse::try_new(version, |reply| workspace.run_command(|workspace| program(workspace, reply)))
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, attempt).await {
                 Ok(response) => return self.reserve_reply_memory(response),
                 // Get the pages or the memory that the attempt has stopped for. Any other reason to stop becomes the error.
                 Err(stop) => {
-                    Box::pin(resources.provide_for_retry(stop, "the command", &deadline, &mut self.read_consistency))
+                    Box::pin(resources.retry_after_stop(stop, "the command", &deadline, &mut self.read_consistency))
                         .await?;
                 }
             }
@@ -138,7 +141,11 @@ impl Context {
         let memory = parking_lot::Mutex::new(ValuesMemory { bytes: 0, reservation });
         let reserve_for = |row: Option<Row>| memory.lock().add(length_of(row.as_ref())).map(|()| row);
         self.read_in_order(keys, reserve_for, |row| string_or_nil(value_of(row.as_ref()), &mut reply)).await?;
-        Ok(CommandResponse { out, reservation: Some(memory.into_inner().reservation), ..CommandResponse::default() })
+        Ok(CommandResponse {
+            encoded_reply: out,
+            reservation: Some(memory.into_inner().reservation),
+            ..CommandResponse::default()
+        })
     }
 
     /// Reads keys. Each row is passed to `on_read` as soon as it is read. The results of `on_read` are passed to `in_key_order` in the
@@ -152,11 +159,11 @@ impl Context {
         let on_read = &on_read;
         let read = |key| async move {
             let row = self.get(key).await?;
-            self.shared.statistics.note_lookup(row.is_some());
+            self.shared.statistics.record_lookup(row.is_some());
             Ok::<_, ApiError>((length_of(row.as_ref()), on_read(row)?))
         };
         let mut reads = stream::iter(keys).map(read).buffered(FAN_OUT_MAX);
-        let mut slice = Slice::default();
+        let mut slice = TimeSlice::default();
         while let Some((bytes, item)) = reads.try_next().await? {
             in_key_order(item);
             slice.spend_and_yield(READ_STEPS + bytes).await;

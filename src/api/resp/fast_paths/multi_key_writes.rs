@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::FAN_OUT_MAX;
+use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
+use crate::api::error::ApiError;
+use crate::api::execution::command::Consistency;
 use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
 use crate::api::resp::watched::Watched;
-use crate::api::admission::budget::{ITEM_STEPS, Slice};
-use crate::api::error::ApiError;
-use crate::api::execution::command::Consistency;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Outcome, Update};
 use crate::types::{Key, Value};
@@ -24,7 +24,10 @@ const KEY_STEPS: usize = 8 * ITEM_STEPS;
 impl Context {
     /// `MSET`. Writes the pairs atomically if the connection uses quorum writes, and the pairs are in one shard and fit into a transaction.
     /// Otherwise writes them one by one.
-    pub(in crate::api::resp) async fn put_each(mut self, pairs: Vec<(Key, Value)>) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) async fn put_each(
+        mut self,
+        pairs: Vec<(Key, Value)>,
+    ) -> Result<CommandResponse, ApiError> {
         // Charge all keys to the org's rate limit at once.
         self.caller.prepay(&self.keyspace.shard, pairs.len())?;
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
@@ -45,7 +48,7 @@ impl Context {
             }
         }
         // If a key is given twice, the last value wins, as if the keys were set in order.
-        let (mut last_values, mut slice) = (BTreeMap::new(), Slice::default());
+        let (mut last_values, mut slice) = (BTreeMap::new(), TimeSlice::default());
         for (key, value) in pairs {
             last_values.insert(key, value);
             slice.spend_and_yield(ITEM_STEPS).await;
@@ -68,13 +71,13 @@ impl Context {
         let write = |(key, change)| async move {
             match change {
                 Change::Del => self.delete(self.keyspace.address(key)?).await,
-                change => Ok(self.write_to(key, Update::always(change)).await?.before.is_some()),
+                change => Ok(self.update_key(key, Update::always(change)).await?.before.is_some()),
             }
         };
         let mut waiting = changes.map(write);
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
         let deadline = self.caller.deadline(self.caller.timeout(None));
-        let (mut had_value_count, mut first_error, mut slice) = (0, None, Slice::default());
+        let (mut had_value_count, mut first_error, mut slice) = (0, None, TimeSlice::default());
         while let Some(result) = writes.next().await {
             match result {
                 Ok(had_value) => had_value_count += usize::from(had_value),
@@ -88,7 +91,7 @@ impl Context {
         first_error.map_or(Ok(had_value_count), Err)
     }
 
-    pub(super) async fn write_to(&self, key: Key, update: Update) -> Result<Outcome, ApiError> {
+    pub(super) async fn update_key(&self, key: Key, update: Update) -> Result<Outcome, ApiError> {
         self.update(self.keyspace.address(key)?, update, None).await
     }
 }

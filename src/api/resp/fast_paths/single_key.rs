@@ -7,46 +7,52 @@
 use std::collections::BTreeMap;
 
 use super::value_of;
-use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::invalid_arguments::InvalidArguments;
-use crate::api::resp::operation::SingleKeyOp;
-use crate::api::resp::views::{OutcomeReply, View, needs_pages, value_before};
 use crate::api::admission::budget::{Budget, SMALL_STEPS_MAX};
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency};
 use crate::api::execution::service::local_write_needs_quorum_error;
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::invalid_arguments::InvalidArguments;
+use crate::api::resp::operation::SingleKeyOp;
+use crate::api::resp::views::{OutcomeReply, ReadCommand, needs_pages, value_before};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
 impl Context {
     /// Reads one key, and replies from its value. Paged collections and costly replies take the two slower paths below.
-    pub(in crate::api::resp) async fn read(self, address: Address, read_command: Box<dyn View>) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) async fn read(
+        self,
+        address: Address,
+        read_command: Box<dyn ReadCommand>,
+    ) -> Result<CommandResponse, ApiError> {
         let (row, reservation) = if read_command.sends_value() {
-            let (row, reservation) = self.get_to_send(address.clone()).await?;
+            let (row, reservation) = self.get_with_reservation(address.clone()).await?;
             (row, Some(reservation))
         } else {
             (self.get_at(address.clone()).await?, None)
         };
-        self.shared.statistics.note_lookup(row.is_some());
+        self.shared.statistics.record_lookup(row.is_some());
         match row.map(|row| row.value) {
             Some(head) if needs_pages(&*read_command, Some(&head)) => {
                 drop(reservation);
-                Box::pin(self.view_paged(address, head, read_command)).await
+                Box::pin(self.reply_from_pages(address, head, read_command)).await
             }
             Some(value) if read_command.steps(value.as_bytes().len()) > SMALL_STEPS_MAX => {
                 drop(reservation);
-                Box::pin(self.view_large(value, read_command)).await
+                Box::pin(self.reply_from_large_value(value, read_command)).await
             }
-            value => Ok(CommandResponse { reservation, ..self.answer(|reply| read_command.answer(value.as_ref(), reply)) }),
+            value => {
+                Ok(CommandResponse { reservation, ..self.answer(|reply| read_command.answer(value.as_ref(), reply)) })
+            }
         }
     }
 
     /// Answers from a collection with pages, whose head has been read.
-    pub(in crate::api::resp) async fn view_paged(
+    pub(in crate::api::resp) async fn reply_from_pages(
         self,
         address: Address,
         head: Value,
-        read_command: Box<dyn View>,
+        read_command: Box<dyn ReadCommand>,
     ) -> Result<CommandResponse, ApiError> {
         let Address { shard, key } = address;
         let read = SingleKeyOp::Read(read_command);
@@ -57,10 +63,14 @@ impl Context {
     }
 
     /// Computes the reply from a value that has been read, if that is too much work for the connection's task.
-    pub(in crate::api::resp) async fn view_large(self, value: Value, read_command: Box<dyn View>) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) async fn reply_from_large_value(
+        self,
+        value: Value,
+        read_command: Box<dyn ReadCommand>,
+    ) -> Result<CommandResponse, ApiError> {
         let version = self.version;
         let compute_reply = move |budget: &Budget| {
-            budget.pay(read_command.steps(value.as_bytes().len()))?;
+            budget.charge(read_command.steps(value.as_bytes().len()))?;
             Ok(CommandResponse::new(version, |reply| read_command.answer(Some(&value), reply)))
         };
         self.reserve_reply_memory(self.compute_read(SMALL_STEPS_MAX, compute_reply).await?)
@@ -69,12 +79,12 @@ impl Context {
     /// Charges a reply whose length was not known in advance to the memory budget for replies.
     pub(super) fn reserve_reply_memory(&self, response: CommandResponse) -> Result<CommandResponse, ApiError> {
         let mut reservation = self.caller.reply_reservation(&self.keyspace.shard.org);
-        reservation.resize(response.out.len())?;
+        reservation.resize(response.encoded_reply.len())?;
         Ok(CommandResponse { reservation: Some(reservation), ..response })
     }
 
     /// Proposes one update, and replies from its outcome. `stored_bytes` is the size of the key's current value, if it is known.
-    pub(in crate::api::resp) async fn write(
+    pub(in crate::api::resp) async fn propose_write(
         self,
         address: Address,
         stored_bytes: Option<usize>,
@@ -86,7 +96,7 @@ impl Context {
     }
 
     /// An update that replies with the previous string, as `GETSET` does. It must not change a collection.
-    pub(in crate::api::resp) async fn exchange(
+    pub(in crate::api::resp) async fn write_returning_old(
         self,
         address: Address,
         update: Update,
@@ -99,7 +109,7 @@ impl Context {
         // A collection fails each of these conditions, so the update cannot change one.
         if matches!(update.condition, Condition::Absent | Condition::ValueIs(_) | Condition::ValueIsNot(_)) {
             let stored_bytes = None;
-            return self.write(address, stored_bytes, update, outcome_reply).await;
+            return self.propose_write(address, stored_bytes, update, outcome_reply).await;
         }
         if update.condition == Condition::Always
             && let Some(outcome) = self.try_write_unless_collection(&address.key, &update.change).await?
@@ -118,7 +128,7 @@ impl Context {
     /// serves instead. It is wrong only for the empty string itself.
     async fn try_write_unless_collection(&self, key: &Key, change: &Change) -> Result<Option<Outcome>, ApiError> {
         let guarded = Update { condition: Condition::ValueIsNot(Value::default()), change: change.clone() };
-        let outcome = self.write_to(key.clone(), guarded).await?;
+        let outcome = self.update_key(key.clone(), guarded).await?;
         let is_empty_string =
             outcome.verdict == Verdict::ConditionFailed && !value_before(&outcome).is_some_and(Value::is_collection);
         Ok((!is_empty_string).then_some(outcome))
@@ -132,7 +142,7 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         // If the key cannot be read, the error in the arguments is the more useful reply.
         Ok(match self.get(key).await {
-            Ok(row) => self.answer(|reply| invalid.answer(value_of(row.as_ref()), reply)),
+            Ok(row) => self.answer(|reply| invalid.write_reply(value_of(row.as_ref()), reply)),
             Err(_) => self.answer(|reply| reply.refusal(&invalid.refusal)),
         })
     }

@@ -45,7 +45,7 @@ impl Scripts {
     }
 
     /// Caches a script, and returns its digest. Unlike `get_or_insert`, it refuses a script that is too long to cache.
-    pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
+    pub(in super::super) fn load(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
         let max = self.script_bytes_max;
         if text.len() > max {
             let why = format!(
@@ -82,7 +82,7 @@ impl Scripts {
     }
 
     /// Removes all scripts of an org.
-    pub(in super::super) fn forget(&self, org: &Org) {
+    pub(in super::super) fn flush(&self, org: &Org) {
         self.known.lock().retain(|(of, _), _| of != org);
     }
 
@@ -107,12 +107,12 @@ mod tests {
     #[test]
     fn each_org_has_scripts_of_its_own() {
         let (scripts, a, b) = (Scripts::new(BYTES_MAX), Org::parse("a").unwrap(), Org::parse("b").unwrap());
-        let digest = scripts.keep(&a, Bytes::from_static(b"return 1")).unwrap();
+        let digest = scripts.load(&a, Bytes::from_static(b"return 1")).unwrap();
         assert_eq!(digest, "e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "as Redis calls it");
         assert!(scripts.find(&a, digest.to_uppercase().as_bytes()).is_some());
         assert!(scripts.find(&b, digest.as_bytes()).is_none());
-        scripts.keep(&b, Bytes::from_static(b"return 1")).unwrap();
-        scripts.forget(&a);
+        scripts.load(&b, Bytes::from_static(b"return 1")).unwrap();
+        scripts.flush(&a);
         assert!(scripts.find(&a, digest.as_bytes()).is_none() && scripts.find(&b, digest.as_bytes()).is_some());
     }
 
@@ -121,12 +121,12 @@ mod tests {
     fn old_scripts_are_evicted_and_the_largest_allowed_one_is_cached() {
         let (scripts, a) = (Scripts::new(BYTES_MAX), Org::parse("a").unwrap());
         for n in 0..40_u8 {
-            scripts.keep(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();
+            scripts.load(&a, Bytes::from(vec![n; 256 * 1024])).unwrap();
         }
         assert!(scripts.known.lock().weight() <= BYTES_MAX as u64);
         // A cache that is split by cores would refuse a large script, although the client gets its digest.
-        let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
+        let digest = scripts.load(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
         assert!(scripts.find(&a, digest.as_bytes()).is_some());
-        assert!(scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());
+        assert!(scripts.load(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());
     }
 }

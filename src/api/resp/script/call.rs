@@ -24,18 +24,18 @@ pub(in super::super) struct ScriptCall {
 
 impl ScriptCall {
     /// What `EVAL` asks for.
-    pub(in super::super) fn of_text(text: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool) -> Self {
+    pub(in super::super) fn from_text(text: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool) -> Self {
         Self { script: text, is_digest: false, keys, arguments, is_read_only, cached_script: None }
     }
 
     /// What `EVALSHA` asks for.
-    pub(in super::super) fn of_digest(
+    pub(in super::super) fn from_digest(
         digest: Bytes,
         keys: Vec<Key>,
         arguments: Vec<Bytes>,
         is_read_only: bool,
     ) -> Self {
-        Self { is_digest: true, ..Self::of_text(digest, keys, arguments, is_read_only) }
+        Self { is_digest: true, ..Self::from_text(digest, keys, arguments, is_read_only) }
     }
 
     /// The 40 hexadecimal digits that identify the script.

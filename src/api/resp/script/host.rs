@@ -82,7 +82,7 @@ impl ScriptHost<'_> {
         }
         // Reserve memory for two copies of the arguments, and charge the budget for copying them.
         self.resources.memory.reserve(MemoryUse::Copies, 2 * bytes)?;
-        budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
+        budget.charge(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
         let mut reply = Reply::new(&mut buffers.reply, version);
@@ -109,7 +109,7 @@ impl ScriptHost<'_> {
             Ok(Request::Publish(publish)) => {
                 // The message is not sent now. It is kept in the buffer with the script's writes.
                 let steps = publish.publish_after_commit(self.buffer, self.keyspace, self.caller, &mut reply)?;
-                budget.pay(steps)?;
+                budget.charge(steps)?;
             }
             // The remaining commands use no key. The reply to this kind follows from its arguments.
             Ok(Request::Immediate(Immediate::Constant(write_reply))) => write_reply(&mut reply),

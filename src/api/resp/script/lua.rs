@@ -20,14 +20,14 @@ use super::super::workspace::Workspace;
 use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
 use super::meter::SCRIPT_NAME;
-use super::source::{Script, runtime_error, compile_error, out_of_memory};
+use super::source::{Script, compile_error, out_of_memory, runtime_error};
 use super::state::{LuaState, NEW_STATE_STEPS, RunMode};
 use super::{host_functions, values};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::{MemoryUse, ScriptLimit};
 use crate::api::execution::local_copy::LocalCopy;
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::types::Org;
 
 /// The cost in steps of starting and ending a run.
@@ -54,7 +54,7 @@ pub(in super::super) fn run(
             return Ok(());
         }
     };
-    budget.pay(RUN_STEPS)?;
+    budget.charge(RUN_STEPS)?;
     let ScriptLimit { bytes_max, is_full: has_full_memory_limit } = resources.memory.script_limit();
     // Stage 1 reserves no memory: it is small, and each async worker thread runs only one script at a time.
     let has_time_budget = budget.allows_long_work();
@@ -86,7 +86,7 @@ pub(in super::super) fn run(
 
     // An idle state is not charged to any memory pool, so it is kept only if it is within the initial memory limit.
     let bounds = resources.memory_bounds();
-    let initial_bytes_max = bounds.script_first;
+    let initial_bytes_max = bounds.script_first_attempt;
     let is_small = mode == RunMode::OnAsyncTask || state.lua.used_memory() <= initial_bytes_max;
     if is_state_reusable && is_small && !has_panicked.get() {
         state.put_back(mode, bounds.idle_scripts);
@@ -99,7 +99,7 @@ fn take_or_create_state(org: &Org, budget: &Budget) -> Result<Box<LuaState>, Sto
     if let Some(state) = LuaState::take(org) {
         return Ok(state);
     }
-    budget.pay(NEW_STATE_STEPS)?;
+    budget.charge(NEW_STATE_STEPS)?;
     LuaState::new(org).map_err(|why| runtime_error(&why))
 }
 
@@ -137,7 +137,7 @@ fn call_script(
     reply: &mut Reply<'_>,
 ) -> mlua::Result<()> {
     let LuaState { lua, meter, version, .. } = state;
-    let keys = values::list(lua, meter, call.keys.iter().map(bytes_of))?;
+    let keys = values::list(lua, meter, call.keys.iter().map(decode_key))?;
     let arguments = values::list(lua, meter, call.arguments.iter().map(|argument| Cow::from(&**argument)))?;
     // The implementation of `redis.call` and `redis.pcall`.
     let redis_call = |lua: &Lua, mut arguments: MultiValue| {
@@ -156,7 +156,9 @@ fn call_script(
         })?;
         // The command's reply is encoded in RESP, where `-` begins an error.
         match &*buffers.reply {
-            [b'-', line @ .., b'\r', b'\n'] if !is_pcall => Err(host_functions::error_reply(String::from_utf8_lossy(line))),
+            [b'-', line @ .., b'\r', b'\n'] if !is_pcall => {
+                Err(host_functions::error_reply(String::from_utf8_lossy(line)))
+            }
             reply => values::from_reply(lua, meter, reply),
         }
     };

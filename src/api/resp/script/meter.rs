@@ -195,7 +195,7 @@ impl Meter {
             let new_steps = self.instruction_steps().saturating_sub(self.step_account.deducted.get());
             self.step_account.deducted.set(self.instruction_steps());
             let left = budget.steps_left();
-            if budget.pay(new_steps.min(left)).is_err() || new_steps > left {
+            if budget.charge(new_steps.min(left)).is_err() || new_steps > left {
                 self.stop(Stop::BudgetExhausted);
             }
         }

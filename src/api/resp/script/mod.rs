@@ -35,6 +35,7 @@ mod cjson;
 mod cmsgpack;
 mod compile;
 mod host;
+mod host_functions;
 mod lua;
 mod meter;
 mod native;
@@ -43,7 +44,6 @@ mod search;
 mod source;
 mod state;
 mod structs;
-mod host_functions;
 mod values;
 
 pub(super) use cache::Scripts;

@@ -149,7 +149,8 @@ pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(),
     };
     let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let compiled = compile::compile_source(&lua, text, SCRIPT_NAME, lua.create_table()?, &|| budget.allows_long_work())?;
+        let compiled =
+            compile::compile_source(&lua, text, SCRIPT_NAME, lua.create_table()?, &|| budget.allows_long_work())?;
         Ok(compiled.map(drop).map_err(|why| compile_error(&why)))
     });
     compiled.map_err(|why| if budget.allows_long_work() { runtime_error(&why) } else { Stop::BudgetExhausted })

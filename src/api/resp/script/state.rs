@@ -215,7 +215,8 @@ impl LuaState {
                 return Ok(Ok(function));
             }
         }
-        let compiled = compile::compile_metered(&self.lua, script.body(), SCRIPT_NAME, self.globals.clone(), &self.meter)?;
+        let compiled =
+            compile::compile_metered(&self.lua, script.body(), SCRIPT_NAME, self.globals.clone(), &self.meter)?;
         Ok(compiled.inspect(|function| script.cache_bytecode(function)))
     }
 }

@@ -12,7 +12,7 @@ use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
-use crate::api::resp::numbers::{parse_float_prefix, shortest};
+use crate::api::resp::numbers::{format_shortest, parse_float_prefix};
 
 /// The maximum nesting depth of the lists that a script returns.
 const DEPTH_MAX: usize = 64;
@@ -98,7 +98,7 @@ pub(super) fn add_argument(value: &Value, words: &mut Vec<u8>) -> bool {
     match (value, number_of(value)) {
         (Value::String(text), _) => words.extend_from_slice(&text.as_bytes()),
         // Adding zero turns -0 into 0.
-        (_, Some(number)) => words.extend_from_slice(shortest(number + 0.0).as_bytes()),
+        (_, Some(number)) => words.extend_from_slice(format_shortest(number + 0.0).as_bytes()),
         _ => return false,
     }
     true
@@ -172,7 +172,7 @@ impl ValueWriter<'_, '_> {
         } else if let Value::String(text) = table.raw_get("ok")? {
             self.line(LineReply::Status, until_nul(&text.as_bytes()))
         } else if let Some(number) = number_of(&table.raw_get("double")?) {
-            self.line(LineReply::Double, shortest(number).as_bytes())
+            self.line(LineReply::Double, format_shortest(number).as_bytes())
         } else if let Value::String(digits) = table.raw_get("big_number")? {
             self.line(LineReply::BigNumber, &digits.as_bytes())
         } else if let Value::Table(verbatim) = table.raw_get("verbatim_string")?

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::types::Key;
 
 /// The approximate memory overhead of a recorded read, besides its key.
@@ -58,7 +58,7 @@ impl Interests {
         let readers = self.reads.extract_if((key.clone(), i64::MIN)..=(key.clone(), i64::MAX), |_| true);
         let mut ids: Vec<_> = readers.map(|(_, id)| id).collect();
         self.bytes -= ids.len() * weight(key);
-        let name = bytes_of(key);
+        let name = decode_key(key);
         ids.extend(self.prefixes.iter().filter(|(prefix, _)| name.starts_with(prefix)).map(|(_, id)| id));
         ids
     }

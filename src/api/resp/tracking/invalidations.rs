@@ -8,7 +8,7 @@ use std::task::Poll;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::api::resp::reply::{Reply, Version};
 use crate::types::Key;
 
@@ -78,18 +78,18 @@ impl PendingInvalidations {
         let head: &[&[u8]] = if version == Version::Resp3 { &[b"invalidate"] } else { &[b"message", CHANNEL] };
         for key in self.keys.iter().map(Some).chain(self.is_everything.then_some(None)) {
             // `push` begins an out-of-band message with this many elements. Nil in place of the keys invalidates everything.
-            reply.push(head.len() + 1);
+            reply.push_header(head.len() + 1);
             head.iter().for_each(|part| reply.bulk(part));
             match key {
                 Some(key) => {
                     reply.array(1);
-                    reply.bulk(&bytes_of(key));
+                    reply.bulk(&decode_key(key));
                 }
                 None => reply.nil(),
             }
         }
         if let Some(id) = self.broken_redirect.filter(|_| version == Version::Resp3) {
-            reply.push(2);
+            reply.push_header(2);
             reply.bulk(b"tracking-redir-broken");
             reply.integer(id);
         }

@@ -87,7 +87,7 @@ impl Tracking {
             mode,
             prefixes,
             caching_command_number: 0,
-            follower: Follower { caller, own, redirect: None },
+            follower: Follower { caller, own_queue: own, redirect: None },
             shards,
         }
     }
@@ -146,7 +146,7 @@ impl Tracking {
         self.follower.caller = caller.clone();
         // Follow the shard that each prefix refers to, and list the prefix there. Then replace this connection's entry in every tracker.
         for prefix in self.prefixes.clone() {
-            let (_, prefixes) = self.follow(trackers, &keyspace.of_pattern(&prefix)?.0)?;
+            let (_, prefixes) = self.follow(trackers, &keyspace.shard_and_prefix(&prefix)?.0)?;
             if !prefixes.contains(&prefix) {
                 prefixes.push(prefix);
             }
@@ -159,7 +159,7 @@ impl Tracking {
     /// The entry of `shards` for this shard. Joins the shard's tracker if there is none yet.
     fn follow(&mut self, trackers: &Trackers, shard: &ShardId) -> Result<&mut (Arc<Tracker>, Vec<Bytes>), ApiError> {
         if !self.shards.contains_key(shard) && self.shards.len() < SHARDS_MAX {
-            let tracker = trackers.of(shard, &self.follower.caller)?;
+            let tracker = trackers.get_or_start(shard, &self.follower.caller)?;
             tracker.add_follower(self.id, self.follower.clone(), Vec::new())?;
             self.shards.insert(shard.clone(), (tracker, Vec::new()));
         }

@@ -10,11 +10,11 @@ use tokio::sync::Notify;
 
 use super::interests::Interests;
 use super::invalidations::Invalidations;
-use crate::api::access::Want;
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::store::feed::{Cut, Watch};
+use crate::store::feed::{Watch, WatchEnd};
 use crate::types::{Key, ShardId};
 
 /// The most prefixes of all connections to a shard. Each prefix is compared with each change.
@@ -27,7 +27,7 @@ const CHUNK_EVENTS: usize = 64;
 pub(super) struct Follower {
     pub(super) caller: Caller,
     /// The connection's own queue of invalidations.
-    pub(super) own: Arc<Invalidations>,
+    pub(super) own_queue: Arc<Invalidations>,
     /// The client id and the queue of the connection that gets the invalidations instead (`CLIENT TRACKING ... REDIRECT`).
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
 }
@@ -37,9 +37,9 @@ impl Follower {
     pub(super) fn invalidate(&self, key: Option<&Key>) {
         match self.redirect.as_ref().map(|(id, other)| other.upgrade().ok_or(*id)) {
             // No redirect; a redirect to a live connection; a redirect to one that has closed.
-            None => self.own.put(key),
+            None => self.own_queue.put(key),
             Some(Ok(other)) => other.put(key),
-            Some(Err(id)) => self.own.put_broken_redirect(id),
+            Some(Err(id)) => self.own_queue.put_broken_redirect(id),
         }
     }
 }
@@ -52,15 +52,15 @@ pub(in crate::api::resp) struct Trackers {
 
 impl Trackers {
     /// The shard's tracker. If there is none, creates it and starts its task.
-    pub(super) fn of(&self, shard: &ShardId, caller: &Caller) -> Result<Arc<Tracker>, ApiError> {
-        caller.check(Want::Read(shard))?;
+    pub(super) fn get_or_start(&self, shard: &ShardId, caller: &Caller) -> Result<Arc<Tracker>, ApiError> {
+        caller.check(Permission::Read(shard))?;
         let mut shards = self.shards.lock();
         if let Some(tracker) = shards.get(shard).and_then(Weak::upgrade) {
             return Ok(tracker);
         }
         let notifier = Arc::new(Notify::new());
         // The empty prefix matches every key of the shard.
-        let watch = caller.subscribe(shard, vec![String::new()], &notifier)?;
+        let watch = caller.watch_with_notifier(shard, vec![String::new()], &notifier)?;
         let (interests, followers) = Default::default();
         let state = TrackerState {
             shard: shard.clone(),
@@ -107,7 +107,7 @@ impl TrackerState {
     fn invalidate(&self, id: i64, key: &Key) {
         if let Some(follower) = self.followers.get(&id) {
             // The token may have been revoked in the meantime. Its holder must not learn any more key names.
-            follower.invalidate(follower.caller.may(Want::Read(&self.shard)).then_some(key));
+            follower.invalidate(follower.caller.may(Permission::Read(&self.shard)).then_some(key));
         }
     }
 }
@@ -159,8 +159,8 @@ impl Tracker {
         let state = &mut *self.state.lock();
         // If the watch was cut off, changes were missed, so every follower has to drop its whole cache.
         let taken = self.watch.take(CHUNK_EVENTS, usize::MAX).inspect_err(|cut| {
-            if *cut != Cut::Stopping {
-                self.watch.begin_now();
+            if *cut != WatchEnd::Stopping {
+                self.watch.skip_to_latest();
             }
             state.followers.values().for_each(|follower| follower.invalidate(None));
         });

@@ -58,7 +58,7 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
     let c = start(&net, slow_gossip_config("c", 3, &[&seed])).await;
     all_hear_each_other(&[&a, &b, &c]).await;
     let published = GossipedState { open_shards: 7, ..card(loopback(3), 1) };
-    c.say(published.clone());
+    c.publish(published.clone());
     until(&b, |peers| peers.iter().any(|peer| peer.card == published)).await;
     assert_eq!([&a, &b, &c].map(|gossip| gossip.malformed()), [0; 3]);
 }

@@ -129,7 +129,7 @@ async fn three_nodes_find_each_other_from_one_seed() {
 
     // A changed card reaches both peers.
     let published = GossipedState { ready: true, open_shards: 7, ceiling: Ballot(6), ..card(loopback(2), 1) };
-    b.say(published.clone());
+    b.publish(published.clone());
     until(&a, |peers| peers.iter().any(|peer| peer.card == published)).await;
     until(&c, |peers| peers.iter().any(|peer| peer.card == published)).await;
 }
@@ -156,14 +156,15 @@ async fn a_node_that_leaves_is_shown_as_gone_until_it_restarts() {
 async fn a_node_on_another_disk_is_another_incarnation() {
     let (net, a, b) = two_nodes().await;
     let seed = loopback(1).to_string();
-    b.say(GossipedState { position: 900, ..card(loopback(2), 1) });
+    b.publish(GossipedState { position: 900, ..card(loopback(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.position == 900).await;
     b.close().await;
     net.leave(loopback(2));
     // On its new disk, b's boot count is 1 again. Only its start time is later.
     let b = start(&net, Config { since_ms: 2, ..config("b", loopback(2), 1, &[&seed]) }).await;
-    b.say(GossipedState { storage_id: StorageId(77), position: 3, ..card(loopback(2), 1) });
-    let after_restart = until(&a, |peers| peers.iter().any(|peer| peer.live && peer.card.storage_id == StorageId(77))).await;
+    b.publish(GossipedState { storage_id: StorageId(77), position: 3, ..card(loopback(2), 1) });
+    let after_restart =
+        until(&a, |peers| peers.iter().any(|peer| peer.live && peer.card.storage_id == StorageId(77))).await;
     assert_eq!((after_restart.len(), after_restart[0].card.position), (1, 3));
 }
 
@@ -220,7 +221,8 @@ fn round_robin_reaches_every_node_once() {
     assert!(round_robin(Vec::<usize>::new(), 10, &mut next_index).is_empty());
     // Each call picks up to `count_max` of 70 nodes, but at least one. After `calls` calls, every node was picked exactly once.
     for (count_max, calls) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
-        let mut picked: Vec<_> = (0..calls).flat_map(|_| round_robin((0..70).collect(), count_max, &mut next_index)).collect();
+        let mut picked: Vec<_> =
+            (0..calls).flat_map(|_| round_robin((0..70).collect(), count_max, &mut next_index)).collect();
         picked.sort_unstable();
         assert!(picked.into_iter().eq(0..70), "{count_max} at once");
     }
@@ -330,7 +332,9 @@ async fn unreadable_gossip_does_no_harm() {
     // The message to damage describes an unknown node, z: a damaged message may still parse, and must not overwrite the card of a or b.
     let valid = bad_ack("z", "key", 1, 1).to_vec();
     let mut random = SmallRng::seed_from_u64(7);
-    let send = |bytes: Vec<u8>| assert!(net.inject(loopback(2), loopback(1), bytes), "the inbox must have space for the message");
+    let send = |bytes: Vec<u8>| {
+        assert!(net.inject(loopback(2), loopback(1), bytes), "the inbox must have space for the message")
+    };
     // Send an oversized message, then random bytes, truncated messages, and messages with one byte changed.
     send(vec![0; GOSSIP_BYTES_MAX + 1]);
     for round in 0..200 {
@@ -348,7 +352,7 @@ async fn unreadable_gossip_does_no_harm() {
     }
     // Gossip still works afterwards.
     let published = GossipedState { open_shards: 77, ..card(loopback(2), 1) };
-    b.say(published.clone());
+    b.publish(published.clone());
     until(&a, |peers| live(peers) == ["b"] && peers[0].card == published).await;
 }
 
@@ -361,9 +365,9 @@ async fn gossip_restarts_after_a_message_makes_chitchat_panic() {
     // This ACK claims a highest version that is below the version of its own key, which makes chitchat panic.
     assert!(net.inject(loopback(2), loopback(1), bad_ack("b", "open_shards", 1_000_009, 1_000_007)));
     let published = GossipedState { open_shards: 78, ..card(loopback(1), 1) };
-    a.say(published.clone());
+    a.publish(published.clone());
     until(&b, |peers| live(peers) == ["a"] && peers[0].card == published).await;
-    b.say(GossipedState { lag_frames: 3, ..card(loopback(2), 1) });
+    b.publish(GossipedState { lag_frames: 3, ..card(loopback(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.lag_frames == 3).await;
 }
 
@@ -507,7 +511,7 @@ async fn partitioned_nodes_count_as_dead_and_recover_when_the_network_heals() {
     until(a, |peers| live(peers) == ["b"]).await;
     until(c, |peers| live(peers).is_empty()).await;
     let published = GossipedState { open_shards: 9, ..card(transports[2].local_addr(), 1) };
-    c.say(published.clone());
+    c.publish(published.clone());
     network.heal(&names[0], &names[2]);
     network.heal(&names[1], &names[2]);
     for gossip in [a, b] {

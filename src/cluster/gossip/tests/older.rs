@@ -69,7 +69,7 @@ async fn nodes_of_both_versions_learn_of_all_nodes() {
     until(&c, |peers| live(peers) == ["a", "b"]).await;
     // The other direction: c changes its state. b must come to see the new state, and all three nodes as alive.
     let published = GossipedState { open_shards: 7, ..card(loopback(3), 1) };
-    c.say(published.clone());
+    c.publish(published.clone());
     let has_seen_state = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {
         let chitchat = chitchat.lock().await;
         let of_c = chitchat.node_states().iter().find(|(id, _)| &*id.node_id == "c");

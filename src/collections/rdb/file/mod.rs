@@ -24,7 +24,7 @@ use crc::{CRC_64_REDIS, Crc, Table};
 pub use self::input::DecodeError;
 use self::input::FileInput;
 use self::object::ObjectReader;
-pub use self::parts::{EntryId, Omission, ValuePart};
+pub use self::parts::{EntryId, UnsupportedPart, ValuePart};
 
 /// The checksum of files and of dumps.
 pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -60,7 +60,7 @@ pub struct ObjectForm {
 #[derive(Debug, Default)]
 pub struct DecodedObject {
     /// The most serious kind of data that was left out of the object, if any was.
-    pub omission: Option<Omission>,
+    pub omission: Option<UnsupportedPart>,
     /// The object as a dump for `RESTORE`, unless that would be too long.
     pub dump: Option<Vec<u8>>,
 }
@@ -153,7 +153,7 @@ impl<R: Read> RdbReader<R> {
         // For the dump, the input records the bytes that it reads. A newer stream is recorded in the format of Redis 7.2, with that type.
         self.input.recorded = (dump_bytes_max > 0).then(|| vec![streams::dump_type_byte(type_byte)]);
         self.input.recorded_bytes_max = dump_bytes_max;
-        let omission = std::mem::take(&mut self.has_key_metadata).then_some(Omission::KeyMetadata);
+        let omission = std::mem::take(&mut self.has_key_metadata).then_some(UnsupportedPart::KeyMetadata);
         let mut reader = ObjectReader { input: &mut self.input, sink, omission };
         if streams::is_stream(type_byte) {
             streams::read(&mut reader, type_byte)?;
@@ -163,7 +163,7 @@ impl<R: Read> RdbReader<R> {
         let mut omission = reader.omission;
         if self.input.longest_skipped_bytes > 0 {
             // A string was too long to be read. The greater omission is the more serious one.
-            omission = omission.max(Some(Omission::HugeElement(self.input.longest_skipped_bytes)));
+            omission = omission.max(Some(UnsupportedPart::HugeElement(self.input.longest_skipped_bytes)));
         }
         let mut dump = self.input.recorded.take();
         if let Some(dump) = &mut dump {

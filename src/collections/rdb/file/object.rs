@@ -5,11 +5,11 @@ use std::io::Read;
 use std::ops::ControlFlow;
 
 use super::input::{DecodeError, FileInput};
-use super::parts::{Omission, ValuePart};
+use super::parts::{UnsupportedPart, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
 use crate::collections::rdb::{
     HASH, HASH_EXPIRING, HASH_EXPIRING_OF_VALKEY, HASH_LISTPACK, HASH_LISTPACK_EXPIRING, HASH_ZIPLIST, LIST,
-    LIST_QUICKLIST_2, LIST_ZIPLIST, LIST_QUICKLIST, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
+    LIST_QUICKLIST, LIST_QUICKLIST_2, LIST_ZIPLIST, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
     Unreadable, ZSET, ZSET_LISTPACK, ZSET_TEXT, ZSET_ZIPLIST,
 };
 use crate::types::ValueType;
@@ -28,7 +28,7 @@ type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
 pub(super) struct ObjectReader<'a, R> {
     pub(super) input: &'a mut FileInput<R>,
     pub(super) sink: &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>,
-    pub(super) omission: Option<Omission>,
+    pub(super) omission: Option<UnsupportedPart>,
 }
 
 impl<R: Read> ObjectReader<'_, R> {
@@ -40,7 +40,7 @@ impl<R: Read> ObjectReader<'_, R> {
     }
 
     /// Records something that a node cannot store. Only the most serious is kept.
-    pub(super) fn omit(&mut self, omission: Omission) {
+    pub(super) fn omit(&mut self, omission: UnsupportedPart) {
         self.omission = self.omission.take().max(Some(omission));
     }
 
@@ -157,7 +157,7 @@ impl<R: Read> ObjectReader<'_, R> {
             }),
         }?;
         if expires {
-            self.omit(Omission::ExpiringFields);
+            self.omit(UnsupportedPart::ExpiringFields);
         }
         Ok(())
     }
@@ -168,13 +168,13 @@ impl<R: Read> ObjectReader<'_, R> {
         const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let id = self.input.number()?;
         let name = (0..9).filter_map(|index| LETTERS.get((id >> (58 - 6 * index) & 0x3f) as usize));
-        self.omit(Omission::Type(name.copied().map(char::from).collect()));
+        self.omit(UnsupportedPart::Type(name.copied().map(char::from).collect()));
         self.input.skip_module_values()
     }
 
     /// Skips a value of Redis' array type, which a node cannot store.
     fn array(&mut self) -> Result<(), DecodeError> {
-        self.omit(Omission::Type("array".to_owned()));
+        self.omit(UnsupportedPart::Type("array".to_owned()));
         let count = self.input.number()?;
         let has_insert_index = self.input.number()? != 0;
         self.input.skip_numbers(has_insert_index.into())?;

@@ -1,6 +1,6 @@
 //! A value of any type and size as a sequence of parts, independent of how Redis had encoded it.
 //!
-//! `ValuePart` is one such part, and `Omission` names what a node cannot store of a value.
+//! `ValuePart` is one such part, and `UnsupportedPart` names what a node cannot store of a value.
 
 use std::fmt;
 
@@ -82,13 +82,13 @@ impl ValuePart {
     }
 
     /// The fixed limit of a node's streams that this part exceeds, if any.
-    pub fn exceeded_limit(&self) -> Option<Omission> {
+    pub fn exceeded_limit(&self) -> Option<UnsupportedPart> {
         match self {
             Self::Entry(_, fields) if fields.len() > 2 * STREAM_FIELDS_MAX => {
-                Some(Omission::ManyFields(STREAM_FIELDS_MAX))
+                Some(UnsupportedPart::ManyFields(STREAM_FIELDS_MAX))
             }
             Self::Group { name, .. } | Self::Consumer(name) if name.len() > STREAM_NAME_BYTES_MAX => {
-                Some(Omission::LongName(STREAM_NAME_BYTES_MAX))
+                Some(UnsupportedPart::LongName(STREAM_NAME_BYTES_MAX))
             }
             _ => None,
         }
@@ -101,7 +101,7 @@ impl ValuePart {
 
 /// What a value has that a node cannot store. Later variants are more serious.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Omission {
+pub enum UnsupportedPart {
     /// What a stream remembers of idempotent producers (`XADD … IDMP`).
     ProducerIds,
     /// What modules have attached to the key.

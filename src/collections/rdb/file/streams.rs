@@ -8,9 +8,9 @@ use std::io::Read;
 
 use super::input::{DecodeError, FileInput};
 use super::object::{ObjectReader, parsed};
-use super::parts::{EntryId, Omission, ValuePart};
+use super::parts::{EntryId, UnsupportedPart, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
-use crate::collections::rdb::stream::{STREAM, STREAM_LISTPACKS_3, STREAM_LISTPACKS_2};
+use crate::collections::rdb::stream::{STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3};
 
 /// The stream types of Redis 8. Each has everything that the previous one has, plus what it is named after.
 const STREAM_PRODUCERS: u8 = 26;
@@ -59,7 +59,7 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> 
     reader.emit(ValuePart::StreamEnd { last_id, counters })?;
     (0..reader.input.number()?).try_for_each(|_| group(reader, type_byte))?;
     if type_byte >= STREAM_PRODUCERS && reader.input.without_recording(skip_producers)? > 0 {
-        reader.omit(Omission::ProducerIds);
+        reader.omit(UnsupportedPart::ProducerIds);
     }
     Ok(())
 }
@@ -128,7 +128,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(),
         if pending.len() < PENDING_MAX {
             pending.push(Delivered { id, at, count, owner: None });
         } else {
-            reader.omit(Omission::ManyPending(PENDING_MAX));
+            reader.omit(UnsupportedPart::ManyPending(PENDING_MAX));
         }
     }
     let mut owners = Vec::new();
@@ -154,7 +154,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(),
     for Delivered { id, at, count, owner } in pending {
         match owner.and_then(|owner| owners.get(owner as usize)).cloned() {
             Some(consumer) => reader.emit(ValuePart::Pending { id, consumer, delivered_at: at, deliveries: count })?,
-            None => reader.omit(Omission::UnownedPending),
+            None => reader.omit(UnsupportedPart::UnownedPending),
         }
     }
     Ok(())

@@ -26,7 +26,7 @@ const NO_KEY: &str = "";
 impl Membership {
     /// The replicas of `shard` by this placement: those it is pinned to, then the best by rendezvous hash (see `score`).
     fn replicas_in(&self, placement: &Placement, shard: &ShardId) -> BTreeSet<usize> {
-        if placement.is_everywhere() || shard.is_system() {
+        if placement.is_fully_replicated() || shard.is_system() {
             return placement.voters.clone();
         }
         let pinned = placement.pins.get(shard);
@@ -37,13 +37,13 @@ impl Membership {
         };
         let mut voters: Vec<usize> = placement.voters.iter().copied().collect();
         voters.sort_by_cached_key(|slot| std::cmp::Reverse(rank(slot)));
-        voters.into_iter().take(placement.copies()).collect()
+        voters.into_iter().take(placement.replicas_per_shard()).collect()
     }
 
     /// The replicas of `shard` before the change that is under way. Without a change, these are its current replicas.
     #[must_use]
     pub fn old_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
-        self.replicas_in(self.placement(), shard)
+        self.replicas_in(self.current_placement(), shard)
     }
 
     /// The replicas of `shard` from now on, or once the change that is under way is done.
@@ -72,14 +72,14 @@ impl Membership {
         if !self.is_voter(slot) {
             return false;
         }
-        let all_voters_replicate = self.is_everywhere() && !self.is_joint();
+        let all_voters_replicate = self.is_fully_replicated() && !self.is_joint();
         all_voters_replicate || self.old_replicas(shard).contains(&slot) || self.new_replicas(shard).contains(&slot)
     }
 
     /// Whether every voter replicates every shard, both before and after a change that is under way.
     #[must_use]
-    pub fn is_everywhere(&self) -> bool {
-        self.placement().is_everywhere() && self.next_placement().is_everywhere()
+    pub fn is_fully_replicated(&self) -> bool {
+        self.current_placement().is_fully_replicated() && self.next_placement().is_fully_replicated()
     }
 
     /// Whether a change is under way that gives this shard other replicas.
@@ -90,8 +90,8 @@ impl Membership {
 
     /// The shards that the current change moves. `None` unless only pins change, since otherwise the answer needs a list of all shards.
     #[must_use]
-    pub fn moved_pins(&self) -> Option<Vec<&ShardId>> {
-        let (current, next) = (self.placement(), self.next_placement());
+    pub fn moved_shards_if_known(&self) -> Option<Vec<&ShardId>> {
+        let (current, next) = (self.current_placement(), self.next_placement());
         if current.voters != next.voters || current.replication_factor != next.replication_factor {
             return None;
         }
@@ -102,12 +102,12 @@ impl Membership {
     /// Whether the new voters know everything that was chosen before the change. For every shard that moves, a majority of its new replicas
     /// must each have compared rows with a majority of its old ones. `has_compared` takes the slots of a new and an old voter.
     #[must_use]
-    pub fn is_scanned(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
-        if let Some(moved) = self.moved_pins() {
+    pub fn is_catch_up_complete(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+        if let Some(moved) = self.moved_shards_if_known() {
             return moved.into_iter().all(|shard| self.is_catch_up_complete_for(shard, &has_compared));
         }
         // Any shard may move.
-        self.next_placement().is_enough(|new_voter| self.is_level(new_voter, &has_compared))
+        self.next_placement().has_majority_of_every_shard(|new_voter| self.has_caught_up(new_voter, &has_compared))
     }
 
     fn is_catch_up_complete_for(&self, shard: &ShardId, has_compared: impl Fn(usize, usize) -> bool) -> bool {
@@ -119,8 +119,8 @@ impl Membership {
 
     /// Whether a new voter has caught up: the old voters that it has compared rows with include a majority of every shard's old replicas.
     #[must_use]
-    pub fn is_level(&self, new_voter: usize, has_compared: impl Fn(usize, usize) -> bool) -> bool {
-        self.placement().is_enough(|old_voter| has_compared(new_voter, old_voter))
+    pub fn has_caught_up(&self, new_voter: usize, has_compared: impl Fn(usize, usize) -> bool) -> bool {
+        self.current_placement().has_majority_of_every_shard(|old_voter| has_compared(new_voter, old_voter))
     }
 
     /// Whether this new voter has to replicate the shard, and did not before.
@@ -131,11 +131,11 @@ impl Membership {
 
     /// Whether this new voter may have to replicate some shard that it did not before.
     #[must_use]
-    pub fn may_gain(&self, slot: usize) -> bool {
-        match self.moved_pins() {
+    pub fn may_gain_shards(&self, slot: usize) -> bool {
+        match self.moved_shards_if_known() {
             Some(moved) => self.is_joint() && moved.into_iter().any(|shard| self.gains(slot, shard)),
             // If every voter has every shard, only an added voter gains any. Otherwise any voter may.
-            None if self.is_everywhere() => self.will_vote(slot) && !self.old_voters().contains(&slot),
+            None if self.is_fully_replicated() => self.will_vote(slot) && !self.old_voters().contains(&slot),
             None => self.will_vote(slot),
         }
     }
@@ -143,31 +143,32 @@ impl Membership {
     /// Describes the quorum that the reachable voters lack, as in "1 of 3 voters, 2 needed". A change needs one for the configuration, and
     /// one for each shard that it may move. `None` if they have all of those.
     #[must_use]
-    pub fn cannot_decide(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
+    pub fn quorum_shortfall(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
         let quorums = self.quorums();
         if !quorums.is_met(&is_reachable) {
-            return Some(quorums.tell(is_reachable));
+            return Some(quorums.describe_voters(is_reachable));
         }
-        match self.moved_pins() {
+        match self.moved_shards_if_known() {
             Some(moved) => moved.into_iter().find_map(|shard| self.shortfall_on(shard, &is_reachable)),
-            None => shortfall_on_any_shard(self.placement(), &is_reachable)
+            None => shortfall_on_any_shard(self.current_placement(), &is_reachable)
                 .or_else(|| shortfall_on_any_shard(self.next_placement(), &is_reachable)),
         }
     }
 
     fn shortfall_on(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
         let quorums = self.quorums_on(shard);
-        (!quorums.is_met(&is_reachable)).then(|| quorums.tell_on(shard, &is_reachable))
+        (!quorums.is_met(&is_reachable)).then(|| quorums.describe_replicas(shard, &is_reachable))
     }
 }
 
 /// A message for people, if the unreachable voters could leave some shard without a majority of its replicas.
 fn shortfall_on_any_shard(placement: &Placement, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
-    if placement.is_enough(&is_reachable) {
+    if placement.has_majority_of_every_shard(&is_reachable) {
         return None;
     }
     let reachable = placement.voters.iter().filter(|slot| is_reachable(**slot)).count();
-    let (voters, replicas, tolerated) = (placement.voters.len(), placement.copies(), placement.spare());
+    let (voters, replicas, tolerated) =
+        (placement.voters.len(), placement.replicas_per_shard(), placement.tolerated_failures());
     Some(format!(
         "{reachable} of {voters} voters; with {replicas} replicas of each shard no more than {tolerated} may be away"
     ))
@@ -175,14 +176,14 @@ fn shortfall_on_any_shard(placement: &Placement, is_reachable: impl Fn(usize) ->
 
 /// The replicas of one shard, and their quorums.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Electors {
+pub struct ReplicaSet {
     /// Which sets of them make a quorum.
     pub quorums: Quorums,
     /// All of them, by their slots.
     pub replicas: BTreeSet<usize>,
 }
 
-impl From<Quorums> for Electors {
+impl From<Quorums> for ReplicaSet {
     fn from(quorums: Quorums) -> Self {
         Self { replicas: quorums.replicas(), quorums }
     }
@@ -190,23 +191,23 @@ impl From<Quorums> for Electors {
 
 /// Looks up the `ReplicaSet` of any shard, as of one configuration. A proposer asks it whose votes a round needs.
 #[derive(Debug, Clone)]
-pub struct Electorate {
-    all_voters: Arc<Electors>,
+pub struct ReplicaLookup {
+    all_voters: Arc<ReplicaSet>,
     /// `None` if every voter replicates every shard, so that `all_voters` is always the answer.
     partial_replication: Option<Arc<Membership>>,
 }
 
-impl Electorate {
+impl ReplicaLookup {
     /// The lookup for this configuration.
     #[must_use]
     pub fn of(membership: &Membership) -> Self {
-        let partial_replication = (!membership.is_everywhere()).then(|| Arc::new(membership.clone()));
+        let partial_replication = (!membership.is_fully_replicated()).then(|| Arc::new(membership.clone()));
         Self { all_voters: Arc::new(membership.quorums().into()), partial_replication }
     }
 
     /// The replicas of this shard.
     #[must_use]
-    pub fn on(&self, shard: &ShardId) -> Arc<Electors> {
+    pub fn for_shard(&self, shard: &ShardId) -> Arc<ReplicaSet> {
         match &self.partial_replication {
             None => self.all_voters.clone(),
             Some(membership) => Arc::new(membership.quorums_on(shard).into()),
@@ -214,17 +215,21 @@ impl Electorate {
     }
 
     /// A message for people: how far the reachable replicas are from a quorum on this shard, and which replicas are unreachable.
-    pub fn tell(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> String {
-        let replica_set = self.on(shard);
-        let description = replica_set.quorums.tell_on(shard, &is_reachable);
+    pub fn describe_reachable(&self, shard: &ShardId, is_reachable: impl Fn(usize) -> bool) -> String {
+        let replica_set = self.for_shard(shard);
+        let description = replica_set.quorums.describe_replicas(shard, &is_reachable);
         let unreachable = replica_set.replicas.iter().copied().filter(|slot| !is_reachable(*slot)).collect();
         let unreachable_names =
             self.partial_replication.as_ref().map(|membership| membership.names_of(&unreachable)).unwrap_or_default();
-        if unreachable_names.is_empty() { description } else { format!("{description}; away: {}", names(&unreachable_names)) }
+        if unreachable_names.is_empty() {
+            description
+        } else {
+            format!("{description}; away: {}", names(&unreachable_names))
+        }
     }
 }
 
-impl From<Quorums> for Electorate {
+impl From<Quorums> for ReplicaLookup {
     /// These quorums on every shard.
     fn from(quorums: Quorums) -> Self {
         Self { all_voters: Arc::new(quorums.into()), partial_replication: None }
@@ -233,3 +238,9 @@ impl From<Quorums> for Electorate {
 
 #[cfg(test)]
 mod tests;
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::ReplicaLookup as Electorate;
+#[doc(hidden)]
+pub use self::ReplicaSet as Electors;

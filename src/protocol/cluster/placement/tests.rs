@@ -61,7 +61,11 @@ fn shards_are_spread_over_the_voters_and_few_move_when_one_comes() {
 fn all_voters_replicate_the_system_shard_and_every_shard_of_a_small_cluster() {
     let five = cluster(5, Some(3));
     assert_eq!(replicas(&five, &ShardId::system()), (0..5).collect());
-    assert!(!five.is_everywhere() && cluster(3, Some(3)).is_everywhere() && cluster(2, Some(5)).is_everywhere());
+    assert!(
+        !five.is_fully_replicated()
+            && cluster(3, Some(3)).is_fully_replicated()
+            && cluster(2, Some(5)).is_fully_replicated()
+    );
     assert_eq!(replicas(&cluster(2, Some(5)), &shard("x")), (0..2).collect());
     assert!(five.is_replica(&ShardId::system(), 4) && !five.is_replica(&ShardId::system(), 5));
 }
@@ -72,7 +76,7 @@ fn a_pinned_voter_comes_first_and_the_other_replicas_follow_by_hash() {
     let before = replicas(&five, &x);
     let pinned_slot = non_replicas(&five, &x)[0];
     let joint = begin(&five, pin(&x, &[pinned_slot]));
-    assert!(joint.moves(&x) && joint.moved_pins() == Some(vec![&x]));
+    assert!(joint.moves(&x) && joint.moved_shards_if_known() == Some(vec![&x]));
     let pinned = joint.finish().unwrap();
     let after = replicas(&pinned, &x);
     // During the change, both the old and the new replicas are named.
@@ -84,7 +88,7 @@ fn a_pinned_voter_comes_first_and_the_other_replicas_follow_by_hash() {
     let unpinned = begin(&pinned, pin(&x, &[])).finish().unwrap();
     assert_eq!(replicas(&unpinned, &x), before, "an empty list must remove the pin");
     let without_voter = begin(&pinned, VoterChange::Remove(node(NAMES[pinned_slot]))).finish().unwrap();
-    assert!(without_voter.placement().pins.is_empty(), "removing the voter must remove the pin to it");
+    assert!(without_voter.current_placement().pins.is_empty(), "removing the voter must remove the pin to it");
 }
 
 /// Guards against an off-by-one in the limit, with which an operator could not pin all replicas of a shard.
@@ -102,7 +106,7 @@ fn without_a_replication_factor_only_an_added_voter_gains_shards() {
     let (slots, x) = ([0, 1, 2, 3, 4], shard("x"));
     let three = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
     let joint = begin(&three, VoterChange::Add(node("d")));
-    assert_eq!(slots.map(|slot| joint.may_gain(slot)), [false, false, false, true, false]);
+    assert_eq!(slots.map(|slot| joint.may_gain_shards(slot)), [false, false, false, true, false]);
     assert_eq!(slots.map(|slot| joint.gains(slot, &x)), [false, false, false, true, false]);
     assert!(joint.moves(&x) && !three.moves(&x) && !joint.finish().unwrap().moves(&x));
     assert_eq!(slots.map(|slot| joint.is_replica(&x, slot)), [true, true, true, true, false]);
@@ -114,15 +118,17 @@ fn only_the_voters_that_a_shard_is_newly_pinned_to_gain_it() {
     let (five, x) = (cluster(5, Some(3)), shard("x"));
     let (old_slots, pinned_slots) = (replicas(&five, &x), non_replicas(&five, &x));
     let joint = begin(&five, pin(&x, &pinned_slots));
-    assert!(!joint.is_everywhere() && joint.moved_pins() == Some(vec![&x]) && !joint.moves(&shard("y")));
+    assert!(
+        !joint.is_fully_replicated() && joint.moved_shards_if_known() == Some(vec![&x]) && !joint.moves(&shard("y"))
+    );
     // Slot 5 is unused.
     for slot in 0..6 {
         let (is_old, is_new) = (old_slots.contains(&slot), joint.new_replicas(&x).contains(&slot));
         assert_eq!(five.is_replica(&x, slot), is_old);
         assert_eq!(joint.is_replica(&x, slot), is_old || is_new);
         let is_pinned = pinned_slots.contains(&slot);
-        assert_eq!((joint.may_gain(slot), joint.gains(slot, &x)), (is_pinned, is_pinned));
-        assert!(!five.may_gain(slot) || five.will_vote(slot), "only a voter may gain a shard");
+        assert_eq!((joint.may_gain_shards(slot), joint.gains(slot, &x)), (is_pinned, is_pinned));
+        assert!(!five.may_gain_shards(slot) || five.will_vote(slot), "only a voter may gain a shard");
     }
 }
 
@@ -131,13 +137,15 @@ fn a_second_pin_moves_only_its_own_shard() {
     let (five, x, y) = (cluster(5, Some(3)), shard("x"), shard("y"));
     let x_pinned = begin(&five, pin(&x, &non_replicas(&five, &x))).finish().unwrap();
     let pinning_y = begin(&x_pinned, pin(&y, &non_replicas(&x_pinned, &y)[..1]));
-    assert_eq!(pinning_y.moved_pins(), Some(vec![&y]), "x must not move");
+    assert_eq!(pinning_y.moved_shards_if_known(), Some(vec![&y]), "x must not move");
 }
 
 #[test]
 fn any_voter_may_gain_shards_if_the_replication_factor_changes() {
     let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(None));
-    assert!(!joint.is_everywhere() && (0..5).all(|slot| joint.may_gain(slot)) && !joint.may_gain(5));
+    assert!(
+        !joint.is_fully_replicated() && (0..5).all(|slot| joint.may_gain_shards(slot)) && !joint.may_gain_shards(5)
+    );
 }
 
 #[test]
@@ -147,7 +155,7 @@ fn the_shortfall_says_which_quorum_a_change_would_lack() {
     let pinning = begin(&five, pin(&x, &pinned_slots));
     let new_factor = begin(&five, VoterChange::Factor(Some(4)));
     let shortfall_without =
-        |joint: &Membership, unreachable: &[usize]| joint.cannot_decide(|slot| !unreachable.contains(&slot));
+        |joint: &Membership, unreachable: &[usize]| joint.quorum_shortfall(|slot| !unreachable.contains(&slot));
     for joint in [&pinning, &new_factor] {
         assert_eq!(shortfall_without(joint, &[]), None);
         assert_eq!(shortfall_without(joint, &one_old_replica), None);
@@ -162,20 +170,20 @@ fn the_shortfall_says_which_quorum_a_change_would_lack() {
 #[test]
 fn unreachable_replicas_are_named_if_shards_have_different_replicas() {
     let (five, x) = (cluster(5, Some(3)), shard("x"));
-    let (lookup, unreachable) = (Electorate::of(&five), *replicas(&five, &x).first().unwrap());
-    let message = lookup.tell(&x, |slot| slot != unreachable);
+    let (lookup, unreachable) = (ReplicaLookup::of(&five), *replicas(&five, &x).first().unwrap());
+    let message = lookup.describe_reachable(&x, |slot| slot != unreachable);
     assert_eq!(message, format!("2 of 3 replicas of acme/x, 2 needed; away: {}", NAMES[unreachable]));
-    assert_eq!(lookup.tell(&x, |_| true), "3 of 3 replicas of acme/x, 2 needed");
+    assert_eq!(lookup.describe_reachable(&x, |_| true), "3 of 3 replicas of acme/x, 2 needed");
 }
 
 #[test]
 fn catch_up_is_complete_only_if_few_enough_voters_are_left_out() {
     // The change goes from 3 to 5 replicas per shard. Each closure says whether a new voter has compared its rows with an old one.
     let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(Some(5)));
-    assert!(joint.is_scanned(|_new, old| old != 3), "one old voter may be left out");
-    assert!(!joint.is_scanned(|_new, old| old != 3 && old != 4), "two old voters may be a shard's majority");
-    assert!(joint.is_scanned(|new, _old| new < 3), "three of five new voters are enough");
-    assert!(!joint.is_scanned(|new, _old| new < 2), "two of five new voters are too few");
+    assert!(joint.is_catch_up_complete(|_new, old| old != 3), "one old voter may be left out");
+    assert!(!joint.is_catch_up_complete(|_new, old| old != 3 && old != 4), "two old voters may be a shard's majority");
+    assert!(joint.is_catch_up_complete(|new, _old| new < 3), "three of five new voters are enough");
+    assert!(!joint.is_catch_up_complete(|new, _old| new < 2), "two of five new voters are too few");
 }
 
 /// A step from one configuration to the next. All but `Finish` concern one node.
@@ -241,7 +249,7 @@ proptest! {
         // So the bits from 32 on each say that all new voters have compared with one old voter.
         let is_set = |bit: usize| (random_bits >> bit) & 1 == 1;
         let has_compared = |new: usize, old: usize| is_set(new * 5 + old) || is_set(32 + old);
-        if joint.is_scanned(has_compared) {
+        if joint.is_catch_up_complete(has_compared) {
             for n in 0..20 {
                 let shard = shard(&format!("n{n}"));
                 let old_majority = Quorums::majority_of(joint.old_replicas(&shard));

@@ -35,28 +35,28 @@ const SLOWER_BY_ONE_IN: i64 = 32;
 
 /// What a node reports about its time. That time is `base_time + slew_remaining_nanos`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reading {
+pub struct ClockReading {
     /// Its date plus its clock offset.
     #[serde(rename = "time")]
-    pub time: i64,
+    pub base_time: i64,
     /// How far the node is ahead of `base_time`, because it follows or followed a faster clock. This shrinks at the rate of slewing, also
     /// in a reading that was sent. Otherwise two nodes that are ahead would follow each other's old readings, and stay ahead for ever.
     #[serde(rename = "past")]
-    pub extra_nanos: i64,
+    pub slew_remaining_nanos: i64,
     #[serde(rename = "lead")]
     pub clock_offset: ClockOffset,
     /// Whether it has found the cluster's time since it started.
     #[serde(rename = "is_agreed")]
-    pub is_agreed: bool,
+    pub is_synchronized: bool,
 }
 
-impl Reading {
+impl ClockReading {
     /// The reading, extrapolated by this much time.
     pub fn after(self, elapsed: Duration) -> Self {
         let elapsed = nanos(elapsed);
         Self {
-            time: self.time.saturating_add(elapsed),
-            extra_nanos: self.extra_nanos.saturating_sub(elapsed / SLOWER_BY_ONE_IN).max(0),
+            base_time: self.base_time.saturating_add(elapsed),
+            slew_remaining_nanos: self.slew_remaining_nanos.saturating_sub(elapsed / SLOWER_BY_ONE_IN).max(0),
             ..self
         }
     }
@@ -64,11 +64,11 @@ impl Reading {
 
 /// What a node knows of the other nodes' clocks at one moment.
 #[derive(Debug, Default)]
-pub struct TimeEvidence {
+pub struct PeerClocks {
     /// The readings of the other voters that are reachable.
-    pub voters: Vec<Reading>,
+    pub voters: Vec<ClockReading>,
     /// The readings of the reachable nodes that have no vote.
-    pub observers: Vec<Reading>,
+    pub observers: Vec<ClockReading>,
     /// Whether this node has a vote.
     pub is_voter: bool,
     /// How many voters are a majority.
@@ -79,10 +79,10 @@ pub struct TimeEvidence {
     pub has_older_node: bool,
 }
 
-impl TimeEvidence {
+impl PeerClocks {
     /// The readings of the other synchronized nodes. A voter ignores observers, which may have been paused unnoticed.
-    fn synchronized(&self) -> impl Iterator<Item = &Reading> {
-        self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_agreed)
+    fn synchronized(&self) -> impl Iterator<Item = &ClockReading> {
+        self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_synchronized)
     }
 }
 
@@ -92,7 +92,7 @@ pub struct Timekeeper {
     max_skew: i64,
     clock_offset: ClockOffset,
     /// Whether this node has found the cluster's time since it started.
-    is_agreed: bool,
+    is_synchronized: bool,
     /// The cluster's time at the last update.
     last_time: i64,
     /// The monotonic clock at the last update.
@@ -105,22 +105,22 @@ impl Timekeeper {
         Self {
             max_skew: nanos(max_skew),
             clock_offset,
-            is_agreed: false,
+            is_synchronized: false,
             last_time: clock_offset.time_at(now.wall),
             last_update_at: now.monotonic,
         }
     }
 
     /// What this node reports to its peers now.
-    pub fn reading(&self, now: Now) -> Reading {
+    pub fn reading(&self, now: Now) -> ClockReading {
         let time = self.clock_offset.time_at(now.wall);
         let elapsed = self.nanos_since_update(now);
         let slewed_time = self.last_time.saturating_add(elapsed - elapsed / SLOWER_BY_ONE_IN);
-        Reading {
-            time,
-            extra_nanos: slewed_time.saturating_sub(time).max(0),
+        ClockReading {
+            base_time: time,
+            slew_remaining_nanos: slewed_time.saturating_sub(time).max(0),
             clock_offset: self.clock_offset,
-            is_agreed: self.is_agreed,
+            is_synchronized: self.is_synchronized,
         }
     }
 
@@ -130,19 +130,19 @@ impl Timekeeper {
 
     /// Learns that the date was set ahead by this many nanoseconds. A synchronized node changes its offset to cancel that. On any other
     /// node the time follows the date.
-    pub fn on_date_set(&mut self, jump_nanos: i64) {
-        if self.is_agreed {
+    pub fn on_date_jump(&mut self, jump_nanos: i64) {
+        if self.is_synchronized {
             self.clock_offset = ClockOffset::nearest(self.clock_offset.nanos().saturating_sub(jump_nanos));
         }
     }
 
     /// Updates this node's view from what it knows of the others, and returns the cluster's time in `wall`.
-    pub fn update(&mut self, now: Now, peers: &TimeEvidence) -> Now {
+    pub fn update(&mut self, now: Now, peers: &PeerClocks) -> Now {
         let elapsed = self.nanos_since_update(now);
         let mut time = if peers.has_older_node {
-            (self.clock_offset, self.is_agreed) = (ClockOffset::NONE, false);
+            (self.clock_offset, self.is_synchronized) = (ClockOffset::NONE, false);
             now.wall
-        } else if self.is_agreed {
+        } else if self.is_synchronized {
             self.last_time.saturating_add(elapsed)
         } else {
             self.try_to_synchronize(now, peers);
@@ -161,31 +161,33 @@ impl Timekeeper {
 
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
-    pub fn is_too_far_ahead(&self, now: Now, peers: &TimeEvidence) -> bool {
-        if self.is_agreed || peers.has_older_node {
+    pub fn is_too_far_ahead(&self, now: Now, peers: &PeerClocks) -> bool {
+        if self.is_synchronized || peers.has_older_node {
             return false;
         }
         // A voter admits this node's ballots if its time is at most `max_skew` behind.
         let earliest = self.clock_offset.time_at(now.wall).saturating_sub(self.max_skew);
         let reachable = self.voter_readings(now, peers).count();
-        let admitting = self.voter_readings(now, peers).filter(|voter| voter.time >= earliest).count();
+        let admitting = self.voter_readings(now, peers).filter(|voter| voter.base_time >= earliest).count();
         reachable >= peers.majority && admitting < peers.majority
     }
 
     /// Adopts a clock offset, if enough is known of the other nodes.
-    fn try_to_synchronize(&mut self, now: Now, peers: &TimeEvidence) {
+    fn try_to_synchronize(&mut self, now: Now, peers: &PeerClocks) {
         let offset =
             self.offset_from_synchronized_nodes(now.wall, peers).or_else(|| self.offset_at_cold_start(now, peers));
         if let Some(offset) = offset {
-            (self.clock_offset, self.is_agreed) = (offset, true);
+            (self.clock_offset, self.is_synchronized) = (offset, true);
         }
     }
 
     /// The offset that gives this node the median time of the synchronized nodes, whatever its clock shows. `None` if there are none.
-    fn offset_from_synchronized_nodes(&self, date: i64, peers: &TimeEvidence) -> Option<ClockOffset> {
-        let their_time = nth_lowest(peers.synchronized().map(|other| other.time), peers.synchronized().count() / 2 + 1)?;
+    fn offset_from_synchronized_nodes(&self, date: i64, peers: &PeerClocks) -> Option<ClockOffset> {
+        let their_time =
+            nth_lowest(peers.synchronized().map(|other| other.base_time), peers.synchronized().count() / 2 + 1)?;
         // Prefer an offset that some node already has. Compute a new one only if none of those is near enough.
-        let existing = peers.synchronized().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]);
+        let existing =
+            peers.synchronized().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]);
         match nearest_offset(existing, date, their_time) {
             Some(offset) if self.is_near(offset.time_at(date), their_time) => Some(offset),
             _ => Some(ClockOffset::nearest(their_time.saturating_sub(date))),
@@ -194,37 +196,37 @@ impl Timekeeper {
 
     /// If no node is synchronized yet, a majority of the voters must have about this node's date. Returns the median of their offsets.
     /// Of two middle ones it is the lower: a time that is behind lets locks expire late, which is safer than early.
-    fn offset_at_cold_start(&self, now: Now, peers: &TimeEvidence) -> Option<ClockOffset> {
-        let has_same_date = |voter: &Reading| self.is_near(voter.clock_offset.date_at(voter.time), now.wall);
+    fn offset_at_cold_start(&self, now: Now, peers: &PeerClocks) -> Option<ClockOffset> {
+        let has_same_date = |voter: &ClockReading| self.is_near(voter.clock_offset.date_at(voter.base_time), now.wall);
         let offsets = || self.voter_readings(now, peers).filter(has_same_date).map(|voter| voter.clock_offset);
         let count = offsets().count();
         if count < peers.majority { None } else { nth_lowest(offsets(), count.div_ceil(2)) }
     }
 
     /// The readings of all reachable voters, this node's included if it votes.
-    fn voter_readings<'a>(&self, now: Now, peers: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
+    fn voter_readings<'a>(&self, now: Now, peers: &'a PeerClocks) -> impl Iterator<Item = ClockReading> + use<'a> {
         peers.voters.iter().copied().chain(peers.is_voter.then(|| self.reading(now)))
     }
 
     /// The `majority`-th lowest time of the synchronized voters. If only two of three are reachable, that is the later one, since a
     /// machine that was paused is behind. `None` until this node and a majority are synchronized.
-    fn median(&self, now: Now, peers: &TimeEvidence) -> Option<i64> {
-        let times = self.voter_readings(now, peers).filter(|voter| voter.is_agreed).map(|voter| voter.time);
-        nth_lowest(times, peers.majority).filter(|_| self.is_agreed)
+    fn median(&self, now: Now, peers: &PeerClocks) -> Option<i64> {
+        let times = self.voter_readings(now, peers).filter(|voter| voter.is_synchronized).map(|voter| voter.base_time);
+        nth_lowest(times, peers.majority).filter(|_| self.is_synchronized)
     }
 
     /// The lowest time that is still within `max_skew` of the ballots on the voters' disks.
-    fn earliest_usable_time(&self, peers: &TimeEvidence) -> i64 {
+    fn earliest_usable_time(&self, peers: &PeerClocks) -> i64 {
         peers.horizon.saturating_sub(self.max_skew)
     }
 
     /// Switches to a synchronized voter's offset, or to zero, if that brings this node clearly nearer to the median.
-    fn move_offset_towards(&mut self, median: i64, date: i64, peers: &TimeEvidence) {
+    fn move_offset_towards(&mut self, median: i64, date: i64, peers: &PeerClocks) {
         let is_usable = |offset: &ClockOffset| {
             let time = offset.time_at(date);
             time >= self.earliest_usable_time(peers) && self.is_near(time, median)
         };
-        let of_voters = peers.voters.iter().filter(|voter| voter.is_agreed).map(|voter| voter.clock_offset);
+        let of_voters = peers.voters.iter().filter(|voter| voter.is_synchronized).map(|voter| voter.clock_offset);
         let candidates = of_voters.chain([ClockOffset::NONE]).filter(is_usable);
         let distance = |offset: ClockOffset| offset.time_at(date).abs_diff(median);
         if let Some(best) = nearest_offset(candidates, date, median)
@@ -236,7 +238,7 @@ impl Timekeeper {
 
     /// Sets the offset so that the time continues from the ballots on the voters' disks, if those are far ahead of both this node's `time`
     /// so far and the fastest clock.
-    fn jump_to_horizon_if_far_behind(&mut self, time: i64, median: i64, date: i64, peers: &TimeEvidence) {
+    fn jump_to_horizon_if_far_behind(&mut self, time: i64, median: i64, date: i64, peers: &PeerClocks) {
         if time.max(self.fastest_time(date, median, peers)) < self.earliest_usable_time(peers) {
             self.clock_offset = ClockOffset::nearest(peers.horizon.saturating_sub(date));
         }
@@ -244,7 +246,7 @@ impl Timekeeper {
 
     /// The latest time of this node and of the synchronized nodes near the median, whose ballots a majority admits. Values expire by
     /// that time, so their time to live has to be counted from it.
-    fn fastest_time(&self, date: i64, median: i64, peers: &TimeEvidence) -> i64 {
+    fn fastest_time(&self, date: i64, median: i64, peers: &PeerClocks) -> i64 {
         let own = self.clock_offset.time_at(date);
         // A node that is itself far from the median follows no other clock. It keeps its own until its date or its offset is corrected.
         if !self.is_near(own, median) {
@@ -252,8 +254,10 @@ impl Timekeeper {
         }
         let latest_admitted = median.saturating_add(self.max_skew);
         let others = peers.voters.iter().chain(&peers.observers);
-        let admitted = others.filter(|other| other.is_agreed && self.is_near(other.time, median));
-        admitted.map(|other| other.time.saturating_add(other.extra_nanos).min(latest_admitted)).fold(own, i64::max)
+        let admitted = others.filter(|other| other.is_synchronized && self.is_near(other.base_time, median));
+        admitted
+            .map(|other| other.base_time.saturating_add(other.slew_remaining_nanos).min(latest_admitted))
+            .fold(own, i64::max)
     }
 
     /// Moves `time` towards the `fastest` clock, `elapsed` nanoseconds after the last update. If `time` is behind, it jumps forward.

@@ -56,7 +56,7 @@ impl SimulatedVoters {
 
     /// Sets the clock of the running node `n`, so that it is wrong by this many seconds.
     fn set_clock(&mut self, n: usize, skew_seconds: i64) {
-        self.timekeepers[n].on_date_set((skew_seconds - self.skew_seconds[n]) * SECOND);
+        self.timekeepers[n].on_date_jump((skew_seconds - self.skew_seconds[n]) * SECOND);
         self.skew_seconds[n] = skew_seconds;
     }
 
@@ -81,13 +81,13 @@ impl SimulatedVoters {
         let is_connected = |node: usize| self.cut_off != Some(node);
         let others = (0..count).filter(|other| *other != n && is_connected(n) && is_connected(*other));
         let voters = others.map(|other| self.timekeepers[other].reading(self.date(other)));
-        let voters = voters.map(|reading| Reading { time: reading.time - delay, ..reading }).collect();
-        let evidence = TimeEvidence {
+        let voters = voters.map(|reading| ClockReading { base_time: reading.base_time - delay, ..reading }).collect();
+        let evidence = PeerClocks {
             voters,
             is_voter: true,
             majority: count / 2 + 1,
             horizon: self.horizon,
-            ..TimeEvidence::default()
+            ..PeerClocks::default()
         };
         let date = self.date(n);
         self.timekeepers[n].update(date, &evidence).wall - self.true_time()
@@ -269,7 +269,7 @@ fn beside_an_older_node_time_is_the_date() {
     assert_eq!(cluster.run(1), [0]);
     let date = cluster.date(0);
     assert_eq!(
-        cluster.timekeepers[0].update(date, &TimeEvidence { has_older_node: true, ..TimeEvidence::default() }),
+        cluster.timekeepers[0].update(date, &PeerClocks { has_older_node: true, ..PeerClocks::default() }),
         date
     );
 }

@@ -17,7 +17,7 @@ use super::message::{Address, Message};
 use super::record::Record;
 use super::updates::OpId;
 use crate::replication::Decision;
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::types::Ballot;
 
 /// An effect that a proposer asks its driver to carry out.
@@ -57,8 +57,8 @@ pub enum Action {
         /// The slots of the replicas that are known to have noted it.
         noted: BTreeSet<usize>,
         /// The client to answer, and its answer. `None` if no client of this node waits for this bundle.
-        ended: Option<(OpId, Transacted)>,
+        ended: Option<(OpId, TransactionOutcome)>,
     },
     /// Answer the client of a transaction.
-    Transacted(OpId, Decision<Transacted>),
+    Transacted(OpId, Decision<TransactionOutcome>),
 }

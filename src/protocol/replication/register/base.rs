@@ -20,7 +20,7 @@ pub(super) struct Base {
     /// The ballots that the record was built on.
     pub(super) lineage: Lineage,
     /// The record's version and effect. `None` if the key has no record, not even a tombstone.
-    pub(super) record: Option<(Ballot, Op)>,
+    pub(super) version_and_op: Option<(Ballot, Op)>,
     /// It is certainly chosen: a replica has said so, or a majority has reported this same ballot (rule 4).
     pub(super) is_chosen: bool,
     /// This node need not announce it as chosen: a replica has said that it is, or there is no record to announce.
@@ -61,7 +61,7 @@ impl VoteTally {
             return Some(Base {
                 ballot,
                 lineage: Lineage::default(),
-                record: None,
+                version_and_op: None,
                 is_chosen: true,
                 reported_chosen: true,
             });
@@ -86,7 +86,7 @@ impl VoteTally {
             Vote::Absent(_) => None,
         });
         let lineage = lineages.max_by_key(|lineage| lineage.len()).cloned().unwrap_or_default();
-        Some(Base { ballot, lineage, record: Some((*upd, op)), is_chosen, reported_chosen })
+        Some(Base { ballot, lineage, version_and_op: Some((*upd, op)), is_chosen, reported_chosen })
     }
 }
 
@@ -94,33 +94,33 @@ impl Base {
     /// A record that is known to be chosen.
     pub(super) fn chosen(record: &Record) -> Self {
         let Record { ballot, upd, op, lineage } = record.clone();
-        Self { ballot, lineage, record: Some((upd, op)), is_chosen: true, reported_chosen: true }
+        Self { ballot, lineage, version_and_op: Some((upd, op)), is_chosen: true, reported_chosen: true }
     }
 
     /// The version of the key's last change: that of its record, or else the GC floor, up to which tombstones are gone.
     pub(super) fn version(&self) -> Ballot {
-        self.record.as_ref().map_or(self.ballot, |(upd, _)| *upd)
+        self.version_and_op.as_ref().map_or(self.ballot, |(upd, _)| *upd)
     }
 
     pub(super) fn row(&self) -> Option<Row> {
-        let (upd, op) = self.record.as_ref()?;
+        let (upd, op) = self.version_and_op.as_ref()?;
         Some(Row { value: op.value()?.clone(), upd: *upd })
     }
 
     /// The base as a record. `None` if the key is absent.
     pub(super) fn to_record(&self) -> Option<Record> {
-        let (upd, op) = self.record.clone()?;
+        let (upd, op) = self.version_and_op.clone()?;
         Some(Record { ballot: self.ballot, upd, op, lineage: self.lineage.clone() })
     }
 
     /// The lineage of a new record that builds on this one.
     pub(super) fn child_lineage(&self) -> Lineage {
-        Lineage::on(self.ballot, &self.lineage)
+        Lineage::built_on(self.ballot, &self.lineage)
     }
 
     /// The base's record under a new ballot, with its version unchanged. Choosing it completes a write that may be unfinished.
     pub(super) fn reproposed_at(&self, ballot: Ballot) -> Option<Record> {
-        let (upd, op) = self.record.clone()?;
+        let (upd, op) = self.version_and_op.clone()?;
         Some(Record { ballot, upd, op, lineage: self.child_lineage() })
     }
 
@@ -153,7 +153,7 @@ impl Base {
 
     /// Whether its value has expired by the time of this ballot (rule 15).
     pub(super) fn has_expired(&self, ballot: Ballot) -> bool {
-        let value = self.record.as_ref().and_then(|(_, op)| op.value());
+        let value = self.version_and_op.as_ref().and_then(|(_, op)| op.value());
         value.is_some_and(|value| value.has_expired(ballot.nanos()))
     }
 }

@@ -7,18 +7,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::message::Refusal;
-use crate::cluster::placement::Electorate;
+use crate::cluster::placement::ReplicaLookup;
 use crate::store::Rejection;
 use crate::types::ShardId;
 
 /// What becomes of a write whose round rivals keep outbidding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnLoss {
+pub enum OnConflict {
     /// It is retried until its deadline. An update may be forwarded to its key's home.
     Retry,
     /// It is rejected with `contention_error`, so that the caller can forward it to a home. The exception is a write that was sent out
     /// for votes and may still take effect: that is retried.
-    Return,
+    ReturnToCaller,
 }
 
 impl Refusal {
@@ -79,7 +79,7 @@ pub const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's number
     the clock that is wrong; `outrigger status` shows how far they are apart";
 
 /// The rejection of a request whose replicas are reachable but did not answer in time.
-pub fn unanswered() -> Rejection {
+pub fn no_answer_error() -> Rejection {
     Rejection::NoQuorum("too few replicas answered in time; nothing was stored".to_owned())
 }
 
@@ -91,13 +91,13 @@ pub fn contention_error() -> Rejection {
 
 /// Checks that enough replicas of the shard are reachable. If not, the error says how many are.
 pub(super) fn check_quorum(
-    electorate: &Electorate,
+    electorate: &ReplicaLookup,
     shard: &ShardId,
     reachable: &BTreeSet<usize>,
 ) -> Result<(), Rejection> {
     let is_reachable = |replica| reachable.contains(&replica);
-    if electorate.on(shard).quorums.is_met(is_reachable) {
+    if electorate.for_shard(shard).quorums.is_met(is_reachable) {
         return Ok(());
     }
-    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.tell(shard, is_reachable))))
+    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.describe_reachable(shard, is_reachable))))
 }

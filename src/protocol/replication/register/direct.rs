@@ -52,7 +52,7 @@ impl Proposer {
         let ballot = successors.find(|ballot| ballot.kind() == RoundKind::Single)?;
 
         // The ballot must be above the version of every local write: the one in the outbox, and any among these updates.
-        let proposed_local_version = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
+        let proposed_local_version = updates.iter().filter_map(|pending| pending.update.local_write_version()).max();
         if ballot <= local_write_version.max(proposed_local_version.unwrap_or_default()) {
             return None;
         }
@@ -62,7 +62,7 @@ impl Proposer {
             return None;
         }
         // The round would judge expiry by that old time. So if a value involved has expired by now, use a Prepare with a fresh ballot.
-        let time = self.clock.time(now.wall);
+        let time = self.clock.next_ballot_time(now.wall);
         let new_expiries = updates.iter().filter_map(|pending| pending.update.change.expires());
         let current_expiry = local_record.op.value().and_then(Value::expires);
         let has_expired = new_expiries.chain(current_expiry).any(|expiry| expiry.is_past(time));
@@ -73,7 +73,7 @@ impl Proposer {
     /// writes, and the higher version wins, so a write with an old ballot would lose to a local write that was made before it.
     fn direct_age_max(&self, address: &Address) -> Duration {
         let (usual_max, max_while_partitioned) = (self.config.direct_age_max, self.config.direct_age_max_apart);
-        let replica_set = self.config.electorate.on(&address.shard);
+        let replica_set = self.config.electorate.for_shard(&address.shard);
         if replica_set.replicas.is_subset(&self.reachable) { usual_max } else { max_while_partitioned }
     }
 
@@ -97,6 +97,6 @@ impl Proposer {
 
     /// From now on, each key needs one round with a Prepare before it is written by direct rounds again.
     pub(super) fn require_prepares(&mut self) {
-        self.direct_after = self.clock.latest();
+        self.direct_after = self.clock.highest_ballot();
     }
 }

@@ -19,7 +19,7 @@ pub(in crate::replication) const ALL_BALLOTS: Ballot = Ballot(i64::MAX);
 impl Acceptor {
     /// Stops voting in this shard. Other nodes may be notified once all appended entries are durable. Returns the highest ballot at
     /// which the acceptor may have voted before, or `None` if too many shards already have a refusal.
-    pub fn lose(&mut self, shard: &ShardId) -> Option<Ballot> {
+    pub fn mark_file_lost(&mut self, shard: &ShardId) -> Option<Ballot> {
         // The latest ceiling counts, even if its journal entry is not durable yet.
         let ceiling = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
         self.refuse_upto(shard, ALL_BALLOTS).then_some(ceiling)
@@ -28,19 +28,23 @@ impl Acceptor {
     /// Whether this disk has lost the shard's file, and has not got back what was in it.
     #[must_use]
     pub fn has_lost(&self, shard: &ShardId) -> bool {
-        !self.refused.is_empty() && self.refused.get(shard) == Some(&ALL_BALLOTS)
+        !self.refused_upto_by_shard.is_empty() && self.refused_upto_by_shard.get(shard) == Some(&ALL_BALLOTS)
     }
 
     /// All shards whose file is lost.
     #[must_use]
     pub fn lost(&self) -> BTreeSet<ShardId> {
-        self.refused.iter().filter(|(_, upto)| **upto == ALL_BALLOTS).map(|(shard, _)| shard.clone()).collect()
+        self.refused_upto_by_shard
+            .iter()
+            .filter(|(_, upto)| **upto == ALL_BALLOTS)
+            .map(|(shard, _)| shard.clone())
+            .collect()
     }
 
     /// Resumes voting above this ballot. No replica votes up to it any more, and everything chosen up to it has been restored here.
-    pub fn regain(&mut self, shard: &ShardId, upto: Ballot) {
+    pub fn mark_file_restored(&mut self, shard: &ShardId, upto: Ballot) {
         if self.has_lost(shard) {
-            self.refused.insert(shard.clone(), upto);
+            self.refused_upto_by_shard.insert(shard.clone(), upto);
             self.append(Entry::Refused(shard.clone(), upto));
         }
     }
@@ -66,18 +70,18 @@ mod tests {
         // An ordinary refusal is not a loss.
         acceptor.refuse_upto(&shard, Ballot(5));
         assert!(!acceptor.has_lost(&shard));
-        acceptor.lose(&shard).unwrap();
+        acceptor.mark_file_lost(&shard).unwrap();
         // A later, lower refusal must not undo the loss.
         acceptor.refuse_upto(&shard, Ballot(6));
         disk.apply(&acceptor.take_entries().0);
         let mut acceptor = restarted(&disk);
         assert_eq!(acceptor.lost(), BTreeSet::from([shard.clone()]));
-        acceptor.regain(&shard, Ballot(7));
+        acceptor.mark_file_restored(&shard, Ballot(7));
         disk.apply(&acceptor.take_entries().0);
         // With or without a restart, the shard is no longer lost, and the refusal up to 7 is kept when the journal is compacted.
         for acceptor in [acceptor, restarted(&disk)] {
             assert!(!acceptor.has_lost(&shard));
-            assert!(acceptor.kept_entries().contains(&Entry::Refused(shard.clone(), Ballot(7))));
+            assert!(acceptor.entries_to_rewrite().contains(&Entry::Refused(shard.clone(), Ballot(7))));
         }
     }
 }

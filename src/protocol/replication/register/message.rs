@@ -136,7 +136,7 @@ impl Body {
     /// Whether the message asks for a vote or is one, and so is valid only between nodes in the same epoch. Chosen
     /// records and clients' requests are valid in every epoch.
     #[must_use]
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn requires_same_epoch(&self) -> bool {
         match self {
             Self::Prepare { .. }
             | Self::Promised { .. }
@@ -176,7 +176,7 @@ impl Serialize for Message {
 impl Message {
     /// About how many bytes it takes on the wire.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         let op = match &self.body {
             Body::Promised { vote: Vote::Record { op, .. }, .. } | Body::Held { vote: Vote::Record { op, .. }, .. } => {
                 op.as_ref()

@@ -59,11 +59,11 @@ mod versions;
 
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
-pub use bundles::NARROW_KEYS_MAX;
+pub use bundles::LEGACY_ROUND_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub use bundles::{Claims, check_transaction_size};
-pub use contention::{OnLoss, REFUSED_AS_AHEAD, contention_error, unanswered};
-pub use gaps::{Gap, GapTracker};
+pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
+pub use gaps::{GapSet, GapTracker};
 pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
 pub(super) use packed::PackedReader;

@@ -19,18 +19,18 @@ use std::time::Duration;
 
 use super::acceptor::Acceptor;
 use super::action::Action;
-use super::base::{Base, VoteTally, NoWritePlan};
+use super::base::{Base, NoWritePlan, VoteTally};
 use super::bundles::Transactions;
-use super::contention::{OnLoss, check_quorum};
+use super::contention::{OnConflict, check_quorum};
 use super::message::{Address, Body, Message};
 use super::proposer_config::ProposerConfig;
 use super::record::{Record, Vote};
 use super::round::{KeyQueue, Phase, RecordInVote, Round, RoundStatus, WaitingClients};
 use super::take_all::take_all;
 use super::tries::{Try, TryHistory, TrySearch};
-use super::updates::{OpId, Pending, decisions, fold, min_chosen_ballot};
+use super::updates::{OpId, PendingUpdate, decisions, fold, min_chosen_ballot};
 use crate::clock::{HybridClock, Now};
-use crate::cluster::placement::{Electorate, Electors};
+use crate::cluster::placement::{ReplicaLookup, ReplicaSet};
 use crate::replication::Decision;
 use crate::store::update::{Outcome, Update};
 use crate::store::{Rejection, Stored};
@@ -72,7 +72,7 @@ impl Proposer {
     /// A proposer that issues ballots from `clock`.
     #[must_use]
     pub fn new(config: ProposerConfig, clock: HybridClock) -> Self {
-        let (random, direct_after) = (config.seed, clock.latest());
+        let (random, direct_after) = (config.seed, clock.highest_ballot());
         Self {
             config,
             clock,
@@ -100,7 +100,7 @@ impl Proposer {
     }
 
     /// Whether the key's round of this ballot is still under way.
-    pub fn is_asking(&self, address: &Address, ballot: Ballot) -> bool {
+    pub fn is_round_active(&self, address: &Address, ballot: Ballot) -> bool {
         self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.ballot == ballot)
     }
 
@@ -152,7 +152,7 @@ impl Proposer {
 
     /// Switches to the voters of a new epoch. Each key needs a Prepare again, and rounds in flight start over, because
     /// votes of two epochs do not add up. The replicas to ask are set by [`Proposer::set_reachable`].
-    pub fn set_electorate(&mut self, now: Now, electorate: impl Into<Electorate>) {
+    pub fn set_electorate(&mut self, now: Now, electorate: impl Into<ReplicaLookup>) {
         self.config.electorate = electorate.into();
         // Drop the unsent requests of the former voters. After two changes of voters, their majority need not overlap the current one.
         self.actions.retain(|action| !matches!(action, Action::Ask { .. } | Action::AskAll { .. }));
@@ -160,7 +160,7 @@ impl Proposer {
         self.restart_bundle_rounds(now);
         for (address, queue) in &mut self.keys {
             let Some(round) = &mut queue.round else { continue };
-            round.electors = self.config.electorate.on(&address.shard);
+            round.replica_set = self.config.electorate.for_shard(&address.shard);
             round.abandon_step();
             round.step_deadline = now.monotonic;
         }
@@ -168,12 +168,19 @@ impl Proposer {
 
     /// Submits a client's update. The decision is returned as an action, at the latest one tick after `deadline`.
     pub fn propose(&mut self, address: Address, id: OpId, update: Update, deadline: Duration) {
-        self.propose_with(address, id, update, deadline, OnLoss::Retry);
+        self.propose_with(address, id, update, deadline, OnConflict::Retry);
     }
 
     /// Like `propose`. `on_conflict` says what becomes of the update if other nodes' rounds keep outbidding its round.
-    pub fn propose_with(&mut self, address: Address, id: OpId, update: Update, deadline: Duration, on_conflict: OnLoss) {
-        if let Err(why) = self.find_quorum(&address.shard) {
+    pub fn propose_with(
+        &mut self,
+        address: Address,
+        id: OpId,
+        update: Update,
+        deadline: Duration,
+        on_conflict: OnConflict,
+    ) {
+        if let Err(why) = self.check_quorum(&address.shard) {
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
         let queue = self.keys.entry(address.clone()).or_insert_with(KeyQueue::with_capacity_one);
@@ -181,7 +188,7 @@ impl Proposer {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        queue.waiting.push_back(Pending { id, update, deadline, settles_vote_of: None, on_conflict });
+        queue.waiting.push_back(PendingUpdate { id, update, deadline, settles_vote_of: None, on_conflict });
         if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
             self.actions.push(Action::Start(address));
         }
@@ -220,14 +227,14 @@ impl Proposer {
         }
         let Some(queue) = self.keys.get_mut(address).filter(|queue| queue.round.is_none()) else { return };
         let count = queue.waiting.len().min(self.config.fold_max);
-        let updates: Vec<Pending> = queue.waiting.drain(..count).collect();
+        let updates: Vec<PendingUpdate> = queue.waiting.drain(..count).collect();
         if updates.is_empty() {
             self.keys.remove(address);
             return;
         }
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
         let mut round = Box::new(Round {
-            electors: self.config.electorate.on(&address.shard),
+            replica_set: self.config.electorate.for_shard(&address.shard),
             ballot: Ballot::ZERO,
             phase: Phase::BackingOff,
             updates,
@@ -236,7 +243,7 @@ impl Proposer {
             retries: 0,
             timeouts: 0,
             was_outbid: false,
-            asked: Arc::clone(&self.reachable),
+            can_answer: Arc::clone(&self.reachable),
             step_deadline: Duration::ZERO,
         });
         if only_reads {
@@ -248,7 +255,7 @@ impl Proposer {
     }
 
     /// Learns that [`Action::Start`] failed. The key's waiting updates have stored nothing, and are rejected.
-    pub fn not_begun(&mut self, address: &Address, why: &Rejection) {
+    pub fn on_start_failed(&mut self, address: &Address, why: &Rejection) {
         let Some(queue) = self.keys.get_mut(address).filter(|queue| queue.round.is_none()) else { return };
         let ended = queue.waiting.drain(..).map(|pending| Action::Decide(pending.id, Decision::Reject(why.clone())));
         self.actions.extend(ended);
@@ -319,7 +326,7 @@ impl Proposer {
     /// Queues the request of a step for all replicas, and starts the step's timeout.
     fn send_request(&mut self, now: Now, address: &Address, round: &mut Round, body: Body) {
         self.set_step_deadline(now, round);
-        round.asked = Arc::clone(&self.reachable);
+        round.can_answer = Arc::clone(&self.reachable);
         self.actions.push(Action::Ask { ballot: round.ballot, message: Message { address: address.clone(), body } });
     }
 
@@ -335,11 +342,11 @@ impl Proposer {
         let required_replica = round.required_replica();
         let Phase::Reading(tally) = &mut round.phase else { return RoundStatus::Running };
         tally.add(voter, vote);
-        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.local_record.as_ref()) else {
+        let Some(base) = tally.base(&round.replica_set.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
         // A read made by `Update::read_above` names the lowest ballot that the record must have.
-        let is_too_old = round.updates.iter().any(|pending| base.ballot < pending.update.least());
+        let is_too_old = round.updates.iter().any(|pending| base.ballot < pending.update.min_chosen_ballot());
         // A Read writes nothing, so it cannot complete a record, raise its ballot or delete an expired value.
         if !base.is_chosen || is_too_old || base.has_expired(round.ballot) {
             self.begin_prepare(now, address, round);
@@ -357,7 +364,7 @@ impl Proposer {
         let required_replica = round.required_replica();
         let Phase::Preparing(tally) = &mut round.phase else { return RoundStatus::Running };
         tally.add(voter, vote);
-        let Some(base) = tally.base(&round.electors.quorums, required_replica, round.local_record.as_ref()) else {
+        let Some(base) = tally.base(&round.replica_set.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
         let history = round.earlier_tries.take().unwrap_or_default();
@@ -451,7 +458,7 @@ impl Proposer {
         round: &mut Round,
         record: Record,
         mut history: TryHistory,
-        outcomes: Vec<(Pending, Outcome)>,
+        outcomes: Vec<(PendingUpdate, Outcome)>,
     ) {
         let index = history.tries.len();
         history.tries.push(Try { upd: record.upd, ballots: vec![record.ballot], outcomes });
@@ -490,7 +497,12 @@ impl Proposer {
     }
 
     /// Answers the clients from a base that is already chosen. Its record, if it has one, is committed here first.
-    pub(super) fn answer_from_chosen(&mut self, address: &Address, base: &Base, outcomes: Vec<(Pending, Outcome)>) {
+    pub(super) fn answer_from_chosen(
+        &mut self,
+        address: &Address,
+        base: &Base,
+        outcomes: Vec<(PendingUpdate, Outcome)>,
+    ) {
         let decisions = decisions(outcomes);
         match base.to_record() {
             Some(record) => {
@@ -525,7 +537,7 @@ impl Proposer {
     /// Drops the rounds and the queues for which no client waits.
     fn drop_idle(&mut self) {
         self.keys.retain(|_, queue| {
-            if queue.round.as_deref().is_some_and(Round::is_idle) {
+            if queue.round.as_deref().is_some_and(Round::has_no_clients) {
                 queue.round = None;
             }
             queue.round.is_some() || !queue.waiting.is_empty()
@@ -533,12 +545,12 @@ impl Proposer {
     }
 
     /// Checks that enough replicas of this shard are reachable. If not, the error says what is missing.
-    pub fn find_quorum(&self, shard: &ShardId) -> Result<(), Rejection> {
+    pub fn check_quorum(&self, shard: &ShardId) -> Result<(), Rejection> {
         check_quorum(&self.config.electorate, shard, &self.reachable)
     }
 
     /// The shard's replicas, and which sets of them are a quorum.
-    pub fn electors(&self, shard: &ShardId) -> Arc<Electors> {
-        self.config.electorate.on(shard)
+    pub fn electors(&self, shard: &ShardId) -> Arc<ReplicaSet> {
+        self.config.electorate.for_shard(shard)
     }
 }

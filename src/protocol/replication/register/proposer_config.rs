@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::placement::Electorate;
+use crate::cluster::placement::ReplicaLookup;
 
 /// How a proposer behaves.
 #[derive(Debug, Clone)]
@@ -10,7 +10,7 @@ pub struct ProposerConfig {
     /// This node's own slot, which names it among the replicas.
     pub me: usize,
     /// Which replicas decide.
-    pub electorate: Electorate,
+    pub electorate: ReplicaLookup,
     /// The largest value, in bytes.
     pub value_bytes_max: usize,
     /// How long a round waits for answers to a Read, Prepare or Accept before it starts over with a new ballot. It doubles with every try.
@@ -34,7 +34,7 @@ pub struct ProposerConfig {
 impl ProposerConfig {
     /// Defaults for the replica `me`.
     #[must_use]
-    pub fn new(me: usize, electorate: impl Into<Electorate>, seed: u64) -> Self {
+    pub fn new(me: usize, electorate: impl Into<ReplicaLookup>, seed: u64) -> Self {
         Self {
             me,
             electorate: electorate.into(),

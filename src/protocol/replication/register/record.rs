@@ -25,9 +25,9 @@ fn read_lineage<'de, D: Deserializer<'de>>(reader: D) -> Result<Arc<[Ballot]>, D
 
 /// What a lineage shows about one ballot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Descent {
+pub(super) enum Ancestry {
     /// The record has that ballot, or builds on it.
-    Descends,
+    BuiltOn,
     /// The record bypassed that ballot: a majority promised a higher one without having accepted it, so it is never chosen.
     Bypassed,
     /// The list is too short to tell.
@@ -36,7 +36,7 @@ pub(super) enum Descent {
 
 impl Lineage {
     /// The lineage of a record that builds on one at `base` with `lineage`.
-    pub(super) fn on(base: Ballot, lineage: &Self) -> Self {
+    pub(super) fn built_on(base: Ballot, lineage: &Self) -> Self {
         let older = lineage.0.iter().copied().take(LINEAGE_MAX - 1);
         Self(std::iter::once(base).chain(older).collect())
     }
@@ -47,12 +47,12 @@ impl Lineage {
     }
 
     /// What this lineage, of a record at `at`, shows about `ballot`.
-    pub(super) fn descent(&self, at: Ballot, ballot: Ballot) -> Descent {
+    pub(super) fn ancestry(&self, at: Ballot, ballot: Ballot) -> Ancestry {
         if at == ballot || self.0.contains(&ballot) {
-            return Descent::Descends;
+            return Ancestry::BuiltOn;
         }
         let oldest_known = self.0.last().copied().unwrap_or(at);
-        if oldest_known < ballot { Descent::Bypassed } else { Descent::Unknown }
+        if oldest_known < ballot { Ancestry::Bypassed } else { Ancestry::Unknown }
     }
 }
 
@@ -178,27 +178,27 @@ mod tests {
 
     #[test]
     fn a_lineage_tells_only_what_it_reaches() {
-        let mut lineage = Lineage::on(Ballot::ZERO, &Lineage::default());
+        let mut lineage = Lineage::built_on(Ballot::ZERO, &Lineage::default());
         for base in [10, 20, 30] {
-            lineage = Lineage::on(Ballot(base), &lineage);
+            lineage = Lineage::built_on(Ballot(base), &lineage);
         }
         // A record at ballot 40, built on 30, 20, 10 and the absent key. The lineage is complete, so any other lower ballot was bypassed.
-        let descent = |ballot| lineage.descent(Ballot(40), Ballot(ballot));
-        assert_eq!(descent(40), Descent::Descends);
-        assert_eq!(descent(20), Descent::Descends);
-        assert_eq!(descent(25), Descent::Bypassed);
-        assert_eq!(descent(5), Descent::Bypassed);
-        assert_eq!(Lineage::default().descent(Ballot(40), Ballot(25)), Descent::Unknown);
+        let descent = |ballot| lineage.ancestry(Ballot(40), Ballot(ballot));
+        assert_eq!(descent(40), Ancestry::BuiltOn);
+        assert_eq!(descent(20), Ancestry::BuiltOn);
+        assert_eq!(descent(25), Ancestry::Bypassed);
+        assert_eq!(descent(5), Ancestry::Bypassed);
+        assert_eq!(Lineage::default().ancestry(Ballot(40), Ballot(25)), Ancestry::Unknown);
     }
 
     #[test]
     fn a_lineage_is_bounded() {
         let mut lineage = Lineage::default();
         for base in 0..40 {
-            lineage = Lineage::on(Ballot(base), &lineage);
+            lineage = Lineage::built_on(Ballot(base), &lineage);
         }
         assert_eq!(lineage.0.len(), LINEAGE_MAX);
-        assert_eq!(lineage.descent(Ballot(40), Ballot(24)), Descent::Descends);
-        assert_eq!(lineage.descent(Ballot(40), Ballot(23)), Descent::Unknown);
+        assert_eq!(lineage.ancestry(Ballot(40), Ballot(24)), Ancestry::BuiltOn);
+        assert_eq!(lineage.ancestry(Ballot(40), Ballot(23)), Ancestry::Unknown);
     }
 }

@@ -25,47 +25,48 @@ impl Acceptor {
     /// Refuses every ballot of `shard` up to `upto` from now on. This can be relied on once all appended entries are
     /// durable. Returns false if too many shards already have a refusal.
     pub fn refuse_upto(&mut self, shard: &ShardId, upto: Ballot) -> bool {
-        if self.refused.get(shard).is_some_and(|refused| *refused >= upto) {
+        if self.refused_upto_by_shard.get(shard).is_some_and(|refused| *refused >= upto) {
             return true;
         }
-        if self.refused.len() >= REFUSALS_MAX && !self.refused.contains_key(shard) {
+        if self.refused_upto_by_shard.len() >= REFUSALS_MAX && !self.refused_upto_by_shard.contains_key(shard) {
             return false;
         }
-        self.refused.insert(shard.clone(), upto);
+        self.refused_upto_by_shard.insert(shard.clone(), upto);
         self.append(Entry::Refused(shard.clone(), upto));
         true
     }
 
     /// The shards that have a refusal which no GC floor has replaced yet.
     #[must_use]
-    pub fn refusing(&self) -> Vec<ShardId> {
-        self.refused.keys().cloned().collect()
+    pub fn shards_with_refusal(&self) -> Vec<ShardId> {
+        self.refused_upto_by_shard.keys().cloned().collect()
     }
 
     /// The check for step 2: all ballots up to `upto` are refused, and no record up to `upto` is pending (accepted, but not yet a row).
     /// Then the shard has everything that was chosen up to `upto` with this acceptor's vote.
     #[must_use]
     pub fn is_settled(&self, shard: &ShardId, upto: Ballot) -> bool {
-        let is_refused = self.refused.get(shard).is_some_and(|refused| *refused >= upto);
+        let is_refused = self.refused_upto_by_shard.get(shard).is_some_and(|refused| *refused >= upto);
         is_refused && self.pending_of(shard).all(|(_, ballot)| ballot > upto)
     }
 
     /// Learns that the shard's file has this GC floor, which replaces a refusal that is no higher.
     pub fn on_floor(&mut self, shard: &ShardId, floor: Ballot) {
-        if self.refused.get(shard).is_some_and(|refused| *refused <= floor) {
-            self.refused.remove(shard);
+        if self.refused_upto_by_shard.get(shard).is_some_and(|refused| *refused <= floor) {
+            self.refused_upto_by_shard.remove(shard);
         }
     }
 
     /// The highest ballot that is refused for this key whichever node asks, and whatever was promised.
     #[must_use]
     pub fn refused_upto(&self, address: &Address, stored: &Stored) -> Ballot {
-        self.refused_in_shard(address, stored).max(self.floor)
+        self.refused_in_shard(address, stored).max(self.promise_floor)
     }
 
     /// The higher of the shard's refusal and its GC floor. Unlike `refused_upto`, this leaves out the node's promise floor.
     pub(super) fn refused_in_shard(&self, address: &Address, stored: &Stored) -> Ballot {
-        let refused = if self.refused.is_empty() { None } else { self.refused.get(&address.shard) };
+        let refused =
+            if self.refused_upto_by_shard.is_empty() { None } else { self.refused_upto_by_shard.get(&address.shard) };
         refused.copied().unwrap_or_default().max(stored.floor)
     }
 }
@@ -92,7 +93,7 @@ mod tests {
     }
 
     fn record(ballot: i64, op: Op) -> Record {
-        let lineage = Lineage::on(Ballot::ZERO, &Lineage::default());
+        let lineage = Lineage::built_on(Ballot::ZERO, &Lineage::default());
         Record { ballot: Ballot(ballot), upd: Ballot(ballot), op, lineage }
     }
 
@@ -134,7 +135,7 @@ mod tests {
         let mut after = acceptor(Restored { refused, ..Restored::default() });
         // The refusal is also written again before the journal deletes its old segments.
         assert!(
-            after.kept_entries().contains(&Entry::Refused(address("a").shard, FLOOR)),
+            after.entries_to_rewrite().contains(&Entry::Refused(address("a").shard, FLOOR)),
             "the refusal is carried over to the next journal segment"
         );
         for acceptor in [&mut before, &mut after] {
@@ -160,7 +161,7 @@ mod tests {
         acceptor.on_applied(&Commit { address: at.clone(), record: record(0x2000, Op::Del) });
         assert!(acceptor.is_settled(&at.shard, FLOOR) && !acceptor.is_settled(&at.shard, Ballot(0x5fff)));
         acceptor.on_floor(&at.shard, FLOOR);
-        assert_eq!((acceptor.refusing(), acceptor.is_settled(&at.shard, FLOOR)), (Vec::new(), false));
+        assert_eq!((acceptor.shards_with_refusal(), acceptor.is_settled(&at.shard, FLOOR)), (Vec::new(), false));
     }
 
     /// Rule 8 of docs/protocol.md: a chosen record is stored whatever was promised, unless the key's tombstone has been garbage-collected.
@@ -170,7 +171,11 @@ mod tests {
         let (at, absent) = (address("a"), Stored { row: None, floor: FLOOR });
         assert!(acceptor.install(NOW, &at, record(0x2000, Op::Del), &absent).is_none());
         // A commit below the floor counts as known, so its record is not fetched.
-        assert_eq!(acceptor.on_commit(&at, Ballot(0x2000), &absent), Learned::Known, "a record below the floor must not be fetched");
+        assert_eq!(
+            acceptor.on_commit(&at, Ballot(0x2000), &absent),
+            Learned::Known,
+            "a record below the floor must not be fetched"
+        );
         assert!(is_refused(&prepared(&mut acceptor, "a", 0x3000, &absent)));
         let vote = Vote::Absent(FLOOR);
         assert_eq!(

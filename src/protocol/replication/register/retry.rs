@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use super::action::Action;
-use super::contention::{REFUSED_AS_AHEAD, contention_error, unanswered};
+use super::contention::{REFUSED_AS_AHEAD, contention_error, no_answer_error};
 use super::message::{Address, Refusal};
 use super::proposer::Proposer;
 use super::round::{Phase, Round, RoundStatus};
@@ -62,8 +62,8 @@ impl Proposer {
         }
         let Some(refusals) = round.phase.refusals_mut() else { return RoundStatus::Running };
         refusals.insert(voter, why);
-        let may_agree = |voter| round.asked.contains(&voter) && !refusals.contains_key(&voter);
-        if round.electors.quorums.is_met(may_agree) {
+        let may_agree = |voter| round.can_answer.contains(&voter) && !refusals.contains_key(&voter);
+        if round.replica_set.quorums.is_met(may_agree) {
             self.shorten_wait_after_refusal(now, round, why);
             return RoundStatus::Running;
         }
@@ -88,7 +88,7 @@ impl Proposer {
         if causes.all_clock_ahead && round.has_waited_for_clocks() {
             let why = Decision::Reject(Rejection::Refused(REFUSED_AS_AHEAD.to_owned()));
             self.actions.extend(round.updates.drain(..).map(|pending| Action::Decide(pending.id, why.clone())));
-            if round.is_idle() {
+            if round.has_no_clients() {
                 return RoundStatus::Ended;
             }
         }
@@ -102,7 +102,7 @@ impl Proposer {
             return RoundStatus::Running;
         }
         let rejected = round.remove_non_retrying();
-        let were_last_clients = !rejected.is_empty() && round.is_idle();
+        let were_last_clients = !rejected.is_empty() && round.has_no_clients();
         self.actions.extend(rejected.into_iter().map(|id| Action::Decide(id, Decision::Reject(contention_error()))));
         if were_last_clients { RoundStatus::Ended } else { RoundStatus::Running }
     }
@@ -127,7 +127,7 @@ impl Proposer {
     fn retry(&mut self, now: Now, address: &Address, round: &mut Round) -> RoundStatus {
         let has_timed_out = !matches!(round.phase, Phase::BackingOff);
         if has_timed_out {
-            round.was_outbid = round.is_outvoted();
+            round.was_outbid = round.is_blocked_by_rivals();
             round.timeouts += 1;
         }
         if round.is_waiting_for_promises() {
@@ -159,7 +159,7 @@ impl Proposer {
         }
         self.actions.extend(unwritten.into_iter().map(|id| Action::Decide(id, rejection.clone())));
         let has_ended = match &queue.round {
-            Some(round) => round.is_idle(),
+            Some(round) => round.has_no_clients(),
             None => queue.waiting.is_empty(),
         };
         if has_ended {
@@ -181,12 +181,12 @@ impl Proposer {
     /// The rejection for a client whose deadline has passed although no rival outbid its round. Either too few replicas are reachable,
     /// or the round `was_refused` for another reason, or the answers came too late.
     pub(super) fn deadline_rejection(&self, shard: &ShardId, was_refused: bool) -> Rejection {
-        match self.find_quorum(shard) {
+        match self.check_quorum(shard) {
             Err(no_quorum) => no_quorum,
             Ok(()) if was_refused => Rejection::NoQuorum(format!(
                 "too many replicas of {shard} refuse to vote; `outrigger status` says why. Nothing was stored"
             )),
-            Ok(()) => unanswered(),
+            Ok(()) => no_answer_error(),
         }
     }
 }

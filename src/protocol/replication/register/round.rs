@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use super::base::Base;
 pub(super) use super::base::VoteTally;
-use super::contention::OnLoss;
+use super::contention::OnConflict;
 use super::message::Refusal;
 use super::record::Record;
 pub(super) use super::tries::TryHistory;
 use super::updates::OpId;
-pub(super) use super::updates::Pending;
-use crate::cluster::placement::Electors;
+pub(super) use super::updates::PendingUpdate;
+use crate::cluster::placement::ReplicaSet;
 use crate::store::update::Outcome;
 use crate::types::Ballot;
 
@@ -44,14 +44,14 @@ pub(super) enum WaitingClients {
     /// They wrote. Once the record is chosen, the try with this index has taken effect.
     Write(TryHistory, usize),
     /// They wrote nothing, and their answers are valid once the record is chosen.
-    Answers(Vec<(Pending, Outcome)>),
+    Answers(Vec<(PendingUpdate, Outcome)>),
 }
 
 impl WaitingClients {
     /// The updates of the waiting clients.
-    fn clients(&self) -> &[(Pending, Outcome)] {
+    fn clients(&self) -> &[(PendingUpdate, Outcome)] {
         match self {
-            Self::Write(history, _) => history.clients(),
+            Self::Write(history, _) => history.last_outcomes(),
             Self::Answers(outcomes) => outcomes,
         }
     }
@@ -98,12 +98,12 @@ impl Phase {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Round {
     /// The shard's replicas, and which sets of them are a quorum.
-    pub(super) electors: Arc<Electors>,
+    pub(super) replica_set: Arc<ReplicaSet>,
     /// Identifies the round in messages.
     pub(super) ballot: Ballot,
     pub(super) phase: Phase,
     /// Updates not yet evaluated, or to be evaluated again.
-    pub(super) updates: Vec<Pending>,
+    pub(super) updates: Vec<PendingUpdate>,
     /// The tries of abandoned Accepts, which may yet take effect. During an Accept they are in `phase` instead.
     pub(super) earlier_tries: Option<TryHistory>,
     /// This node's record of the key when the round began.
@@ -115,7 +115,7 @@ pub(super) struct Round {
     /// The last step failed because of a rival round, and not for missing answers or another refusal.
     pub(super) was_outbid: bool,
     /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
-    pub(super) asked: Arc<BTreeSet<usize>>,
+    pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// When the round starts over, unless it has made progress.
     pub(super) step_deadline: Duration,
 }
@@ -124,8 +124,8 @@ impl Round {
     /// Learns which replicas are reachable now. A replica that was disconnected meanwhile will not answer an earlier request, and one that
     /// has connected since was never sent it.
     pub(super) fn retain_reachable(&mut self, reachable: &BTreeSet<usize>) {
-        if !self.asked.is_subset(reachable) {
-            Arc::make_mut(&mut self.asked).retain(|replica| reachable.contains(replica));
+        if !self.can_answer.is_subset(reachable) {
+            Arc::make_mut(&mut self.can_answer).retain(|replica| reachable.contains(replica));
         }
     }
 
@@ -143,7 +143,7 @@ impl Round {
     pub(super) fn count_vote(&mut self, voter: usize) -> bool {
         let Phase::Accepting(in_vote) = &mut self.phase else { return false };
         in_vote.votes.insert(voter);
-        self.electors.quorums.is_met(|voter| in_vote.votes.contains(&voter))
+        self.replica_set.quorums.is_met(|voter| in_vote.votes.contains(&voter))
     }
 
     /// Abandons the current step, so that a new ballot can be tried. A record that was sent may still be chosen, so its try is kept.
@@ -158,7 +158,7 @@ impl Round {
     /// Removes the updates that go [back to their callers](OnConflict::ReturnToCaller) instead of being retried, and returns their ids.
     /// An update stays if one of its tries took effect, or still may.
     pub(super) fn remove_non_retrying(&mut self) -> Vec<OpId> {
-        let is_non_retrying = |pending: &Pending| pending.on_conflict == OnLoss::Return;
+        let is_non_retrying = |pending: &PendingUpdate| pending.on_conflict == OnConflict::ReturnToCaller;
         let mut ids = match &mut self.earlier_tries {
             Some(history) if history.took_effect.is_none() && !history.has_open_try() => {
                 history.remove_updates(is_non_retrying)
@@ -187,7 +187,7 @@ impl Round {
 
     /// Whether rival rounds are the reason why the step has not succeeded: a majority has answered, some replicas have refused, and
     /// every refusal is due to a rival.
-    pub(super) fn is_outvoted(&self) -> bool {
+    pub(super) fn is_blocked_by_rivals(&self) -> bool {
         let refused = match &self.phase {
             Phase::Preparing(tally) | Phase::Reading(tally) => &tally.refused,
             Phase::Accepting(in_vote) => &in_vote.refused,
@@ -200,33 +200,33 @@ impl Round {
         };
         !refused.is_empty()
             && refused.values().all(|why| why.is_due_to_rival())
-            && self.electors.quorums.is_met(|voter| has_agreed(voter) || refused.contains_key(&voter))
+            && self.replica_set.quorums.is_met(|voter| has_agreed(voter) || refused.contains_key(&voter))
     }
 
     /// The updates of all clients that wait for this round: those not yet evaluated, those in the current Accept, and those of
     /// abandoned Accepts.
-    fn clients(&self) -> impl Iterator<Item = &Pending> {
+    fn clients(&self) -> impl Iterator<Item = &PendingUpdate> {
         let in_vote = match &self.phase {
             Phase::Accepting(in_vote) => in_vote.waiters.clients(),
             _ => &[],
         };
-        let abandoned = self.earlier_tries.as_ref().map(TryHistory::clients).unwrap_or_default();
+        let abandoned = self.earlier_tries.as_ref().map(TryHistory::last_outcomes).unwrap_or_default();
         self.updates.iter().chain(in_vote.iter().chain(abandoned).map(|(pending, _)| pending))
     }
 
     /// Whether no client waits for the round any more.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) fn has_no_clients(&self) -> bool {
         self.clients().next().is_none()
     }
 
     /// Whether the step has timed out, the round has no client left, or a client's deadline has passed.
     pub(super) fn is_due(&self, now: Duration) -> bool {
-        self.step_deadline <= now || self.is_idle() || self.clients().any(|pending| pending.deadline <= now)
+        self.step_deadline <= now || self.has_no_clients() || self.clients().any(|pending| pending.deadline <= now)
     }
 
     /// Removes the clients whose deadline has passed.
     pub(super) fn remove_expired(&mut self, now: Duration) -> ExpiredClients {
-        let is_late = |pending: &Pending| pending.deadline <= now;
+        let is_late = |pending: &PendingUpdate| pending.deadline <= now;
         let not_evaluated = self.updates.extract_if(.., |pending| is_late(pending));
         let mut unwritten: Vec<OpId> = not_evaluated.map(|pending| pending.id).collect();
         let mut maybe_written =
@@ -249,7 +249,7 @@ impl Round {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct KeyQueue {
     pub(super) round: Option<Box<Round>>,
-    pub(super) waiting: VecDeque<Pending>,
+    pub(super) waiting: VecDeque<PendingUpdate>,
 }
 
 impl KeyQueue {

@@ -36,7 +36,7 @@ pub enum BrokenRule {
 /// Checks an outgoing message of a node with this durable ceiling. Any ballot that the message promises, accepts or
 /// issues must not be above the ceiling, and any vote that it reports must be on disk. `is_unsynced` says whether the
 /// vote with this key and ballot still waits for a sync.
-pub(super) fn check_leaving(
+pub(super) fn check_outgoing(
     message: &Message,
     ceiling: Ballot,
     is_unsynced: impl FnOnce(&Address, Ballot) -> bool,

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use super::action::Action;
-use super::contention::OnLoss;
+use super::contention::OnConflict;
 use super::message::Address;
 use super::proposer::Proposer;
 use super::round::{Round, RoundStatus};
-use super::updates::{OpId, Pending};
+use super::updates::{OpId, PendingUpdate};
 use crate::clock::Now;
 use crate::store::update::Update;
 use crate::types::{Ballot, RoundKind};
@@ -20,16 +20,16 @@ impl Proposer {
     /// Finds out what became of a record that this node accepted and never heard of again. No client waits for
     /// the result. If the record was chosen, or has to be completed, it is returned as [`Action::Chosen`].
     pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
-        if self.find_quorum(&address.shard).is_err() || self.has_updates_for(&address) {
+        if self.check_quorum(&address.shard).is_err() || self.has_updates_for(&address) {
             return;
         }
         let queue = self.keys.entry(address.clone()).or_default();
-        queue.waiting.push_back(Pending {
+        queue.waiting.push_back(PendingUpdate {
             id,
             update: Update::read(),
             deadline,
             settles_vote_of: Some(self.config.me),
-            on_conflict: OnLoss::Retry,
+            on_conflict: OnConflict::Retry,
         });
         self.actions.push(Action::Start(address));
     }
@@ -51,9 +51,10 @@ impl Proposer {
             return self.settle_bundle_of(now, voter, address, deadline);
         }
         let is_free = !self.has_updates_for(&address) && !self.transactions.is_busy(&address);
-        if is_free && self.find_quorum(&address.shard).is_ok() {
+        if is_free && self.check_quorum(&address.shard).is_ok() {
             let update = Update::read_above(ballot);
-            let pending = Pending { id, update, deadline, settles_vote_of: Some(voter), on_conflict: OnLoss::Retry };
+            let pending =
+                PendingUpdate { id, update, deadline, settles_vote_of: Some(voter), on_conflict: OnConflict::Retry };
             self.keys.entry(address.clone()).or_default().waiting.push_back(pending);
             self.actions.push(Action::Start(address));
         }
@@ -71,7 +72,7 @@ impl Round {
     pub(super) fn stop_settling_vote_of(&mut self, voter: usize) -> RoundStatus {
         let count_before = self.updates.len();
         self.updates.retain(|pending| pending.settles_vote_of != Some(voter));
-        let has_removed_last_update = self.updates.len() < count_before && self.is_idle();
+        let has_removed_last_update = self.updates.len() < count_before && self.has_no_clients();
         if has_removed_last_update { RoundStatus::Ended } else { RoundStatus::Running }
     }
 }

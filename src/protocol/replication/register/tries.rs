@@ -13,8 +13,8 @@
 //! - If the base bypasses all tries, the updates are evaluated again, which makes a new try.
 
 use super::base::Base;
-use super::record::Descent;
-use super::updates::{OpId, Pending};
+use super::record::Ancestry;
+use super::updates::{OpId, PendingUpdate};
 use crate::store::update::Outcome;
 use crate::types::Ballot;
 
@@ -26,7 +26,7 @@ pub(super) struct Try {
     /// Every ballot under which it was sent out, except those that a chosen record has bypassed.
     pub(super) ballots: Vec<Ballot>,
     /// The updates, each with the answer that its client gets if this try takes effect.
-    pub(super) outcomes: Vec<(Pending, Outcome)>,
+    pub(super) outcomes: Vec<(PendingUpdate, Outcome)>,
 }
 
 /// All tries of the same updates, oldest first. At most one takes effect, because each is built on a base that bypasses the earlier ones.
@@ -62,20 +62,20 @@ impl TryHistory {
             // A try usually writes its own ballot as the version, and the version then identifies the try. A local write is the
             // exception: it keeps its version across retries.
             let version_identifies_try = attempt.ballots.contains(&attempt.upd);
-            let base_has_version = base.record.as_ref().is_some_and(|(upd, _)| *upd == attempt.upd);
+            let base_has_version = base.version_and_op.as_ref().is_some_and(|(upd, _)| *upd == attempt.upd);
             if version_identifies_try && base_has_version {
                 return TrySearch::TookEffect(index);
             }
             for ballot in attempt.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
-                let ancestry = match base.record {
-                    Some(_) => base.lineage.descent(base.ballot, *ballot),
+                let ancestry = match base.version_and_op {
+                    Some(_) => base.lineage.ancestry(base.ballot, *ballot),
                     // The key is absent as of a GC floor. The try may have been chosen, deleted and garbage-collected since.
-                    None => Descent::Unknown,
+                    None => Ancestry::Unknown,
                 };
                 match ancestry {
-                    Descent::Descends => return TrySearch::TookEffect(index),
-                    Descent::Unknown => result = TrySearch::Unknown,
-                    Descent::Bypassed => {}
+                    Ancestry::BuiltOn => return TrySearch::TookEffect(index),
+                    Ancestry::Unknown => result = TrySearch::Unknown,
+                    Ancestry::Bypassed => {}
                 }
             }
         }
@@ -89,7 +89,7 @@ impl TryHistory {
             self.took_effect = Some(index);
         }
         let is_bypassed = |ballot: Ballot| {
-            ballot <= chosen.ballot && chosen.lineage.descent(chosen.ballot, ballot) == Descent::Bypassed
+            ballot <= chosen.ballot && chosen.lineage.ancestry(chosen.ballot, ballot) == Ancestry::Bypassed
         };
         for attempt in &mut self.tries {
             attempt.ballots.retain(|ballot| !is_bypassed(*ballot));
@@ -110,22 +110,22 @@ impl TryHistory {
     }
 
     /// The updates, with the outcomes of the last try. Every try has the same updates.
-    pub(super) fn clients(&self) -> &[(Pending, Outcome)] {
+    pub(super) fn last_outcomes(&self) -> &[(PendingUpdate, Outcome)] {
         self.tries.last().map(|attempt| attempt.outcomes.as_slice()).unwrap_or_default()
     }
 
     /// The updates themselves, to be evaluated again.
-    pub(super) fn updates(&self) -> Vec<Pending> {
-        self.clients().iter().map(|(pending, _)| pending.clone()).collect()
+    pub(super) fn updates(&self) -> Vec<PendingUpdate> {
+        self.last_outcomes().iter().map(|(pending, _)| pending.clone()).collect()
     }
 
     /// The outcomes of the try that took effect.
-    pub(super) fn into_outcomes(mut self, took_effect: usize) -> Vec<(Pending, Outcome)> {
+    pub(super) fn into_outcomes(mut self, took_effect: usize) -> Vec<(PendingUpdate, Outcome)> {
         if took_effect < self.tries.len() { self.tries.swap_remove(took_effect).outcomes } else { Vec::new() }
     }
 
     /// Removes the updates that `should_remove` selects from every try, and returns their ids.
-    pub(super) fn remove_updates(&mut self, should_remove: impl Fn(&Pending) -> bool) -> Vec<OpId> {
+    pub(super) fn remove_updates(&mut self, should_remove: impl Fn(&PendingUpdate) -> bool) -> Vec<OpId> {
         let removed =
             self.updates().into_iter().filter(|pending| should_remove(pending)).map(|pending| pending.id).collect();
         for attempt in &mut self.tries {
@@ -151,13 +151,17 @@ mod tests {
         let base = |upd, lineage: &[i64]| Base {
             ballot: Ballot(40),
             lineage: Lineage(lineage.iter().copied().map(Ballot).collect()),
-            record: Some((Ballot(upd), Op::Put(Value::from("v")))),
+            version_and_op: Some((Ballot(upd), Op::Put(Value::from("v")))),
             is_chosen: true,
             reported_chosen: true,
         };
         // The try wrote version 5, that of a local write, under ballot 30. Only a 30 in the base's lineage shows that it took effect. In
         // the last case the version is the try's own ballot, which is proof enough.
-        assert_eq!(history(5, 30).search(&base(5, &[20, 0])), TrySearch::NoneInBase, "round 20 wrote that version, not the try");
+        assert_eq!(
+            history(5, 30).search(&base(5, &[20, 0])),
+            TrySearch::NoneInBase,
+            "round 20 wrote that version, not the try"
+        );
         assert_eq!(history(5, 30).search(&base(5, &[30, 0])), TrySearch::TookEffect(0));
         assert_eq!(history(5, 30).search(&base(5, &[])), TrySearch::Unknown);
         assert_eq!(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::base::Base;
-use super::contention::OnLoss;
+use super::contention::OnConflict;
 use crate::replication::Decision;
 use crate::store::update::{Op, Outcome, Row, Update, Verdict};
 use crate::types::Ballot;
@@ -15,7 +15,7 @@ pub struct OpId(pub u64);
 
 /// A client's update that has not been decided yet.
 #[derive(Debug, Clone)]
-pub(super) struct Pending {
+pub(super) struct PendingUpdate {
     pub(super) id: OpId,
     pub(super) update: Update,
     /// When its client stops waiting.
@@ -23,13 +23,13 @@ pub(super) struct Pending {
     /// Set if there is no client. The update is a read that settles an open vote of the replica in this slot (`settling.rs`).
     pub(super) settles_vote_of: Option<usize>,
     /// What becomes of the update if other nodes' rounds keep outbidding its round.
-    pub(super) on_conflict: OnLoss,
+    pub(super) on_conflict: OnConflict,
 }
 
 /// Updates with their outcomes, as evaluated one after the other on one base.
 #[derive(Debug, Clone)]
 pub(super) struct Folded {
-    pub(super) outcomes: Vec<(Pending, Outcome)>,
+    pub(super) outcomes: Vec<(PendingUpdate, Outcome)>,
     /// The version and net effect of the updates. `None` if nothing is written.
     pub(super) written: Option<(Ballot, Op)>,
 }
@@ -38,10 +38,10 @@ pub(super) struct Folded {
 ///
 /// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is. So no
 /// client sees it again, whatever its node's clock says (rule 15).
-pub(super) fn fold(updates: Vec<Pending>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
+pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
     let has_expired = base.has_expired(ballot);
     let (mut row, mut version) = (base.row(), base.version());
-    let mut outcomes: Vec<(Pending, Outcome)> = Vec::with_capacity(updates.len());
+    let mut outcomes: Vec<(PendingUpdate, Outcome)> = Vec::with_capacity(updates.len());
     for pending in updates {
         let outcome = pending.update.evaluate(row, version, ballot, value_bytes_max);
         row = outcome.after.clone();
@@ -61,7 +61,7 @@ pub(super) fn fold(updates: Vec<Pending>, base: &Base, ballot: Ballot, value_byt
 
 /// Only the result of the update at index `last_write` becomes a row, and keeps the version `ballot`. The values that earlier updates of
 /// the round wrote get a version that no row ever has. So a client's later condition on such a version fails, as it must.
-fn mark_intermediate_versions(outcomes: &mut [(Pending, Outcome)], last_write: usize, ballot: Ballot) {
+fn mark_intermediate_versions(outcomes: &mut [(PendingUpdate, Outcome)], last_write: usize, ballot: Ballot) {
     let mark = |row: &mut Option<Row>| {
         if let Some(row) = row.as_mut().filter(|row| row.upd == ballot) {
             row.upd = ballot.overwritten();
@@ -76,11 +76,11 @@ fn mark_intermediate_versions(outcomes: &mut [(Pending, Outcome)], last_write: u
 }
 
 /// The lowest ballot that a chosen record must have for all these updates to be answered from it. See `Update::read_above`.
-pub(super) fn min_chosen_ballot(outcomes: &[(Pending, Outcome)]) -> Ballot {
-    outcomes.iter().map(|(pending, _)| pending.update.least()).max().unwrap_or_default()
+pub(super) fn min_chosen_ballot(outcomes: &[(PendingUpdate, Outcome)]) -> Ballot {
+    outcomes.iter().map(|(pending, _)| pending.update.min_chosen_ballot()).max().unwrap_or_default()
 }
 
 /// The answers for the clients of these updates.
-pub(super) fn decisions(outcomes: Vec<(Pending, Outcome)>) -> Vec<(OpId, Decision)> {
+pub(super) fn decisions(outcomes: Vec<(PendingUpdate, Outcome)>) -> Vec<(OpId, Decision)> {
     outcomes.into_iter().map(|(pending, outcome)| (pending.id, Decision::Accept(outcome))).collect()
 }

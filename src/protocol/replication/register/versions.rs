@@ -17,7 +17,7 @@ use crate::types::Ballot;
 impl Proposer {
     /// Issues the version of a local write. It is above `visible_version`, which is what local reads see of the key now. Every ballot
     /// that this node issues from now on is higher still.
-    pub fn issue(&mut self, now: Now, visible_version: Ballot) -> Result<Ballot, TooFarAhead> {
+    pub fn issue_local_version(&mut self, now: Now, visible_version: Ballot) -> Result<Ballot, TooFarAhead> {
         self.clock.merge(visible_version, now.wall)?;
         Ok(self.clock.issue(now.wall))
     }
@@ -25,8 +25,8 @@ impl Proposer {
     /// The latest timestamp among all ballots that this node has issued itself or has seen from other nodes, in the form of a ballot.
     /// A value counts as expired once this is past its expiry (rule 15 of docs/protocol.md).
     #[must_use]
-    pub fn reached(&self) -> Ballot {
-        self.clock.reached()
+    pub fn latest_ballot_time(&self) -> Ballot {
+        self.clock.latest_tick()
     }
 
     /// Sets the horizon. The clock advances to another node's ballot only if that ballot is plausible.
@@ -37,7 +37,7 @@ impl Proposer {
     /// `None` while this proposer's own ballots are plausible. Otherwise, how far they are ahead of both the wall clock and the horizon.
     /// Other nodes then refuse its next ballot.
     #[must_use]
-    pub fn overshoot(&self, now: Now) -> Option<Duration> {
-        self.clock.overshoot(now.wall)
+    pub fn excess_skew(&self, now: Now) -> Option<Duration> {
+        self.clock.excessive_skew(now.wall)
     }
 }

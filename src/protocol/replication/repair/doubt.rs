@@ -30,7 +30,7 @@ struct RootPair {
 
 /// Tracks for how long it has been in doubt that this node and one peer hold the same rows.
 #[derive(Debug, Default)]
-pub struct Doubt {
+pub struct ComparisonScheduler {
     /// The roots at the last check, if both were known and differed.
     last_roots: Option<RootPair>,
     /// Since when the roots have had the values in `last_roots`.
@@ -47,7 +47,7 @@ pub struct Doubt {
 
 /// The result of checking two roots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum RootVerdict {
     /// Both hold the same rows.
     Same,
     /// No conclusion yet.
@@ -56,7 +56,7 @@ pub enum Seen {
     Compare,
 }
 
-impl Doubt {
+impl ComparisonScheduler {
     /// Restarts the timer after which roots that keep changing lead to a comparison.
     pub fn restart_overdue_timer(&mut self) {
         self.differing_since = None;
@@ -64,10 +64,16 @@ impl Doubt {
 
     /// Checks both roots, about once a second. A root is `None` if it is not known. `was_in_sync` is false if the last comparison left the
     /// two nodes different.
-    pub fn look(&mut self, now: Duration, was_in_sync: bool, mine: Option<Root>, theirs: Option<Root>) -> Seen {
+    pub fn check_roots(
+        &mut self,
+        now: Duration,
+        was_in_sync: bool,
+        mine: Option<Root>,
+        theirs: Option<Root>,
+    ) -> RootVerdict {
         if mine.is_some() && mine == theirs {
             *self = Self::default();
-            return Seen::Same;
+            return RootVerdict::Same;
         }
         let roots = mine.zip(theirs).map(|(mine, theirs)| RootPair { mine, theirs });
         if roots != self.last_roots {
@@ -86,7 +92,7 @@ impl Doubt {
         let has_reason = is_stable || is_overdue || !was_in_sync;
         let is_pausing = self.compared_at.is_some_and(|compared_at| now < compared_at + self.pause);
         if !has_reason || is_pausing {
-            return Seen::Unsure;
+            return RootVerdict::Unsure;
         }
 
         if !is_new_difference {
@@ -95,7 +101,7 @@ impl Doubt {
         self.compared_at = Some(now);
         self.compared_roots = roots;
         self.differing_since = None;
-        Seen::Compare
+        RootVerdict::Compare
     }
 }
 
@@ -107,47 +113,49 @@ mod tests {
     fn a_stable_difference_leads_to_comparisons_with_growing_pauses() {
         let at = |seconds| Duration::from_secs(seconds);
         let (one, other) = (Some(Root(1)), Some(Root(2)));
-        let mut doubt = Doubt::default();
-        assert_eq!(doubt.look(at(0), true, one, one), Seen::Same);
+        let mut doubt = ComparisonScheduler::default();
+        assert_eq!(doubt.check_roots(at(0), true, one, one), RootVerdict::Same);
         // At first, the difference may be writes on their way to a file. Comparisons that achieve nothing get rarer and rarer.
         let compared_at: Vec<u64> =
-            (1..300).filter(|n| doubt.look(at(*n), true, one, other) == Seen::Compare).collect();
+            (1..300).filter(|n| doubt.check_roots(at(*n), true, one, other) == RootVerdict::Compare).collect();
         // The roots differ from second 1 on. The first comparison comes 10 s later, and the pause then doubles from 2 s up to 60 s.
         assert_eq!(compared_at[..6], [11, 13, 17, 25, 41, 73]);
         assert!(compared_at.windows(2).all(|pair| pair[1] - pair[0] <= 60), "{compared_at:?}");
-        assert_eq!(doubt.look(at(301), true, one, one), Seen::Same);
+        assert_eq!(doubt.check_roots(at(301), true, one, one), RootVerdict::Same);
         let compared_at: Vec<u64> =
-            (302..313).filter(|n| doubt.look(at(*n), true, other, one) == Seen::Compare).collect();
+            (302..313).filter(|n| doubt.check_roots(at(*n), true, other, one) == RootVerdict::Compare).collect();
         assert_eq!(compared_at, [312], "equal roots reset the timers, so a new difference again waits 10 s");
     }
 
     #[test]
     fn changing_roots_seldom_lead_to_a_comparison() {
-        let mut doubt = Doubt::default();
+        let mut doubt = ComparisonScheduler::default();
         // Writes reach the files every five seconds, and roots do not change in between. That must not make a node under load
         // compare its rows every few seconds.
-        let mut look =
-            |n, was_in_sync| doubt.look(Duration::from_secs(n), was_in_sync, Some(Root(n / 5)), Some(Root(n / 5 + 1)));
-        let compared_at: Vec<u64> = (1..300).filter(|n| look(*n, true) == Seen::Compare).collect();
+        let mut look = |n, was_in_sync| {
+            doubt.check_roots(Duration::from_secs(n), was_in_sync, Some(Root(n / 5)), Some(Root(n / 5 + 1)))
+        };
+        let compared_at: Vec<u64> = (1..300).filter(|n| look(*n, true) == RootVerdict::Compare).collect();
         // Changing roots lead to a comparison only every `OVERDUE_AFTER`, but at once if the last one left the nodes different.
         assert_eq!(compared_at, [121, 242]);
-        assert_eq!(look(301, false), Seen::Compare, "nodes that are known to differ compare at once");
+        assert_eq!(look(301, false), RootVerdict::Compare, "nodes that are known to differ compare at once");
         // Roots that then stop changing lead to a comparison soon.
         let (one, other) = (Some(Root(1)), Some(Root(2)));
-        let compared_at: Vec<u64> =
-            (302..320).filter(|n| doubt.look(Duration::from_secs(*n), true, one, other) == Seen::Compare).collect();
+        let compared_at: Vec<u64> = (302..320)
+            .filter(|n| doubt.check_roots(Duration::from_secs(*n), true, one, other) == RootVerdict::Compare)
+            .collect();
         assert_eq!(compared_at, [312, 314, 318]);
     }
 
     /// A shard that has to be rebuilt has no root until it is compared, and a peer of another version may report none.
     #[test]
     fn without_a_root_rows_are_compared_now_and_then() {
-        let mut doubt = Doubt::default();
+        let mut doubt = ComparisonScheduler::default();
         let mut look = |n| match n % 2 {
-            0 => doubt.look(Duration::from_secs(n), true, None, Some(Root(1))),
-            _ => doubt.look(Duration::from_secs(n), true, Some(Root(2)), None),
+            0 => doubt.check_roots(Duration::from_secs(n), true, None, Some(Root(1))),
+            _ => doubt.check_roots(Duration::from_secs(n), true, Some(Root(2)), None),
         };
-        let compared_at: Vec<u64> = (0..300).filter(|n| look(*n) == Seen::Compare).collect();
+        let compared_at: Vec<u64> = (0..300).filter(|n| look(*n) == RootVerdict::Compare).collect();
         assert_eq!(compared_at, [120, 241]);
     }
 }

@@ -20,13 +20,13 @@ mod doubt;
 
 use std::collections::BTreeMap;
 
-pub use doubt::{Doubt, Seen};
+pub use doubt::{ComparisonScheduler, RootVerdict};
 
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Key, ShardId};
 
 /// The most passes in one comparison.
-pub const LOOKS_MAX: u32 = 3;
+pub const PASSES_MAX: u32 = 3;
 /// Keys in one request for rows.
 pub const KEYS_PER_REQUEST_MAX: usize = 4096;
 /// Bytes of keys in one request for rows. This stays below the transport's limit, with a margin for the longest key.
@@ -47,7 +47,7 @@ pub struct Comparison {
 
 /// What follows a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum ComparisonStatus {
     /// No bucket has differed in every pass: the two nodes are in sync.
     Same,
     /// Make another pass in a moment.
@@ -82,7 +82,7 @@ impl Comparison {
 
     /// Whether this is the first pass, which alone fetches rows. Later writes are announced like every chosen record.
     #[must_use]
-    pub fn is_first_look(&self) -> bool {
+    pub fn is_first_pass(&self) -> bool {
         self.passes_done == 0
     }
 
@@ -100,7 +100,7 @@ impl Comparison {
 
     /// Ignores buckets of `shard` that changed here while the peer was being asked, since they prove nothing. Under load some
     /// writes are always in flight, and the peer would seem to have missed them.
-    pub fn pass_over(&mut self, shard: &ShardId, changed: &Buckets) {
+    pub fn ignore_changed_buckets(&mut self, shard: &ShardId, changed: &Buckets) {
         let Some(differing) = self.differing_now.remove(shard) else { return };
         let remaining = differing.and(&changed.not());
         if !remaining.is_empty() {
@@ -109,20 +109,20 @@ impl Comparison {
     }
 
     /// Ends a pass, after all shards were compared and the peer's newer rows were fetched.
-    pub fn end_look(&mut self) -> Next {
+    pub fn end_pass(&mut self) -> ComparisonStatus {
         self.always_differing = std::mem::take(&mut self.differing_now);
         self.passes_done += 1;
         match self.always_differing.is_empty() {
-            true => Next::Same,
-            false if self.passes_done < LOOKS_MAX => Next::Again,
-            false => Next::Different,
+            true => ComparisonStatus::Same,
+            false if self.passes_done < PASSES_MAX => ComparisonStatus::Again,
+            false => ComparisonStatus::Different,
         }
     }
 }
 
 /// Splits keys into chunks that each fit into one request.
 #[must_use]
-pub fn portions(keys: Vec<Key>) -> Vec<Vec<Key>> {
+pub fn split_into_requests(keys: Vec<Key>) -> Vec<Vec<Key>> {
     let mut chunks: Vec<Vec<Key>> = Vec::new();
     let mut chunk_bytes = 0;
     for key in keys {
@@ -143,3 +143,15 @@ pub fn portions(keys: Vec<Key>) -> Vec<Vec<Key>> {
 
 #[cfg(test)]
 mod tests;
+
+// The names under which these were released, kept for compatibility.
+#[doc(hidden)]
+pub use self::ComparisonScheduler as Doubt;
+#[doc(hidden)]
+pub use self::ComparisonStatus as Next;
+#[doc(hidden)]
+pub use self::PASSES_MAX as LOOKS_MAX;
+#[doc(hidden)]
+pub use self::RootVerdict as Seen;
+#[doc(hidden)]
+pub use self::split_into_requests as portions;

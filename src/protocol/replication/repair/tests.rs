@@ -12,7 +12,7 @@ use super::*;
 use crate::replication::wire::{self, Answer, PAIRS_PER_ANSWER_MAX, Request};
 use crate::store::digest::{Sum, bucket_of};
 use crate::store::update::Op;
-use crate::store::{StoredRow, is_forgotten, is_missed};
+use crate::store::{StoredRow, should_fetch, was_collected_by_peer};
 use crate::types::Ballot;
 
 fn shard(name: &str) -> ShardId {
@@ -75,7 +75,7 @@ impl Node {
             let buckets = comparison.buckets(&shard, &self.digest(&shard), &peer_digest);
             bytes += wire_bytes(&Request::Digest(shard.clone())) + wire_bytes(&Answer::Digest(peer_digest));
             let has_lower_floor = self.floor(&shard) < peer.floor(&shard);
-            if comparison.is_first_look() && (!buckets.is_empty() || has_lower_floor) {
+            if comparison.is_first_pass() && (!buckets.is_empty() || has_lower_floor) {
                 let peer_shard = peer.shards.get(&shard).cloned().unwrap_or_default();
                 let own_shard = self.shards.entry(shard.clone()).or_default();
                 bytes += own_shard.fetch_newer_rows(&shard, &peer_shard, &buckets);
@@ -88,20 +88,21 @@ impl Node {
     }
 
     /// A full comparison without concurrent writes. Returns its result, and its cost in bytes without the rows.
-    fn compare_counting_bytes(&mut self, peer: &Self) -> (Next, usize) {
+    fn compare_counting_bytes(&mut self, peer: &Self) -> (ComparisonStatus, usize) {
         let (mut comparison, peer_summaries) = (Comparison::default(), peer.summaries());
-        let mut bytes = wire_bytes(&Request::Shards) + wire_bytes(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
+        let mut bytes =
+            wire_bytes(&Request::Shards) + wire_bytes(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
         let mut shards = Comparison::begin(&self.summaries(), &peer_summaries);
         loop {
             bytes += self.run_pass(peer, &mut comparison, shards);
-            match comparison.end_look() {
-                Next::Again => shards = comparison.shards(),
+            match comparison.end_pass() {
+                ComparisonStatus::Again => shards = comparison.shards(),
                 result => return (result, bytes),
             }
         }
     }
 
-    fn compare(&mut self, peer: &Self) -> Next {
+    fn compare(&mut self, peer: &Self) -> ComparisonStatus {
         self.compare_counting_bytes(peer).0
     }
 }
@@ -109,16 +110,16 @@ impl Node {
 impl MemoryShard {
     /// Lists the peer's keys and versions in these buckets, and fetches the newer rows. Returns the bytes of that, without the rows.
     fn fetch_newer_rows(&mut self, id: &ShardId, peer: &Self, buckets: &Buckets) -> usize {
-        let in_buckets = peer.rows.iter().filter(|(key, _)| buckets.hold(key));
+        let in_buckets = peer.rows.iter().filter(|(key, _)| buckets.contains_key(key));
         let peer_versions: Vec<(Key, Ballot)> = in_buckets.map(|(key, row)| (key.clone(), row.upd)).collect();
         let mut bytes = wire_bytes(&Request::Pairs(id.clone(), buckets.clone()));
         for chunk in peer_versions.chunks(PAIRS_PER_ANSWER_MAX) {
             bytes += wire_bytes(&Answer::Pairs(chunk.to_vec()));
         }
         let own_version = |key: &Key| self.rows.get(key).map(|row| row.upd);
-        let missed = peer_versions.into_iter().filter(|(key, upd)| is_missed(*upd, own_version(key), self.floor));
+        let missed = peer_versions.into_iter().filter(|(key, upd)| should_fetch(*upd, own_version(key), self.floor));
         let missed_keys = missed.map(|(key, _)| key).collect();
-        for keys in portions(missed_keys) {
+        for keys in split_into_requests(missed_keys) {
             assert!(keys.len() <= KEYS_PER_REQUEST_MAX);
             for key in &keys {
                 self.rows.insert(key.clone(), peer.rows[key].clone());
@@ -134,7 +135,9 @@ impl MemoryShard {
         let peer_version = |key: &Key| peer.rows.get(key).map(|row| row.upd);
         self.rows.retain(|key, row| match row.op {
             Op::Del => row.ballot > peer.floor,
-            Op::Put(_) => !buckets.hold(key) || !is_forgotten(row.ballot, peer_version(key), peer.floor),
+            Op::Put(_) => {
+                !buckets.contains_key(key) || !was_collected_by_peer(row.ballot, peer_version(key), peer.floor)
+            }
         });
     }
 }
@@ -164,11 +167,11 @@ fn find_one_key_among(keys: usize) {
     }
     let mut other = one.clone();
     let (next, bytes) = other.compare_counting_bytes(&one);
-    assert_eq!(next, Next::Same);
+    assert_eq!(next, ComparisonStatus::Same);
     assert!(bytes < 200, "{bytes} bytes although nothing differs");
     one.rows(&orders).insert(Key::parse("wf/orders/0000000000000007").unwrap(), row(1 << 61, true));
     let (next, bytes) = other.compare_counting_bytes(&one);
-    assert_eq!((next, one == other), (Next::Same, true));
+    assert_eq!((next, one == other), (ComparisonStatus::Same, true));
     assert!(bytes < 100_000, "{bytes} bytes for one key of {keys}");
 }
 
@@ -176,9 +179,9 @@ fn find_one_key_among(keys: usize) {
 fn a_peer_that_has_missed_something_is_not_in_sync() {
     let (mut one, mut other) = (Node::default(), Node::default());
     one.rows(&shard("orders")).insert(Key::parse("k").unwrap(), row(7, true));
-    assert_eq!(one.compare(&other), Next::Different);
-    assert_eq!(other.compare(&one), Next::Same);
-    assert_eq!(one.compare(&other), Next::Same);
+    assert_eq!(one.compare(&other), ComparisonStatus::Different);
+    assert_eq!(other.compare(&one), ComparisonStatus::Same);
+    assert_eq!(one.compare(&other), ComparisonStatus::Same);
 }
 
 /// In each pass the peer lacks one write that is still in flight, but a different one each time. So no bucket differs in both passes.
@@ -191,12 +194,12 @@ fn writes_in_flight_do_not_count_as_a_difference() {
     let mut other = one.clone();
     one.rows(&orders).insert(keys[1].clone(), row(2, true));
     one.run_pass(&other, &mut comparison, vec![orders.clone()]);
-    assert_eq!(comparison.end_look(), Next::Again);
+    assert_eq!(comparison.end_pass(), ComparisonStatus::Again);
     other.rows(&orders).insert(keys[1].clone(), row(2, true));
     one.rows(&orders).insert(keys[2].clone(), row(3, true));
     let shards = comparison.shards();
     one.run_pass(&other, &mut comparison, shards);
-    assert_eq!(comparison.end_look(), Next::Same);
+    assert_eq!(comparison.end_pass(), ComparisonStatus::Same);
 }
 
 /// Regression: under load every bucket differed in every pass. So peers seemed to lack rows, and all rows were compared again
@@ -213,20 +216,20 @@ fn buckets_that_keep_changing_do_not_count_as_a_difference() {
             one.rows(&orders).insert(key.clone(), row(version_in_pass(n), true));
             one.run_pass(&other, &mut comparison, vec![orders.clone()]);
             // The driver reports which buckets changed locally during a pass.
-            if !comparison.is_first_look() {
-                comparison.pass_over(&orders, &before.differing(&one.digest(&orders)));
+            if !comparison.is_first_pass() {
+                comparison.ignore_changed_buckets(&orders, &before.differing(&one.digest(&orders)));
             }
-            match comparison.end_look() {
-                Next::Again => {}
+            match comparison.end_pass() {
+                ComparisonStatus::Again => {}
                 result => return result,
             }
         }
         unreachable!()
     };
-    assert_eq!(compare(|pass| pass), Next::Same, "a row that changes in every pass proves nothing");
+    assert_eq!(compare(|pass| pass), ComparisonStatus::Same, "a row that changes in every pass proves nothing");
     assert_eq!(
         compare(|_| 7),
-        Next::Different,
+        ComparisonStatus::Different,
         "a row that stays unchanged, and that the peer lacks, is a real difference"
     );
 }
@@ -245,14 +248,17 @@ fn rows_collected_below_the_gc_floor_do_not_come_back() {
     collected_node.shards.insert(orders.clone(), MemoryShard { floor: Ballot(6), rows: BTreeMap::new() });
     collected_node.rows(&orders).insert(Key::parse("live").unwrap(), row(5, true));
     // `collected_node` fetches only "newer". The two differ until `stale_node` drops "stale", whose deletion is below the floor.
-    assert_eq!(collected_node.compare(&stale_node), Next::Different, "the peer still has the stale row");
+    assert_eq!(collected_node.compare(&stale_node), ComparisonStatus::Different, "the peer still has the stale row");
     let keys_of = |node: &mut Node| node.rows(&orders).keys().map(|key| key.to_string()).collect::<Vec<_>>();
     assert_eq!(keys_of(&mut collected_node), ["live", "newer"]);
-    assert_eq!((stale_node.compare(&collected_node), collected_node.compare(&stale_node)), (Next::Same, Next::Same));
+    assert_eq!(
+        (stale_node.compare(&collected_node), collected_node.compare(&stale_node)),
+        (ComparisonStatus::Same, ComparisonStatus::Same)
+    );
     assert_eq!(stale_node, collected_node);
     let (no_local_row, floor) = (None, Ballot(6));
-    assert!(!is_missed(Ballot(6), no_local_row, floor), "a row at the floor must not be fetched");
-    assert!(is_missed(Ballot(7), no_local_row, floor), "a row above the floor must be fetched");
+    assert!(!should_fetch(Ballot(6), no_local_row, floor), "a row at the floor must not be fetched");
+    assert!(should_fetch(Ballot(7), no_local_row, floor), "a row above the floor must be fetched");
 }
 
 fn random_node() -> impl Strategy<Value = Node> {
@@ -284,7 +290,7 @@ proptest! {
         }
         for one in 0..3 {
             let peer = nodes[(one + 1) % 3].clone();
-            prop_assert_eq!(nodes[one].compare(&peer), Next::Same);
+            prop_assert_eq!(nodes[one].compare(&peer), ComparisonStatus::Same);
             prop_assert_eq!(nodes[one].all_rows(), newest.clone());
         }
     }

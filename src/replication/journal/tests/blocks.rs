@@ -67,7 +67,8 @@ impl File for FaultyBlocks {
 fn fill(directory: &Path, seed: u64, fault: fn(usize) -> Option<io::Result<bool>>) -> usize {
     let (mut random, calls) = (StdRng::seed_from_u64(seed), Arc::new(AtomicUsize::new(0)));
     let segment = Segment::create(&OsDisk, directory, seed, CAPACITY as u64).unwrap();
-    let mut segment = segment.through(|file| Box::new(FaultyBlocks { file, calls: Arc::clone(&calls), fault }));
+    let mut segment =
+        segment.with_wrapped_file(|file| Box::new(FaultyBlocks { file, calls: Arc::clone(&calls), fault }));
     let path = directory.join(format!("journal-{seed:016x}.log"));
     let mut expected = Vec::new();
     while expected.len() < CAPACITY {

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use super::disk_model::{BLOCK, DiskModel, Image, Survival};
 use super::recorder::{DiskOperation, start_recording, take_operations};
 use super::*;
-use crate::cluster::memory::{Figures, PeerMemory};
+use crate::cluster::memory::{DiskReport, PeerDiskRecords};
 use crate::types::{NodeId, StorageId};
 
 /// The test's model of the journal: all that the workload has written. `State::expected_report` derives what a journal must then report.
@@ -30,7 +30,7 @@ struct State {
     boot: u64,
     /// Why the disk is fenced (must not vote), if it is.
     fenced: Option<String>,
-    peers: PeerMemory,
+    peers: PeerDiskRecords,
 }
 
 /// The state that an opened journal actually reports.
@@ -43,7 +43,7 @@ struct JournalReport {
     outbox: BTreeMap<Address, LocalWrite>,
     refused: BTreeMap<ShardId, Ballot>,
     damage: Option<String>,
-    peers: PeerMemory,
+    peers: PeerDiskRecords,
 }
 
 impl State {
@@ -152,7 +152,7 @@ impl Run {
 
     /// Stores in the header that a peer was seen at this journal position.
     fn remember_peer(&mut self, position: u64) {
-        let figures = Figures { storage_id: StorageId(5), run: 1, ceiling: Ballot(7), position };
+        let figures = DiskReport { storage_id: StorageId(5), run: 1, ceiling: Ballot(7), position };
         let _ = self.state.peers.observe(&NodeId::parse("b").unwrap(), &figures);
         // The header does not store `run`, the id of the peer's process. A round trip through the encoding drops it from the model too.
         self.state.peers = rmp_serde::from_slice(&rmp_serde::to_vec_named(&self.state.peers).unwrap()).unwrap();

@@ -375,7 +375,18 @@ fn a_local_write_is_kept_until_an_equal_or_newer_version_is_chosen() {
     let local_write = |key, upd| Entry::Local(address(key), LocalWrite { upd: Ballot(upd), op: Op::Del });
     let (mut journal, recovered) = open(dir.path());
     assert!(recovered.outbox.is_empty());
-    journal.append(&[local_write("a", 10), local_write("b", 11), local_write("c", 12), local_write("c", 13), accepted("b", 20)], Lsn(5)).unwrap();
+    journal
+        .append(
+            &[
+                local_write("a", 10),
+                local_write("b", 11),
+                local_write("c", 12),
+                local_write("c", 13),
+                accepted("b", 20),
+            ],
+            Lsn(5),
+        )
+        .unwrap();
     journal
         .append(&[Entry::Chosen(address("c"), record(12)), Entry::Chosen(address("a"), record(10))], Lsn(7))
         .unwrap();

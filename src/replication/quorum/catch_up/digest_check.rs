@@ -16,7 +16,7 @@ use crate::types::ShardId;
 /// Takes the shards that still differ after a comparison, and checks the digests of those that have differed repeatedly.
 pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<ShardId>) {
     let now = handles.clock.monotonic();
-    let due_for_check = handles.suspects.lock().differ(now, differing);
+    let due_for_check = handles.suspect_digests.lock().note_differences(now, differing);
     for shard in due_for_check {
         let checked = match handles.store.find(&shard).await {
             Ok(Some(copy)) => repair_digest(&copy).await,

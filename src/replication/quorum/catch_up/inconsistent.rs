@@ -27,7 +27,7 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
     wait_for_fetches(&handles, Some(&shard)).await;
     // The fetch below begins with another input to the driver, whose inbox is in order. So the driver sees this report first.
     report(RepairProgress::Begins).await;
-    if !handles.holders().is_held_here(&shard) {
+    if !handles.shard_holders().is_held_here(&shard) {
         // This node gets no commits for the shard, so a fetch would not keep the copy consistent. The gaps last as long as the file.
         let has_file = handles.store.exists(&shard);
         return report(if has_file { RepairProgress::Failed } else { RepairProgress::Done }).await;
@@ -74,7 +74,7 @@ async fn is_partly_applied(bundle: &Bundle, store: &Store) -> Result<bool, Helpe
     blocking(move || {
         let mut applied = 0;
         for key in &keys {
-            if shard.known(key)?.ballot() >= bundle_ballot {
+            if shard.committed_row(key)?.ballot() >= bundle_ballot {
                 applied += 1;
             }
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::rows::RowFetcher;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::input::{RecoveryRequest, Voters};
+use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
 use crate::types::ShardId;
 
 /// Delay before a failed attempt is retried.
@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Restores the lost shards one after the other. Ends with the driver.
 pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles) {
-    let mut lost = handles.lost.subscribe();
+    let mut lost = handles.lost_shards.subscribe();
     // The shards whose failure has been logged as a warning. Their further failures are logged only at debug level.
     let mut warned = BTreeSet::new();
     loop {
@@ -55,7 +55,7 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
         .await?
         .ok_or(HelperError::Stopping)?;
     let voters = handles.ask(|reply| Input::GetVoters { reply }).await?;
-    let Voters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
+    let AvailableVoters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
     let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
     let replicas = quorums.replicas();
     if replicas.iter().all(|slot| me == Some(*slot)) {
@@ -64,7 +64,7 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
     }
     let (store, id) = (handles.store.clone(), shard.clone());
     // Set the unusable file aside, so that a new one is started.
-    blocking(move || store.renew(&id)).await?;
+    blocking(move || store.replace_failed_file(&id)).await?;
     // The slots of the replicas that have sent all their rows, and the last error.
     let (mut sources, mut last_error) = (BTreeSet::new(), None);
     // Ask all reachable replicas, because their files may lack rows too.
@@ -75,11 +75,11 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
         }
     }
     if !quorums.is_met(|slot| sources.contains(&slot)) {
-        return Err(last_error.unwrap_or(HelperError::TooFewAsked));
+        return Err(last_error.unwrap_or(HelperError::TooFewAnswers));
     }
     let report_restored =
         |done| Input::Recovery(RecoveryRequest::ShardRestored { shard: shard.clone(), epoch, sources, done });
-    handles.ask(report_restored).await?.ok_or(HelperError::TooFewAsked)
+    handles.ask(report_restored).await?.ok_or(HelperError::TooFewAnswers)
 }
 
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.

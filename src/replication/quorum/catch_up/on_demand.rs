@@ -21,7 +21,7 @@ use super::rows::RowFetcher;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
-use crate::replication::quorum::input::Voters;
+use crate::replication::quorum::input::AvailableVoters;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
 use crate::types::{NodeId, Org, ShardId};
@@ -183,9 +183,10 @@ async fn ask_majority<T>(
 ) -> Result<Vec<T>, Rejection> {
     let stopping = || Rejection::Busy("this node is shutting down".to_owned());
     let voters = handles.ask(|reply| Input::GetVoters { reply }).await.ok().flatten();
-    let Voters { me, peers, membership } = voters.ok_or_else(stopping)?;
+    let AvailableVoters { me, peers, membership } = voters.ok_or_else(stopping)?;
     // How many voters may be missing while every shard still has a majority, before and after a change in progress.
-    let missing_max = membership.placement().spare().min(membership.next_placement().spare());
+    let missing_max =
+        membership.current_placement().tolerated_failures().min(membership.next_placement().tolerated_failures());
     let quorums = shard.map_or_else(|| membership.quorums(), |shard| membership.quorums_on(shard));
     let replicas = quorums.replicas();
     let is_enough = |answered: &BTreeSet<usize>| {
@@ -210,8 +211,8 @@ async fn ask_majority<T>(
                 let has_answered = |slot| answered_slots.contains(&slot);
                 // For example "1 of 3 voters, 2 needed".
                 let shortfall = match shard {
-                    Some(shard) => quorums.tell_on(shard, has_answered),
-                    None => format!("{}, and no more than {missing_max} away", quorums.tell(has_answered)),
+                    Some(shard) => quorums.describe_replicas(shard, has_answered),
+                    None => format!("{}, and no more than {missing_max} away", quorums.describe_voters(has_answered)),
                 };
                 let why = format!("what was acknowledged could be asked of {shortfall}{last_failure}");
                 return Err(Rejection::NoQuorum(why));

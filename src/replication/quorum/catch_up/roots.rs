@@ -35,7 +35,7 @@ async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, Help
 
 /// The root of those `shards` that the peer holds too.
 fn common_root_of(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId) -> Root {
-    let holders = handles.holders();
+    let holders = handles.shard_holders();
     shards.iter().filter(|(shard, _)| holders.is_held_here(shard) && holders.is_held_by(peer, shard)).collect()
 }
 
@@ -58,14 +58,14 @@ pub(in crate::replication::quorum) async fn compare_periodically(handles: Handle
 
 /// The peers to ask in this tick. The cost of a tick hardly grows with the fleet.
 fn peers_due(handles: &Handles, tick: usize) -> Vec<NodeId> {
-    let holders = handles.holders();
+    let holders = handles.shard_holders();
     let connected = handles.transport.links().into_iter().map(|link| link.node);
     // If both nodes hold all shards, their gossiped roots can be compared, so there is no need to ask.
-    let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.both_hold_all_shards(peer)).collect();
+    let to_ask: BTreeSet<NodeId> = connected.filter(|peer| !holders.both_replicate_all_shards(peer)).collect();
     let (voters, observers): (Vec<_>, Vec<_>) = to_ask.into_iter().partition(|peer| holders.membership.has_vote(peer));
     // A period is the number of ticks between two requests to the same peer.
     let observer_period = holders.membership.observer_count().div_ceil(OBSERVERS_PER_TICK).max(1);
-    let is_voter = holders.me.is_some_and(|me| holders.membership.is_voter(me));
+    let is_voter = holders.own_slot.is_some_and(|me| holders.membership.is_voter(me));
     let voter_period = if is_voter {
         1
     } else {

@@ -24,12 +24,12 @@ use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Address, Record};
-use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions as split_into_requests};
+use crate::replication::repair::{Comparison, ComparisonStatus, KEYS_PER_REQUEST_MAX, split_into_requests};
 use crate::replication::wire::{Answer, Request};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, Versions};
 use crate::store::digest::{Buckets, Digest};
 use crate::store::update::Op;
-use crate::store::{self, Shard, is_forgotten, is_missed};
+use crate::store::{self, Shard, should_fetch, was_collected_by_peer};
 use crate::telemetry;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -118,22 +118,22 @@ impl<'a> RowFetcher<'a> {
         let mut comparison = Comparison::default();
         // Only shards that both nodes hold are compared.
         let differing = {
-            let holders = self.handles.holders();
+            let holders = self.handles.shard_holders();
             self.differing_shards(|shard| holders.is_held_here(shard) && holders.is_held_by(self.peer.node, shard))
                 .await?
         };
         let mut next = self.run_pass(&mut comparison, differing).await?;
         on_caught_up(self.fetched_rows).await;
-        while next == Next::Again {
+        while next == ComparisonStatus::Again {
             tokio::time::sleep(RECHECK_PAUSE).await;
             let shards = comparison.shards();
             next = self.run_pass(&mut comparison, shards).await?;
         }
         // Shards that still differ may have a wrong digest here.
-        if next == Next::Different {
+        if next == ComparisonStatus::Different {
             check_suspect_digests(self.handles, comparison.shards()).await;
         }
-        Ok(next == Next::Same)
+        Ok(next == ComparisonStatus::Same)
     }
 
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
@@ -168,7 +168,7 @@ impl<'a> RowFetcher<'a> {
     pub(super) async fn fetch_higher_ballots(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mut answers = self.peer.list_higher_ballots(shard).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
             let copy = self.handles.store.get(shard).await?;
             let find_outdated = move || {
                 let mut outdated = Vec::new();
@@ -206,18 +206,22 @@ impl<'a> RowFetcher<'a> {
     }
 
     /// Runs one pass of the comparison over these shards. Returns whether the nodes are the same, differ, or need another pass.
-    async fn run_pass(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
+    async fn run_pass(
+        &mut self,
+        comparison: &mut Comparison,
+        shards: Vec<ShardId>,
+    ) -> Result<ComparisonStatus, HelperError> {
         let mut first_error = Ok(());
         for shard in shards {
             let _lock = self.lock_fetches().await;
-            let compared = if comparison.is_first_look() {
+            let compared = if comparison.is_first_pass() {
                 self.fetch_newer(comparison, &shard).await
             } else {
                 self.recheck(comparison, &shard).await
             };
             match compared {
                 // A problem with one file, on either node, must not keep other shards from catching up.
-                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotInstalled)) => {
+                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::RowsNotStored)) => {
                     self.installing.clear();
                     first_error = first_error.and(Err(error));
                 }
@@ -225,7 +229,7 @@ impl<'a> RowFetcher<'a> {
             }
         }
         first_error?;
-        Ok(comparison.end_look())
+        Ok(comparison.end_pass())
     }
 
     /// A later pass over one shard: records in `comparison` which buckets still differ, and fetches nothing.
@@ -236,7 +240,7 @@ impl<'a> RowFetcher<'a> {
         comparison.buckets(shard, &mine, &theirs);
         // Ignore the buckets that changed here while the peer was asked: they are being written, so their difference proves nothing.
         let changed_meanwhile = mine_before.differing(&mine);
-        comparison.pass_over(shard, &changed_meanwhile);
+        comparison.ignore_changed_buckets(shard, &changed_meanwhile);
         Ok(())
     }
 
@@ -292,7 +296,7 @@ impl<'a> RowFetcher<'a> {
         let mut versions = Versions::out_of(buckets.clone());
         let mut answers = self.peer.list_versions(shard, buckets).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
             versions.add(&pairs, self.versions_max());
         }
         versions.sort();
@@ -311,7 +315,7 @@ impl<'a> RowFetcher<'a> {
         let versions = Arc::new(blocking(move || shared_copy.versions(&buckets, versions_max)).await?);
         let mut wanted = Vec::new();
         while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
             self.compared_rows.increment(pairs.len() as u64);
             let (copy, versions) = (copy.clone(), versions.clone());
             wanted.extend(blocking(move || missed_keys(&copy, &versions, pairs)).await?);
@@ -339,7 +343,7 @@ impl<'a> RowFetcher<'a> {
     async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
         let mut answers = self.peer.ask(&Request::Rows(shard.clone(), keys)).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Rows(rows) = answer else { return Err(HelperError::Incomplete) };
+            let Answer::Rows(rows) = answer else { return Err(HelperError::UnexpectedAnswer) };
             self.fetched_rows += rows.len() as u64;
             self.install(shard, rows).await?;
         }
@@ -349,14 +353,14 @@ impl<'a> RowFetcher<'a> {
     /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
         // Pause while more rows wait to be applied than the store gathers for one write.
-        while self.handles.store.apply_backlog() > store::GATHERED_FRAMES_MAX {
+        while self.handles.store.apply_backlog() > store::BUFFERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
         self.wait_installed(INSTALLS_MAX - 1).await?;
         let address = |key| Address { shard: shard.clone(), key };
         let rows = rows.into_iter().map(|(key, record)| (address(key), record)).collect();
         let (done, durable) = oneshot::channel();
-        self.handles.inputs.send(Input::Install { rows, done }).await.map_err(|_| HelperError::Stopping)?;
+        self.handles.inputs.send(Input::CommitFetchedRows { rows, done }).await.map_err(|_| HelperError::Stopping)?;
         self.installing.push_back(durable);
         Ok(())
     }
@@ -366,7 +370,7 @@ impl<'a> RowFetcher<'a> {
         while self.installing.len() > chunks_max
             && let Some(durable) = self.installing.pop_front()
         {
-            durable.await.map_err(|_| HelperError::NotInstalled)?;
+            durable.await.map_err(|_| HelperError::RowsNotStored)?;
         }
         Ok(())
     }
@@ -391,7 +395,7 @@ fn missed_keys(copy: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> 
             Some(known) => known,
             None => copy.stored(&key)?.map(|row| row.upd),
         };
-        if is_missed(theirs, mine, copy.gc_floor()) {
+        if should_fetch(theirs, mine, copy.gc_floor()) {
             missed.push(key);
         }
     }
@@ -406,7 +410,7 @@ fn deleted_since(copy: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
             // The outer `None` means that the key's bucket is not covered. An inner `None` means that the peer has no row of the key.
             let Some(theirs) = theirs.of(&key) else { continue };
             let live = copy.stored(&key)?.filter(|row| row.op != Op::Del);
-            let was_deleted_and_collected = live.is_some_and(|row| is_forgotten(row.ballot, theirs, floor));
+            let was_deleted_and_collected = live.is_some_and(|row| was_collected_by_peer(row.ballot, theirs, floor));
             if was_deleted_and_collected {
                 deleted.push(key);
             }

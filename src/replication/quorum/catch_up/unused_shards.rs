@@ -26,7 +26,7 @@ pub(super) fn stored_shards(store: &Store) -> Result<Vec<ShardId>, crate::store:
 
 /// Drops the copies that this node does not need under `membership`.
 pub(super) async fn drop_unneeded_copies(handles: &Handles, membership: &Membership) {
-    if handles.copies.holds_every_shard() {
+    if handles.copies.has_all_shards_complete() {
         return;
     }
     let Ok(Some(epochs)) = handles.ask(|reply| Input::GetPeerEpochs { reply }).await else { return };
@@ -62,8 +62,8 @@ fn unneeded_among(
     membership: &Membership,
     epochs: &PeerEpochs,
 ) -> Vec<ShardId> {
-    let holders = handles.holders();
-    let Some(me) = holders.me else { return Vec::new() };
+    let holders = handles.shard_holders();
+    let Some(me) = holders.own_slot else { return Vec::new() };
     if holders.membership != *membership || membership.is_joint() {
         return Vec::new();
     }

@@ -46,7 +46,7 @@ pub(in crate::replication::quorum) struct CopyRequest {
 
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
-    handles.copies.set_replicates_all(&handles.holders());
+    handles.copies.update_replicates_all(&handles.shard_holders());
     if !handles.handshake.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
         // This disk has not caught up in the current epoch, so it may lack most rows. For example, it has got its vote just before the
         // restart, or it is an empty disk that has taken a voter's place.
@@ -66,13 +66,13 @@ async fn mark_stored_as_used(handles: &Handles) {
         }
     };
     let not_replicated: Vec<ShardId> = {
-        let holders = handles.holders();
-        stored.into_iter().filter(|shard| !holders.replicates(holders.me, shard)).collect()
+        let holders = handles.shard_holders();
+        stored.into_iter().filter(|shard| !holders.replicates(holders.own_slot, shard)).collect()
     };
     for shard in not_replicated {
         let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
         // If the mark cannot be read, the copy is fetched again when it is used.
-        let is_complete = blocking(move || store.is_whole(&id, disk)).await.unwrap_or_else(|error| {
+        let is_complete = blocking(move || store.is_complete(&id, disk)).await.unwrap_or_else(|error| {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
             false
         });
@@ -91,8 +91,9 @@ pub(in crate::replication::quorum) async fn fetch(
     queue
         .try_send(CopyRequest { shard: shard.clone(), reply: Some(reply) })
         .map_err(|_| busy("too many shards are waited for that this node has no copy of yet; try again"))?;
-    let answer =
-        tokio::time::timeout(READER_WAIT_MAX, answer).await.map_err(|_| Rejection::no_copy_within(shard, READER_WAIT_MAX))?;
+    let answer = tokio::time::timeout(READER_WAIT_MAX, answer)
+        .await
+        .map_err(|_| Rejection::no_copy_within(shard, READER_WAIT_MAX))?;
     answer.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
@@ -157,15 +158,15 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 }
                 let before = std::mem::replace(&mut membership, changes.borrow_and_update().clone());
                 handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected_disk(node).is_some());
-                handles.copies.set_replicates_all(&handles.holders());
+                handles.copies.update_replicates_all(&handles.shard_holders());
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
-                let has_missed_a_configuration = !membership.follows_on(&before);
+                let has_missed_a_configuration = !membership.is_same_or_next_step(&before);
                 if has_missed_a_configuration {
                     mark_stored_as_used(&handles).await;
                 }
                 // This node may have stopped replicating shards that it uses, and must follow them now. Following a shard twice, or one
                 // that it replicates, does no harm, so the whole list is simply added.
-                if membership.epoch() != before.epoch() && !handles.copies.holds_every_shard() {
+                if membership.epoch() != before.epoch() && !handles.copies.has_all_shards_complete() {
                     follow_on_all_peers(&handles, &handles.followed_shards()).await;
                 }
             }
@@ -175,7 +176,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
                 for shard in watched {
-                    if !handles.copies.use_and_check_complete(&shard) {
+                    if !handles.copies.mark_used_and_is_complete(&shard) {
                         prefetch(&requests, &shard);
                     }
                 }
@@ -189,7 +190,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
 /// Marks the shard as used, and makes its copy complete within `FETCH_TIMEOUT`.
 async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
-    if !handles.copies.use_from_now_on(shard) {
+    if !handles.copies.try_mark_used(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
     let fetched = tokio::time::timeout(FETCH_TIMEOUT, make_complete(shard, handles)).await;
@@ -203,11 +204,11 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
 async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
     let (replicates, is_only_replica) = {
-        let holders = handles.holders();
-        if shard.is_system() || handles.copies.holds_every_shard() {
+        let holders = handles.shard_holders();
+        if shard.is_system() || handles.copies.has_all_shards_complete() {
             return Ok(());
         }
-        let replicates = holders.replicates(holders.me, shard);
+        let replicates = holders.replicates(holders.own_slot, shard);
         (replicates, replicates && holders.membership.quorums_on(shard).replicas().len() == 1)
     };
     if !replicates {
@@ -225,7 +226,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
         })?;
     }
     let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
-    blocking(move || store.mark_whole(&id, disk)).await.map_err(|error| no_copy(error.to_string()))
+    blocking(move || store.mark_complete(&id, disk)).await.map_err(|error| no_copy(error.to_string()))
 }
 
 /// Asks all connected members to send the commits of these shards too. An unreachable peer is asked at the next comparison of rows.
@@ -234,7 +235,8 @@ async fn follow_on_all_peers(handles: &Handles, shards: &[ShardId]) {
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
     let calls = peers.iter().map(async |peer| {
-        match tokio::time::timeout(FOLLOW_TIMEOUT, PeerClient::new(peer, handles).follow(shards, FollowMode::Add)).await {
+        match tokio::time::timeout(FOLLOW_TIMEOUT, PeerClient::new(peer, handles).follow(shards, FollowMode::Add)).await
+        {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%peer, %error, "could not send a peer the list of shards that are used here");

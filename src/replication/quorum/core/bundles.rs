@@ -23,7 +23,7 @@ use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
 use crate::replication::wire::Batch;
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
 
@@ -67,7 +67,7 @@ impl Core {
     fn learn_without_records(&self, message: &BundleMessage) -> Option<BundleMessage> {
         let BundleBody::Learn(bundle) = &message.body else { return None };
         let peers_understand = self.handles.handshake.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
-        (peers_understand && message.weight() >= LEARN_BY_ID_BYTES_MIN).then(|| {
+        (peers_understand && message.transfer_cost() >= LEARN_BY_ID_BYTES_MIN).then(|| {
             let id_only = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
             BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(id_only) }
         })
@@ -93,7 +93,7 @@ impl Core {
         now: Now,
         bundle: Bundle,
         informed_replicas: &BTreeSet<usize>,
-        completed: Option<(OpId, Transacted)>,
+        completed: Option<(OpId, TransactionOutcome)>,
     ) {
         self.traced.on_chosen(|id| completed.as_ref().is_some_and(|(chosen, _)| *chosen == id));
         // If this node is an observer, a replica announces the bundle to the other observers for it.
@@ -120,7 +120,7 @@ impl Core {
     }
 
     /// Calls `commit_bundle` as a task, that is, once the rows of the bundle's keys can be read without waiting.
-    fn schedule_bundle_commit(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, Transacted)>) {
+    fn schedule_bundle_commit(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)>) {
         if let Some(task) = commit_task(bundle, completed) {
             self.run_task(now, task);
         }
@@ -132,7 +132,7 @@ impl Core {
         let Some(from) = self.members.slot_of(from) else { return };
         let is_same_epoch = batch.epoch == self.members.epoch();
         for message in batch.bundles {
-            let is_part_of_vote = message.is_of_epoch();
+            let is_part_of_vote = message.requires_same_epoch();
             if is_same_epoch || !is_part_of_vote {
                 self.receive_bundle(now, from, message);
             }
@@ -146,7 +146,7 @@ impl Core {
         {
             return self.on_learn_without_records(now, from, id_only);
         }
-        let is_well_formed = message.is_sound();
+        let is_well_formed = message.is_well_formed();
         if !is_well_formed {
             return;
         }
@@ -187,7 +187,7 @@ impl Core {
         };
         // A peer's answer is ignored unless its votes count now.
         if self.members.accept_answer(now, from, voted_ballot) {
-            block_in_place_if_costly(message.cost(), || self.rounds.on_bundle_answer(now, from, message));
+            block_in_place_if_costly(message.processing_cost(), || self.rounds.on_bundle_answer(now, from, message));
         }
     }
 
@@ -260,7 +260,7 @@ impl Core {
     }
 
     /// Commits a settled bundle as the rows of its keys, and then answers its client.
-    pub(super) fn commit_bundle(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, Transacted)>) {
+    pub(super) fn commit_bundle(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)>) {
         self.rounds.release_claim(bundle.ballot);
         self.commit_predecessors(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
@@ -291,7 +291,7 @@ impl Core {
     }
 
     /// Makes a bundle's records visible once they are durable, and then answers its client, if it has one here.
-    fn commit_and_reply(&mut self, now: Now, commits: Sealed<Effect>, completed: Option<(OpId, Transacted)>) {
+    fn commit_and_reply(&mut self, now: Now, commits: Sealed<Effect>, completed: Option<(OpId, TransactionOutcome)>) {
         // The reply waits for the same journal position as the commits. It does not wait for the bundle's `Settled` entry: if that is
         // lost, a restart settles the keys before they are read.
         let reply = completed.map(|(id, result)| commits.with_same_seal(Effect::ReplyToTransaction(id, result)));
@@ -302,7 +302,7 @@ impl Core {
     }
 
     /// Answers a bundle's client, if it has one here, once all commits that now wait for the journal are visible.
-    fn reply_after_pending_commits(&mut self, now: Now, completed: Option<(OpId, Transacted)>) {
+    fn reply_after_pending_commits(&mut self, now: Now, completed: Option<(OpId, TransactionOutcome)>) {
         if let Some((id, result)) = completed {
             let sealed = self.rounds.seal_after_pending(Effect::ReplyToTransaction(id, result));
             self.run_when_durable(now, sealed);
@@ -323,7 +323,7 @@ fn operations(bundle: &Bundle) -> impl Iterator<Item = &Op> {
 }
 
 /// The task that commits a settled bundle here. `None` if the bundle has no keys.
-fn commit_task(bundle: Bundle, completed: Option<(OpId, Transacted)>) -> Option<Task> {
+fn commit_task(bundle: Bundle, completed: Option<(OpId, TransactionOutcome)>) -> Option<Task> {
     let address = Address { shard: bundle.shard.clone(), key: bundle.keys().next()?.clone() };
     Some(Task::CommitBundle { address, bundle, completed })
 }

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::replication::patch::PatchedMessage;
 use crate::replication::register::{Address, BundleMessage, Commit, LocalWrite, Message, OpId};
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Row;
 use crate::types::{Ballot, ShardId};
 
@@ -22,7 +22,7 @@ pub(super) enum Effect {
     /// Makes several chosen records visible atomically.
     CommitGroup(Group),
     /// Answers the client of a transaction.
-    ReplyToTransaction(OpId, Transacted),
+    ReplyToTransaction(OpId, TransactionOutcome),
     /// Makes a local write visible, and answers its client.
     LocalWrite(JournalledWrite),
     /// Notifies a background task that all earlier effects are durable and visible.
@@ -33,8 +33,8 @@ impl Effect {
     /// True for a vote, or a request for one, of another epoch than `current`: it is not sent.
     pub(super) fn is_stale(&self, current: u64) -> bool {
         match self {
-            Self::Send { epoch, message, .. } => message.body.is_of_epoch() && *epoch != current,
-            Self::SendBundle { epoch, message, .. } => message.is_of_epoch() && *epoch != current,
+            Self::Send { epoch, message, .. } => message.body.requires_same_epoch() && *epoch != current,
+            Self::SendBundle { epoch, message, .. } => message.requires_same_epoch() && *epoch != current,
             _ => false,
         }
     }

@@ -24,10 +24,10 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
             // Clients' updates. `on_conflict` says whether one that loses to another node's round is retried, or returned to its caller.
-            Input::Propose { proposal, on_loss: on_conflict, reply } => {
+            Input::Propose { proposal, on_conflict: on_conflict, reply } => {
                 requests.propose(now, (proposal, on_conflict), reply, members, rounds, files);
             }
-            Input::Transact { shard, transaction, timeout, on_loss: on_conflict, reply } => {
+            Input::Transact { shard, transaction, timeout, on_conflict: on_conflict, reply } => {
                 block_in_place_if_costly(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
@@ -49,9 +49,9 @@ impl Core {
             }
 
             // The results of file work on other threads.
-            Input::ReadAhead { shard, result } => self.on_file_read(now, &shard, result),
+            Input::ReadAheadDone { shard, result } => self.on_file_read(now, &shard, result),
             // The error concerns the whole disk, not one shard: a directory failed to sync. That is not retried.
-            Input::ShardFilesSynced { result: Err(error), .. } if error.is_of_disk() => {
+            Input::ShardFilesSynced { result: Err(error), .. } if error.affects_whole_disk() => {
                 self.fence(error.without_path())
             }
             Input::ShardFilesSynced { before: first_kept_batch, result } => {
@@ -59,9 +59,13 @@ impl Core {
             }
 
             // Comparing rows with peers, and fetching the missed ones.
-            Input::Install { rows, done } => self.install_fetched_rows(now, rows, done),
-            Input::CaughtUp { peer, task: comparison_id, rows } => members.on_caught_up(peer, comparison_id, rows, files),
-            Input::ComparisonEnded { peer, task: comparison_id, same } => members.on_comparison_ended(peer, comparison_id, same),
+            Input::CommitFetchedRows { rows, done } => self.install_fetched_rows(now, rows, done),
+            Input::CaughtUp { peer, task: comparison_id, rows } => {
+                members.on_caught_up(peer, comparison_id, rows, files)
+            }
+            Input::ComparisonEnded { peer, task: comparison_id, same } => {
+                members.on_comparison_ended(peer, comparison_id, same)
+            }
             // The root digests of all rows, this node's and those that gossip has brought.
             Input::GossipedRoots { mine, theirs } => members.check_gossiped_digests(now, mine, &theirs, files),
             // The root digests of the shards that both this node and the peer hold.
@@ -79,7 +83,7 @@ impl Core {
                 self.notify_when_pre_joint_votes_settled(epoch, slot, done)
             }
             // From now on, promise only ballots above this one.
-            Input::PromiseAbove { ballot, done } => {
+            Input::RaisePromiseFloor { ballot, done } => {
                 if let Some(sealed) = rounds.raise_promise_floor(now, ballot, self.ceiling_lead, done) {
                     self.run_when_durable(now, sealed);
                 }
@@ -90,7 +94,7 @@ impl Core {
             Input::Recovery(request) => self.on_recovery_request(request),
 
             // The peers. A very large batch arrives in chunks, and comes here once it is reassembled.
-            Input::Chunked { from, batch } => self.on_chunked_batch(now, &from, batch),
+            Input::ReassembledBatch { from, batch } => self.on_chunked_batch(now, &from, batch),
             Input::AwaitPeer { peer, done } => members.notify_when_connected(&peer, done, rounds, files),
             Input::GetPeerEpochs { reply } => drop(reply.send(members.epochs())),
             Input::GetVoters { reply } => drop(reply.send(members.voters())),
@@ -104,7 +108,7 @@ impl Core {
             Input::FlushTo(node) => members.flush_to(now, &node),
 
             // Shutdown, in two steps: first refuse new updates and finish those in flight, then end the driver.
-            Input::Retire(done) => requests.begin_leaving(done),
+            Input::Drain(done) => requests.begin_leaving(done),
             Input::Close(done) => requests.begin_closing(done),
         }
     }
@@ -153,7 +157,7 @@ impl Core {
                 drop(reply.send(members.replicas_for_gc(&shard, rounds).filter(|_| !requests.is_leaving())));
             }
             // A collection in this epoch asks whether this replica agrees to the floor.
-            GcRequest::Refuse { shard, floor, epoch: Some(epoch), done } => {
+            GcRequest::RefuseOldBallots { shard, floor, epoch: Some(epoch), done } => {
                 // A local write up to the floor would lose to a deletion that no replica remembers.
                 let is_outbox_clear = requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
                 let has_all_records = !rounds.acceptor().has_lost(&shard);
@@ -162,7 +166,7 @@ impl Core {
                 }
             }
             // This node adopts a floor that a peer has already, so there is nothing to agree on.
-            GcRequest::Refuse { shard, floor, epoch: None, done } => {
+            GcRequest::RefuseOldBallots { shard, floor, epoch: None, done } => {
                 if !files.is_journal_dead() {
                     rounds.refuse_upto(now, &shard, floor, done);
                 }
@@ -176,7 +180,7 @@ impl Core {
             }
             // Asks for the shards in which ballots are refused for a floor that their file does not have yet.
             GcRequest::GetRefusals { reply } => {
-                let refused_floors = rounds.acceptor().refusing();
+                let refused_floors = rounds.acceptor().shards_with_refusal();
                 drop(reply.send(refused_floors));
             }
             GcRequest::FloorRaised { shard, floor } => rounds.on_gc_floor_raised(&shard, floor),

@@ -54,13 +54,13 @@ use self::rounds::Rounds;
 use super::handles::Handles;
 use super::idle::{OBSERVER_IDLE_TICK, VOTER_IDLE_TICK};
 use super::traced::TracedRounds;
-use super::{Installed, QuorumConfig, QuorumStatus};
+use super::{InstalledMembership, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::patch::Patcher;
 use crate::replication::register::{
-    Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record, unanswered,
+    Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record, no_answer_error,
 };
 use crate::store::Rejection;
 use crate::telemetry;
@@ -104,7 +104,7 @@ struct CoreMetrics {
 impl Core {
     pub(super) fn new(
         config: QuorumConfig,
-        installed: Installed,
+        installed: InstalledMembership,
         handles: Handles,
         acceptor: Acceptor,
         proposer: Proposer,
@@ -228,7 +228,7 @@ impl Core {
             // Why this node is fenced.
             barred: members.fence_reason().map(str::to_owned),
             full: files.disk_full_error(),
-            pending: rounds.acceptor().pending(),
+            pending: rounds.acceptor().pending_count(),
             unsettled: files.unsettled_keys(),
             decisions: requests.decisions(),
             outbox: requests.outbox_status(now),
@@ -238,7 +238,7 @@ impl Core {
             // How far new ballots are ahead of the wall clock, if by more than the allowed skew.
             ahead_of_time: members.ballots_ahead_by(),
             // How far this node's ballots are ahead of the peers' clocks, if the peers refuse them for that.
-            overshoot: rounds.proposer().overshoot(now),
+            overshoot: rounds.proposer().excess_skew(now),
         }
     }
 
@@ -388,7 +388,7 @@ impl Core {
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => {
-                block_in_place_if_costly(message.cost(), || self.send_bundle_request(now, ballot, &message));
+                block_in_place_if_costly(message.processing_cost(), || self.send_bundle_request(now, ballot, &message));
             }
             // A majority has recorded the bundle as chosen. `completed` is the local client's transaction that it completes, if any.
             Action::Settled { bundle, noted: informed_replicas, ended: completed } => {
@@ -418,7 +418,7 @@ impl Core {
         match (self.members.why_no_quorum(), self.requests.started(id)) {
             (Some(missing), _) => Rejection::NoQuorum(missing),
             // Only if every voter replicates every shard. Otherwise a silent voter may just not have been asked.
-            (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
+            (None, Some(started)) if why == no_answer_error() && self.members.membership().is_fully_replicated() => {
                 // If enough voters have answered other requests in the second half of this one's wait, the cause is overload.
                 let halfway = started + now.monotonic.saturating_sub(started) / 2;
                 self.members.why_unanswered(halfway)

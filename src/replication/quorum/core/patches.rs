@@ -40,7 +40,7 @@ impl Core {
         // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
-        self.patcher.patch(|| AnyMessage::OfKey(request.clone()), &[base]).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::SingleKey(request.clone()), &[base]).map(Arc::new)
     }
 
     /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Learn` and `Chosen` are patched
@@ -50,7 +50,7 @@ impl Core {
         else {
             return None;
         };
-        if message.weight() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
+        if message.transfer_cost() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
             return None;
         }
         if matches!(message.body, BundleBody::Accept(_)) {
@@ -64,7 +64,7 @@ impl Core {
     /// only in bundles, so a copy has them all. The row of any other key may still be being fetched.
     pub(super) fn patch_for_subscribers(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let BundleBody::Chosen(bundle) = &message.body else { return None };
-        if message.weight() > PATCHED_BYTES_MAX {
+        if message.transfer_cost() > PATCHED_BYTES_MAX {
             return None;
         }
         let is_page = Key::is_internal;
@@ -89,7 +89,7 @@ impl Core {
                     self.files.row_without_waiting(&Address { shard: bundle.shard.clone(), key: key.clone() })
                 && record.follows(row.ballot)
             {
-                bytes_left = bytes_left.checked_sub(row.op.weight())?;
+                bytes_left = bytes_left.checked_sub(row.op.value_bytes())?;
                 rows.push((key, row));
             }
         }
@@ -102,7 +102,7 @@ impl Core {
     pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<PatchedMessage>> {
         // `Promised` answers a `Prepare`, and `Held` a `Read`.
         let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
-        if answer.weight() > PATCHED_BYTES_MAX {
+        if answer.transfer_cost() > PATCHED_BYTES_MAX {
             return None;
         }
         let bases = keys.iter().zip(votes).filter_map(|(key, vote)| match vote {
@@ -118,14 +118,14 @@ impl Core {
         if !has_pages && bases.iter().map(PatchBase::bytes).sum::<usize>() < BUNDLE_BASES_BYTES_MIN {
             return None;
         }
-        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), bases).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::Bundle(message.clone()), bases).map(Arc::new)
     }
 
     /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.
     pub(super) fn keys_to_patch(&self, member: usize, request: &BundleMessage) -> Option<Vec<Key>> {
         // A request's cost is its size, but at least a fixed number of bytes for each key.
         let may_be_patched = matches!(request.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
-            && request.cost() <= PATCHED_BYTES_MAX
+            && request.processing_cost() <= PATCHED_BYTES_MAX
             && self.members.supports_patches(member)
             && self.rounds.is_replica(Some(member), &request.shard);
         may_be_patched.then(|| request.keys())
@@ -150,7 +150,7 @@ impl Core {
             voted.or_else(|| files.row_without_waiting(address).filter(|row| row.upd == upd)?.op.value().cloned())
         };
         // A late answer to a round that has ended need not be resent.
-        let is_still_needed = |round| rounds.proposer().awaits_votes(round);
+        let is_still_needed = |round| rounds.proposer().is_reading_or_preparing(round);
         let failed_here = patcher.restore(prefix, batch, find_base, is_still_needed);
         members.report_unexpanded_patches(from, failed_here);
         let failed_at_peer = &prefix.unrestored;

@@ -34,7 +34,8 @@ impl Core {
     /// changed since they arrived.
     fn run_task_with_row(&mut self, now: Now, task: Task, stored: &Stored) {
         match task {
-            Task::Message { epoch, message, .. } if epoch != self.members.epoch() && message.body.is_of_epoch() => {}
+            Task::Message { epoch, message, .. }
+                if epoch != self.members.epoch() && message.body.requires_same_epoch() => {}
             Task::Message { from, message, .. } => self.on_message_with_row(now, from, message, stored),
             Task::Start(address) => self.start_round(now, &address, Some(stored)),
             Task::Chosen { address, record, decisions } => {
@@ -42,10 +43,12 @@ impl Core {
             }
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, .. } => {
-                block_in_place_if_costly(message.cost(), || self.on_bundle_request(now, from, address, message));
+                block_in_place_if_costly(message.processing_cost(), || {
+                    self.on_bundle_request(now, from, address, message)
+                });
             }
             Task::CommitBundle { bundle, completed, .. } => {
-                block_in_place_if_costly(bundle.cost(), || self.commit_bundle(now, bundle, completed));
+                block_in_place_if_costly(bundle.processing_cost(), || self.commit_bundle(now, bundle, completed));
             }
             Task::LocalWrite { address, op, id } => {
                 match self.requests.journal_local_write(now, &address, op, id, stored, &mut self.rounds) {
@@ -148,7 +151,7 @@ impl Core {
     /// Handles a shard file that has become unusable (rule 13 of docs/protocol.md). This node keeps voting on all other shards. The shard
     /// is named only in the log, because any client may be sent the reason for a refusal.
     pub(super) fn on_file_failed(&mut self, shard: &ShardId, error: &store::Error) {
-        let is_whole_disk = error.is_of_disk();
+        let is_whole_disk = error.affects_whole_disk();
         let has_stopped_voting = self.members.fence_reason().is_some();
         let is_known = self.rounds.acceptor().has_lost(shard) && !is_whole_disk;
         if has_stopped_voting || is_known {

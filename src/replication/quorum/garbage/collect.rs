@@ -27,11 +27,11 @@ use tokio::sync::Notify;
 
 use super::floors;
 use crate::clock::{Clock as _, nanos};
-use crate::replication::collection::{Agreement, LOOKS_MAX as PASSES_MAX, Schedule};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::quorum::peer_client::PeerClient;
-use crate::replication::wire::Collection as GcRound;
+use crate::replication::tombstone_gc::{Agreement, COMPARISONS_MAX, Schedule};
+use crate::replication::wire::GcRound;
 use crate::store;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId, ShardId};
@@ -76,13 +76,13 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         let now = collector.handles.clock.now();
         // A tombstone's ballot is a timestamp, and so normally gives its age. That fails if ballots are in the future, after clocks were
         // wrong. For that case, record the ceiling now: all ballots below it are at least as old as this sample.
-        collector.schedule.note(now, collector.handles.handshake.durable_ceiling());
+        collector.schedule.sample_ceiling(now, collector.handles.handshake.durable_ceiling());
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             collect_shard(&collector.handles, &shard, floor).await;
             // Whatever the outcome, skip the shard for a few checks: an attempt makes every replica read all its rows.
             let skip_until = collector.handles.clock.monotonic() + check_interval * SKIPPED_CHECKS;
-            collector.schedule.put_off(&shard, skip_until);
+            collector.schedule.postpone(&shard, skip_until);
         }
     }
 }
@@ -136,18 +136,18 @@ struct Collector {
 impl Collector {
     /// Counts this node's tombstones and updates the metrics.
     async fn count(&mut self) {
-        let with_tombstones = self.handles.store.remembering();
+        let with_tombstones = self.handles.store.summaries_with_tombstones();
         // The schedule forgets all other shards, and returns those whose tombstones have changed since they were last counted.
-        let to_recount = self.schedule.keep(&with_tombstones);
+        let to_recount = self.schedule.retain_and_list_uncounted(&with_tombstones);
         for shard in to_recount {
             let tombstone_checksum = with_tombstones.get(&shard).map_or(0, |summary| summary.sum.dead);
             let counted = match self.handles.store.find(&shard).await {
-                Ok(Some(copy)) => blocking(move || copy.tombstones()).await,
+                Ok(Some(copy)) => blocking(move || copy.count_tombstones()).await,
                 Ok(None) => continue,
                 Err(error) => Err(error.into()),
             };
             match counted {
-                Ok(tombstones) => self.schedule.count(shard, tombstone_checksum, tombstones),
+                Ok(tombstones) => self.schedule.record_count(shard, tombstone_checksum, tombstones),
                 Err(HelperError::Store(store::Error::Closed) | HelperError::Stopping) => {}
                 Err(error) => tracing::debug!(%shard, %error, "deletions could not be counted"),
             }
@@ -159,7 +159,7 @@ impl Collector {
 
 /// Collects one shard up to this GC floor if that is this node's job, and records the outcome in the metrics and the log.
 async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
-    let collected = match floors::replicas(handles, shard).await {
+    let collected = match floors::peers_if_coordinator(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {
             let gc_round = GcRound { shard: shard.clone(), floor, epoch };
             let ended = tokio::time::timeout(COLLECT_WITHIN, run_steps(handles, &gc_round, &peers)).await;
@@ -203,7 +203,7 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
     Ok(Collected::Done)
 }
 
-/// Compares the replicas' digests of their old rows, in up to `PASSES_MAX` passes. The digests leave out the tombstones up to
+/// Compares the replicas' digests of their old rows, in up to `COMPARISONS_MAX` passes. The digests leave out the tombstones up to
 /// `highest_floor`, because some replica has dropped those already.
 ///
 /// A digest has one checksum for each bucket of keys. New writes replace old rows at a different moment on each replica, so all buckets
@@ -215,13 +215,13 @@ async fn old_rows_agree(
     highest_floor: Ballot,
 ) -> Result<bool, HelperError> {
     let mut agreement = Agreement::default();
-    for pass in 0..PASSES_MAX {
+    for pass in 0..COMPARISONS_MAX {
         if pass > 0 {
             tokio::time::sleep(RECHECK_PAUSE).await;
         }
         let mut digests = try_join_all(peers.iter().map(|peer| peer.old_rows_digest(gc_round, highest_floor))).await?;
         digests.push(floors::old_rows_digest(handles, gc_round, highest_floor).await?);
-        let every_bucket_has_agreed = agreement.look(&digests);
+        let every_bucket_has_agreed = agreement.compare(&digests);
         if every_bucket_has_agreed {
             return Ok(true);
         }

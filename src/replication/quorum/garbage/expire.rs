@@ -28,7 +28,7 @@ use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::store::FreeSpace;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
@@ -170,7 +170,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         }
         tokio::select! {
             biased;
-            _ = handles.idle.next_tick_if_idle().then(|()| check_timer.tick()) => {
+            _ = handles.idle.delay_while_idle().then(|()| check_timer.tick()) => {
                 handles.store.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
             }
             Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
@@ -220,7 +220,7 @@ pub(super) async fn scan_expired(handles: &Handles, shard: &ShardId, limit: usiz
     let has_more = expired.len() >= limit;
     let (connected_slots, membership) = (connected(handles).await, handles.handshake.membership());
     expired.retain(|value| {
-        let home = membership.home(shard, &value.key, |member| connected_slots.contains(&member.replica()));
+        let home = membership.home(shard, &value.key, |member| connected_slots.contains(&member.slot_index()));
         home.is_some_and(|home| home.node == handles.handshake.node())
     });
     let bytes = expired.iter().map(|value| value.bytes).sum();
@@ -236,8 +236,13 @@ pub(super) async fn delete(
 ) -> Result<Option<Duration>, HelperError> {
     let (began, count) = (handles.clock.monotonic(), keys.len());
     let (shard, transaction) = (shard.clone(), no_op_write(keys));
-    let deletion =
-        |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), on_loss: OnLoss::Retry, reply };
+    let deletion = |reply| Input::Transact {
+        shard,
+        transaction,
+        timeout: Some(DELETE_WITHIN),
+        on_conflict: OnConflict::Retry,
+        reply,
+    };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
     handles.store.removed().expired.fetch_add(count as u64, Ordering::Relaxed);

@@ -65,7 +65,7 @@ async fn drain_backlog(handles: &Handles, shard: &ShardId) -> Result<(), HelperE
     let mut throttle = None;
     while is_growing(handles, shard) {
         // Go on only while the shard's file is open. It is while the shard is being written.
-        let Some(copy) = handles.store.cached(shard) else { break };
+        let Some(copy) = handles.store.get_if_open(shard) else { break };
         let shared_copy = Arc::clone(&copy);
         let (backlog_values, backlog_bytes) = blocking(move || shared_copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
         let times_threshold = (backlog_values / BACKLOG_VALUES).max(backlog_bytes / BACKLOG_BYTES);
@@ -101,7 +101,7 @@ async fn delete_and_grant_credit(
         let was_accepted = delete(handles, shard, keys).await?.is_some();
         if !was_accepted {
             // The usual cause is that there is no quorum.
-            return Err(HelperError::TooFewAsked);
+            return Err(HelperError::TooFewAnswers);
         }
         if let Some(throttle) = throttle {
             // Grant less than was freed, so that the backlog shrinks.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{GcRequest, Replicas};
-use crate::replication::wire::{Collection as GcRound, Refused};
+use crate::replication::wire::{GcRound, Refused};
 use crate::store::Shard;
 use crate::store::digest::Digest;
 use crate::telemetry;
@@ -34,7 +34,7 @@ pub(in crate::replication::quorum) async fn refuse_old_ballots(
 
 /// Has the driver make the refusal durable and settle the open votes. If an `epoch` is given, it must be the current one.
 async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
-    let request = |done| Input::Gc(GcRequest::Refuse { shard: shard.clone(), floor, epoch, done });
+    let request = |done| Input::Gc(GcRequest::RefuseOldBallots { shard: shard.clone(), floor, epoch, done });
     handles.wait_settled(request, HelperError::FloorNotPromised).await
 }
 
@@ -50,7 +50,7 @@ pub(in crate::replication::quorum) async fn old_rows_digest(
     check_refused_and_settled(handles, gc_round).await?;
     let upto = gc_round.floor;
     match handles.store.find(&gc_round.shard).await? {
-        Some(copy) => blocking(move || copy.digest_of_old(highest_current_floor, upto)).await,
+        Some(copy) => blocking(move || copy.digest_up_to_floor(highest_current_floor, upto)).await,
         None => Ok(Digest::new(highest_current_floor)),
     }
 }
@@ -90,7 +90,10 @@ pub(in crate::replication::quorum) async fn adopt(
 }
 
 /// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
-async fn check_refused_and_settled(handles: &Handles, GcRound { shard, floor, epoch }: &GcRound) -> Result<(), HelperError> {
+async fn check_refused_and_settled(
+    handles: &Handles,
+    GcRound { shard, floor, epoch }: &GcRound,
+) -> Result<(), HelperError> {
     let request = |done| Input::Gc(GcRequest::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
 }
@@ -125,7 +128,7 @@ async fn report_floor(handles: &Handles, shard: ShardId, floor: Ballot) -> Resul
 }
 
 /// The shard's other replicas, if this node is the coordinator of its garbage collection and all of them are reachable.
-pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
+pub(super) async fn peers_if_coordinator(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
     let request = |reply| Input::Gc(GcRequest::GetReplicas { shard: shard.clone(), reply });
     handles.ask(request).await?.ok_or(HelperError::Stopping)
 }

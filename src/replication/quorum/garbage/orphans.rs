@@ -21,14 +21,14 @@ use metrics::counter;
 use super::pacing::{DeletedRows, credit_remote_deletions};
 use super::sweep_plan::{SweepOutcome, SweepPlan};
 use crate::clock::Clock as _;
-use crate::collections::paged::{Generation, ROOT_PAGES, children_of, life_of as generation_of};
+use crate::collections::paged::{Generation, ROOT_PAGES, children_of, generation_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::{Decision, Proposal};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
-use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, owner_in};
+use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, parse_anchor_owner};
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
@@ -112,12 +112,12 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
         let shard = shard.clone();
         move |key: &Key| {
             membership
-                .home(&shard, key, |member| connected_slots.contains(&member.replica()))
+                .home(&shard, key, |member| connected_slots.contains(&member.slot_index()))
                 .is_some_and(|home| home.node == me)
         }
     };
     let shared_copy = Arc::clone(&copy);
-    let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.orphans(ANCHORS_MAX, is_home)).await?;
+    let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.find_orphans(ANCHORS_MAX, is_home)).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.store.throttles().begin(shard));
     let has_backlog = throttle.is_some();
@@ -157,9 +157,9 @@ async fn run_sweeps(
 async fn throttle_writers(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let (began, mut throttle) = (handles.clock.monotonic(), None);
     let mut outcome = SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) };
-    while let Some(copy) = handles.store.cached(shard) {
+    while let Some(copy) = handles.store.get_if_open(shard) {
         let (shared_copy, scan_began) = (Arc::clone(&copy), handles.clock.monotonic());
-        let (orphans, _) = blocking(move || shared_copy.orphans(ANCHORS_MAX, |_| true)).await?;
+        let (orphans, _) = blocking(move || shared_copy.find_orphans(ANCHORS_MAX, |_| true)).await?;
         outcome.scan_took = handles.clock.monotonic().saturating_sub(scan_began);
         if orphans.len() < BACKLOG_MIN {
             break;
@@ -195,14 +195,14 @@ impl Sweep<'_> {
     /// in use.
     async fn run(mut self, value: Value) -> Result<(), SweepError> {
         let (anchor, version) = self.anchor.clone();
-        let Some((generation, trimmed_page)) = Generation::of_anchor(&anchor) else { return Ok(()) };
+        let Some((generation, trimmed_page)) = Generation::of_anchor_or_marker(&anchor) else { return Ok(()) };
         if let Some(top_page) = trimmed_page {
             // A trim marker. Its value is the stamp of the subtree's top page (see `delete_subtree`).
             self.delete_subtree(generation, top_page, ANY_HEIGHT, Some(value.as_bytes().to_vec())).await?;
             return self.delete(vec![anchor]).await;
         }
         // The anchor of a whole generation. Its value names the owner's key.
-        let Some(owner) = owner_in(&value) else { return Ok(()) };
+        let Some(owner) = parse_anchor_owner(&value) else { return Ok(()) };
         let owner_row = self.read(owner.clone()).await?;
         if owner_row.is_some_and(|row| generation_of(&row.value) == Some(generation)) {
             return Ok(());
@@ -282,9 +282,9 @@ impl Sweep<'_> {
         let transaction =
             Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
         let (shard, timeout) = (self.copy.id().clone(), Some(STEP_TIMEOUT));
-        let request = |reply| Input::Transact { shard, transaction, timeout, on_loss: OnLoss::Retry, reply };
+        let request = |reply| Input::Transact { shard, transaction, timeout, on_conflict: OnConflict::Retry, reply };
         let outcomes = match self.handles.ask(request).await? {
-            Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
+            Some(Decision::Accept(TransactionOutcome { succeeded: true, outcomes })) => outcomes,
             _ => return Err(SweepError::Undecided),
         };
         // The outcomes are in the order of `then`, in which the pages come first.
@@ -312,7 +312,7 @@ impl Sweep<'_> {
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
             Proposal { shard: self.copy.id().clone(), key, update: Update::read(), timeout: Some(STEP_TIMEOUT) };
-        match self.handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await? {
+        match self.handles.ask(|reply| Input::Propose { proposal, on_conflict: OnConflict::Retry, reply }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{HandshakeState, NodeHandshake};
 use crate::cluster::hello::{self, Hello, Refusal};
-use crate::cluster::memory::{Standing, self_standing};
+use crate::cluster::memory::{VoteEligibility, own_vote_eligibility};
 use crate::replication::wire;
 use crate::transport;
 use crate::types::NodeId;
@@ -21,7 +21,7 @@ impl transport::Handshake for NodeHandshake {
             slot: state.slot(),
             epoch: state.local.membership.epoch(),
             voters: state.local.membership.old_voter_names(),
-            replication_factor: state.local.membership.placement().replication_factor,
+            replication_factor: state.local.membership.current_placement().replication_factor,
             wall: now.wall,
             storage_id: state.own_disk.storage_id,
             run: state.own_disk.run,
@@ -55,7 +55,7 @@ impl HandshakeState {
                 theirs.versions, self.local.cluster
             ));
         }
-        hello::judge(&self.local, theirs, peer).map_err(|refusal| refusal.to_string())?;
+        hello::check_hello(&self.local, theirs, peer).map_err(|refusal| refusal.to_string())?;
         self.check_capacity_for(peer)?;
         if let Some(clock_offset) =
             self.large_clock_offset.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME)
@@ -76,7 +76,7 @@ impl HandshakeState {
     /// Compares this node's disk with what the peer remembers of it. If the disk falls short of that, it has lost data.
     fn check_own_disk(&mut self, peer: &NodeId, theirs: &Hello) {
         if let Some(seen) = theirs.remembered
-            && let Standing::Forgot { reason } = self_standing(&self.own_disk, &seen)
+            && let VoteEligibility::Forgot { reason } = own_vote_eligibility(&self.own_disk, &seen)
         {
             let report = format!("{peer} says: {reason}");
             if seen.storage_id == self.own_disk.storage_id {
@@ -100,7 +100,7 @@ impl HandshakeState {
             return;
         }
         // A peer whose disk has lost state may connect, so that it learns of the problem. Its votes do not count.
-        let observed = self.memory.observe(peer, &theirs.figures());
+        let observed = self.memory.observe(peer, &theirs.disk_report());
         self.must_save_memory |= observed.changed_durably && self.local.membership.has_vote(peer);
     }
 }

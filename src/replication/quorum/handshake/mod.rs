@@ -26,11 +26,11 @@ use tokio::sync::watch;
 
 use crate::clock::{Clock, ClockOffset};
 use crate::cluster::founding::{Founding, founding};
-use crate::cluster::hello::{Hello, Local};
+use crate::cluster::hello::{Hello, LocalNode};
 use crate::cluster::membership::{Member, Membership};
-use crate::cluster::memory::{Figures, PeerMemory, Standing};
+use crate::cluster::memory::{DiskReport, PeerDiskRecords, VoteEligibility};
 use crate::cluster::protocol::{ProtocolLevel, SeenVersion};
-use crate::cluster::timekeeping::Reading;
+use crate::cluster::timekeeping::ClockReading;
 use crate::replication::journal::Header;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
@@ -52,10 +52,10 @@ pub struct NodeHandshake {
 #[derive(Debug)]
 struct HandshakeState {
     /// This node's name, cluster, protocol versions and configuration.
-    local: Local,
+    local: LocalNode,
     /// The state of this node's own disk, as its hellos report it.
-    own_disk: Figures,
-    memory: PeerMemory,
+    own_disk: DiskReport,
+    memory: PeerDiskRecords,
     /// The peer memory has a change that must reach the disk before that peer's votes count.
     must_save_memory: bool,
     connected: BTreeMap<NodeId, ConnectedPeer>,
@@ -72,7 +72,7 @@ struct HandshakeState {
     /// Why this disk has no slot yet, according to the last peer that was asked for one.
     why_no_slot: Option<String>,
     /// This node's last reading of the cluster's time, and what the monotonic clock showed then. `None` before the driver runs.
-    reading: Option<(Reading, Duration)>,
+    reading: Option<(ClockReading, Duration)>,
     /// The agreed offset of the cluster's time from the date, if it exceeds the allowed skew. Builds that know no offsets are then
     /// refused, because they would make the cluster's time jump to the date.
     large_clock_offset: Option<ClockOffset>,
@@ -92,7 +92,7 @@ impl HandshakeState {
     /// Only the voters' part of the peer memory is saved. So here and below, only a change that concerns a voter calls for a save.
     fn install_membership(&mut self, membership: Membership) {
         let is_member = |node: &NodeId| !membership.members_named(node).is_empty();
-        self.memory = self.memory.only(|node| self.connected.contains_key(node) || is_member(node));
+        self.memory = self.memory.filtered(|node| self.connected.contains_key(node) || is_member(node));
         let voters_have_changed = !membership.voters().eq(self.local.membership.voters());
         self.must_save_memory |= voters_have_changed;
         self.expect_member_disks(&membership);
@@ -107,7 +107,7 @@ impl HandshakeState {
             let has_vote = membership.has_vote(node);
             let is_tracked = has_vote || self.connected.contains_key(node) || self.memory.remembered(node).is_some();
             if is_tracked && let Some(disk) = membership.newest_disk(node) {
-                let is_new_disk = self.memory.expect(node, disk);
+                let is_new_disk = self.memory.set_expected_disk(node, disk);
                 self.must_save_memory |= is_new_disk && has_vote;
             }
         }
@@ -124,8 +124,8 @@ impl HandshakeState {
 
     /// The part of the peer memory that must survive a restart: the voters. Observers promise nothing, and are too many
     /// for the node header.
-    fn memory_to_save(&self) -> PeerMemory {
-        self.memory.only(|node| self.local.membership.has_vote(node))
+    fn memory_to_save(&self) -> PeerDiskRecords {
+        self.memory.filtered(|node| self.local.membership.has_vote(node))
     }
 
     /// Refuses protocol versions below `level` from now on. Older builds see that in the hello, and refuse this node
@@ -138,8 +138,8 @@ impl HandshakeState {
 
     /// True for the only voter of a cluster that has never had another member, and so has no written configuration.
     fn is_single_node(&self) -> bool {
-        let Local { node, membership, .. } = &self.local;
-        !membership.is_written() && matches!(membership.members(), [only] if only.node == *node)
+        let LocalNode { node, membership, .. } = &self.local;
+        !membership.is_stored() && matches!(membership.members(), [only] if only.node == *node)
     }
 
     fn protocol_level(&self) -> ProtocolLevel {
@@ -148,7 +148,7 @@ impl HandshakeState {
 
     /// The slot that the membership gives to this node on this disk, if it may use that slot.
     fn slot(&self) -> Option<Slot> {
-        let Local { node, membership, .. } = &self.local;
+        let LocalNode { node, membership, .. } = &self.local;
         let slot = membership.slot_of(node, self.own_disk.storage_id);
         let is_bound_to_disk = membership.newest_disk(node).is_some();
         slot.filter(|_| is_bound_to_disk || self.may_use_unbound_slot())
@@ -164,12 +164,12 @@ impl HandshakeState {
 
     /// Whether this is one of several initial voters, and knows of neither an existing cluster nor an earlier disk of its own.
     fn is_new_founder(&self) -> bool {
-        let Local { node, membership, .. } = &self.local;
+        let LocalNode { node, membership, .. } = &self.local;
         let is_one_of_several = membership.voters().count() > 1 && membership.voters().any(|voter| voter.node == *node);
         self.needs_written_membership
             && self.replaces_earlier_disk.is_none()
             && is_one_of_several
-            && !membership.is_written()
+            && !membership.is_stored()
     }
 }
 
@@ -177,8 +177,9 @@ impl NodeHandshake {
     /// Creates the handshake state for the node `local` on the disk that `header` describes. `process_id` is random, and new at
     /// each start.
     #[must_use]
-    pub fn new(local: Local, header: &Header, ceiling: Ballot, process_id: u64, clock: Arc<dyn Clock>) -> Self {
-        let own_disk = Figures { storage_id: header.storage_id(), run: process_id, ceiling, position: header.position() };
+    pub fn new(local: LocalNode, header: &Header, ceiling: Ballot, process_id: u64, clock: Arc<dyn Clock>) -> Self {
+        let own_disk =
+            DiskReport { storage_id: header.storage_id(), run: process_id, ceiling, position: header.position() };
         let replaces_earlier_disk = header.replaces_earlier_disk().map(str::to_owned);
         let membership = local.membership.clone();
         let (memory, connected) = (header.peers().clone(), BTreeMap::new());
@@ -218,11 +219,11 @@ impl NodeHandshake {
     }
 
     /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
-    pub(super) fn set_time_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
+    pub(super) fn set_time_reading(&self, reading: ClockReading, monotonic: Duration, max_skew: Duration) {
         let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
         let mut state = self.state.lock();
         state.reading = Some((reading, monotonic));
-        state.large_clock_offset = (reading.is_agreed && is_large).then_some(reading.clock_offset);
+        state.large_clock_offset = (reading.is_synchronized && is_large).then_some(reading.clock_offset);
     }
 
     /// Uses this configuration from now on.
@@ -270,18 +271,18 @@ impl NodeHandshake {
 
     /// This disk's identity, durable ceiling and journal position.
     #[must_use]
-    pub fn figures(&self) -> Figures {
+    pub fn disk_state(&self) -> DiskReport {
         self.state.lock().own_disk
     }
 
     /// The id of this node's disk.
     pub(crate) fn disk_id(&self) -> StorageId {
-        self.figures().storage_id
+        self.disk_state().storage_id
     }
 
     /// This node's ceiling, as far as it is durable.
     pub(super) fn durable_ceiling(&self) -> Ballot {
-        self.figures().ceiling
+        self.disk_state().ceiling
     }
 
     /// How often this data directory was opened.
@@ -314,20 +315,20 @@ impl NodeHandshake {
     }
 
     /// The peer memory that must be saved before the votes of newly met peers count. `None` if it is already saved.
-    pub(super) fn take_memory_to_save(&self) -> Option<PeerMemory> {
+    pub(super) fn take_memory_to_save(&self) -> Option<PeerDiskRecords> {
         let mut state = self.state.lock();
         std::mem::take(&mut state.must_save_memory).then(|| state.memory_to_save())
     }
 
     /// All that is remembered of the voters, if it differs from `saved`.
-    pub(super) fn memory_if_changed(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
+    pub(super) fn memory_if_changed(&self, saved: Option<&PeerDiskRecords>) -> Option<PeerDiskRecords> {
         let memory = self.state.lock().memory_to_save();
         (saved != Some(&memory)).then_some(memory)
     }
 
     /// Whether `peer`'s votes count.
-    pub(super) fn standing(&self, peer: &NodeId) -> Standing {
-        self.state.lock().memory.standing(peer)
+    pub(super) fn vote_eligibility(&self, peer: &NodeId) -> VoteEligibility {
+        self.state.lock().memory.vote_eligibility(peer)
     }
 
     /// The highest known ceiling of `peer` on the given disk, or on any disk if none is given.
@@ -341,7 +342,7 @@ impl NodeHandshake {
 
     /// `peer` has voted from this disk, up to this ballot.
     pub(super) fn on_vote(&self, peer: &NodeId, disk: StorageId, at: Ballot) {
-        self.state.lock().memory.voted(peer, disk, at);
+        self.state.lock().memory.record_vote(peer, disk, at);
     }
 
     /// Records that `peer` has connected with this hello.
@@ -367,7 +368,7 @@ impl NodeHandshake {
     /// The next step toward founding the cluster. `None` unless this is an initial voter on a new disk.
     pub(super) fn founding(&self) -> Option<Founding> {
         let state = self.state.lock();
-        let Local { node, membership, .. } = &state.local;
+        let LocalNode { node, membership, .. } = &state.local;
         let new_disk = |peer: &NodeId| {
             state
                 .connected
@@ -389,7 +390,7 @@ impl NodeHandshake {
     }
 
     /// Raises what is remembered of `peer` to the state of its disk that it has spread by gossip.
-    pub(crate) fn on_gossip(&self, peer: &NodeId, disk_state: &Figures) {
+    pub(crate) fn on_gossip(&self, peer: &NodeId, disk_state: &DiskReport) {
         self.state.lock().memory.raise(peer, disk_state);
     }
 }

@@ -1,7 +1,7 @@
 //! Limits on observers: how many may connect, and how many get their own metrics.
 
 use super::{HandshakeState, NodeHandshake};
-use crate::cluster::hello::Local;
+use crate::cluster::hello::LocalNode;
 use crate::cluster::membership::OBSERVERS_MAX;
 use crate::types::NodeId;
 
@@ -17,7 +17,7 @@ impl HandshakeState {
 
     /// Fails if `peer` would be one observer too many.
     pub(super) fn check_capacity_for(&self, peer: &NodeId) -> Result<(), String> {
-        let Local { node, membership, .. } = &self.local;
+        let LocalNode { node, membership, .. } = &self.local;
         if self.connected_without_vote() < OBSERVERS_MAX
             || self.connected.contains_key(peer)
             || membership.has_vote(peer)
@@ -33,7 +33,7 @@ impl NodeHandshake {
     /// maximum.
     pub(crate) fn observers_expected(&self) -> usize {
         let state = self.state.lock();
-        let Local { node, membership, .. } = &state.local;
+        let LocalNode { node, membership, .. } = &state.local;
         if state.slot().is_none() && !membership.has_vote(node) {
             return OBSERVERS_MAX;
         }

@@ -25,12 +25,12 @@ enum DiskClaim {
 
 /// The standing that `a` gives `b`, if it remembers `b` with disk 8 and `b` connects with disk 9. `membership` makes their configuration
 /// from that of epoch 1, which names no disks.
-fn standing_after_disk_change(membership: impl FnOnce(Membership) -> Membership, claim: DiskClaim) -> Standing {
+fn standing_after_disk_change(membership: impl FnOnce(Membership) -> Membership, claim: DiskClaim) -> VoteEligibility {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
     let [a, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
-    let disk_state = |disk| Figures { storage_id: StorageId(disk), run: disk, ceiling: Ballot(10), position: 10 };
-    let mut memory = PeerMemory::default();
+    let disk_state = |disk| DiskReport { storage_id: StorageId(disk), run: disk, ceiling: Ballot(10), position: 10 };
+    let mut memory = PeerDiskRecords::default();
     let _ = memory.observe(&b, &disk_state(8));
     journal.header_mut().set_peers(memory).unwrap();
     let membership = membership(Membership::epoch_one(vec![a.clone(), b.clone()]).unwrap());
@@ -51,10 +51,10 @@ fn standing_after_disk_change(membership: impl FnOnce(Membership) -> Membership,
         is_new: claim == DiskClaim::New,
         remembered: None,
     };
-    let local = Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a, membership };
+    let local = LocalNode { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a, membership };
     let handshake = NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
     handshake.check(&b, &hello.encode()).unwrap();
-    handshake.standing(&b)
+    handshake.vote_eligibility(&b)
 }
 
 /// Regression: one node that was downgraded made the cluster's time jump. Values were deleted, and a lock had two holders.
@@ -65,7 +65,7 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
     let handshake = |n: usize, max| {
         let (journal, _) = Journal::open(JournalConfig::at(dirs[n].path()), n as u64).unwrap();
         let (versions, membership) = (hello::Versions { min: 1, max }, Membership::epoch_one(names.to_vec()).unwrap());
-        let local = Local { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
+        let local = LocalNode { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
         NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
     };
     let a = handshake(0, 3);
@@ -74,8 +74,12 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
     for (version, clock_offset, is_agreed, is_admitted) in
         [(2, -3600, true, false), (1, 60, true, false), (3, 60, true, true), (2, 1, true, true), (2, 60, false, true)]
     {
-        let reading =
-            Reading { time: 0, extra_nanos: 0, clock_offset: ClockOffset::of_seconds(clock_offset), is_agreed };
+        let reading = ClockReading {
+            base_time: 0,
+            slew_remaining_nanos: 0,
+            clock_offset: ClockOffset::of_seconds(clock_offset),
+            is_synchronized: is_agreed,
+        };
         a.set_time_reading(reading, Duration::ZERO, Duration::from_secs(1));
         let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
         assert_eq!(checked.is_ok(), is_admitted, "version {version}, offset {clock_offset}: {checked:?}");
@@ -87,9 +91,10 @@ fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
 #[test]
 fn the_disk_that_the_configuration_names_is_the_one_that_is_expected_from_the_start() {
     let [_, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
-    let with_new_disk_of_b =
-        |epoch_one: Membership| epoch_one.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap();
-    assert_eq!(standing_after_disk_change(with_new_disk_of_b, DiskClaim::Established), Standing::Good);
+    let with_new_disk_of_b = |epoch_one: Membership| {
+        epoch_one.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap()
+    };
+    assert_eq!(standing_after_disk_change(with_new_disk_of_b, DiskClaim::Established), VoteEligibility::Good);
 }
 
 /// Regression: every pod that a Deployment ever had stayed in the node header. After some hundreds it was full, and the voters stopped
@@ -99,7 +104,8 @@ fn observers_do_not_fill_the_node_header_or_the_metrics() {
     let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
     let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
     let membership = crate::cluster::membership::fixtures::cluster(3, None);
-    let local = |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: membership.clone() };
+    let local =
+        |node| LocalNode { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: membership.clone() };
     let handshake_of = |node| NodeHandshake::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
     let (handshake, pod) = (handshake_of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
     // Connect as many observers as are allowed.
@@ -126,6 +132,6 @@ fn a_new_disk_counts_as_having_lost_promises_only_in_a_founded_cluster() {
     // A configuration that names any disk counts as written, so the cluster is founded.
     let with_disk_of_a_only =
         |epoch_one: Membership| epoch_one.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));
-    assert!(matches!(standing_after_disk_change(with_disk_of_a_only, DiskClaim::New), Standing::Forgot { .. }));
-    assert_eq!(standing_after_disk_change(|unfounded| unfounded, DiskClaim::New), Standing::Good);
+    assert!(matches!(standing_after_disk_change(with_disk_of_a_only, DiskClaim::New), VoteEligibility::Forgot { .. }));
+    assert_eq!(standing_after_disk_change(|unfounded| unfounded, DiskClaim::New), VoteEligibility::Good);
 }

@@ -27,9 +27,9 @@ use super::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Findings, OtherReplicas, Scrubber, 
 use crate::cluster::membership::majority;
 use crate::replication::quorum::handles::{HelperError, blocking};
 use crate::replication::quorum::peer_client::{PeerClient, ReplicaAnswer};
-use crate::replication::repair::portions as split_into_requests;
+use crate::replication::repair::split_into_requests;
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
-use crate::store::{self, Agreed as Chunk, RowRepair, Seen as RowFingerprint, Shard, StoredRow};
+use crate::store::{self, CommittedChunk as Chunk, RowRepair, RowState as RowFingerprint, Shard, StoredRow};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// The other replicas' answers about one chunk.
@@ -81,7 +81,8 @@ impl Scrubber {
 
     /// Reads the committed live rows that follow the key `after`. The chunk's `next` is its last key, or `None` at the end of the shard.
     async fn read_chunk(&self, copy: Arc<Shard>, after: Option<Key>) -> Result<Chunk, HelperError> {
-        let chunk = blocking(move || copy.agreed(after.as_ref(), None, CHUNK_ROWS_MAX, CHUNK_BYTES_MAX)).await?;
+        let chunk =
+            blocking(move || copy.committed_chunk(after.as_ref(), None, CHUNK_ROWS_MAX, CHUNK_BYTES_MAX)).await?;
         self.rows_metric.increment(chunk.rows.len() as u64);
         self.bytes_metric.increment(chunk.bytes);
         self.update_status(|status| {
@@ -106,7 +107,7 @@ impl Scrubber {
         });
         let answers: ChunkAnswers = join_all(asked).await.into_iter().flatten().collect();
         if answers.len() + usize::from(others.is_replica_here) < majority(others.replicas) {
-            return Err(HelperError::TooFewAsked);
+            return Err(HelperError::TooFewAnswers);
         }
         Ok(answers)
     }
@@ -199,7 +200,7 @@ async fn write_repairs(copy: Arc<Shard>, repairs: Vec<RowRepair>) -> Result<u64,
     blocking(move || {
         let mut repaired = 0;
         for repair in repairs {
-            repaired += u64::from(copy.mend(&repair)?);
+            repaired += u64::from(copy.repair_row(&repair)?);
         }
         Ok(repaired)
     })

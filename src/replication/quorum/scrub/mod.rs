@@ -231,7 +231,7 @@ impl Scrubber {
 
     async fn read_scrubbed(&self, shard: &ShardId) -> Option<i64> {
         let copy = self.handles.store.find(shard).await.ok()??;
-        blocking(move || copy.scrubbed()).await.ok()
+        blocking(move || copy.last_scrub_time()).await.ok()
     }
 
     /// The shards on this disk that this node is to hold.
@@ -248,7 +248,7 @@ impl Scrubber {
             tracing::warn!(%error, "the shards to scrub could not be listed");
             Vec::new()
         });
-        let holders = self.handles.holders();
+        let holders = self.handles.shard_holders();
         shards.retain(|shard| holders.is_held_here(shard));
         shards
     }
@@ -349,11 +349,11 @@ impl Scrubber {
         let bytes = copy.bytes_on_disk();
         let shared_copy = copy.clone();
         // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
-        if let Some(damage) = blocking(move || shared_copy.damage()).await? {
+        if let Some(damage) = blocking(move || shared_copy.check_integrity()).await? {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
-                self.handles.store.give_up(shard, damage);
+                self.handles.store.poison_as_damaged(shard, damage);
                 self.altered_files.increment();
                 return Ok(None);
             }
@@ -380,14 +380,14 @@ impl Scrubber {
         }
         let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
         let now = self.now();
-        blocking(move || copy.set_scrubbed(now)).await?;
+        blocking(move || copy.set_last_scrub_time(now)).await?;
         Ok(Some(findings))
     }
 
     async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {
         let voters = self.handles.ask(|reply| Input::GetVoters { reply }).await?.ok_or(HelperError::Stopping)?;
         if voters.membership.is_joint() {
-            return Err(HelperError::Change("a change of voters is under way".to_owned()));
+            return Err(HelperError::MembershipChange("a change of voters is under way".to_owned()));
         }
         let replicas = voters.membership.new_replicas(shard);
         let is_replica_here = self.handles.own_slot().is_some_and(|me| replicas.contains(&me));

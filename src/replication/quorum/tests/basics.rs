@@ -67,7 +67,8 @@ async fn a_contended_key_is_written_at_its_home() {
     let (accepted, unknown) = assert_counted_once(clients, &cluster.nodes[0]).await;
     let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
     // Check that some update was in fact forwarded to the home.
-    wait_until(&format!("a write is forwarded to its home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
+    wait_until(&format!("a write is forwarded to its home; {unknown} unknown of {accepted}"), async || forwarded() > 0)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,20 +15,20 @@ struct MessageLimit {
 }
 
 impl NetworkModel for MessageLimit {
-    fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, _: usize) -> Fate {
+    fn message(&self, from: &NodeId, to: &NodeId, lane: Lane, _: usize) -> MessageOutcome {
         let left = if to.as_str() == "b" { &self.to_b } else { &self.to_c };
         if lane != Lane::Protocol || from.as_str() != "a" || left.load(Ordering::Relaxed) < 0 {
-            return Fate::Arrives(Duration::ZERO);
+            return MessageOutcome::Arrives(Duration::ZERO);
         }
         let passes = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some((left - 1).max(0)));
-        if passes.is_ok_and(|left| left > 0) { Fate::Arrives(Duration::ZERO) } else { Fate::Lost }
+        if passes.is_ok_and(|left| left > 0) { MessageOutcome::Arrives(Duration::ZERO) } else { MessageOutcome::Lost }
     }
 }
 
 /// A cluster whose messages from `a` can be limited, and the limits, which are off at first.
 async fn limited_cluster() -> (Cluster, Arc<MessageLimit>) {
     let network_model = Arc::new(MessageLimit { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
-    let cluster = Cluster::start_on(Network::under(network_model.clone())).await;
+    let cluster = Cluster::start_on(Network::with_model(network_model.clone())).await;
     cluster.put_everywhere("before", "v").await;
     (cluster, network_model)
 }

@@ -78,7 +78,7 @@ impl Node {
 
 impl Cluster {
     /// Adds two observers, d and e, that use the shard and are not connected to each other. Returns their indexes.
-    pub(super) async fn join_apart(&mut self) -> (usize, usize) {
+    pub(super) async fn add_two_unconnected_observers(&mut self) -> (usize, usize) {
         let (d, e) = (self.join("d", &NAMES).await, self.join("e", &NAMES).await);
         self.cut("d", "e");
         for n in [d, e] {
@@ -161,7 +161,7 @@ async fn an_observer_that_knows_only_addresses_reads_and_writes() {
 #[tokio::test(start_paused = true)]
 async fn unconnected_observers_get_each_others_writes() {
     let mut cluster = Cluster::start().await;
-    let (d, e) = cluster.join_apart().await;
+    let (d, e) = cluster.add_two_unconnected_observers().await;
     // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 writes would
     // exceed the timeout.
     let all_arrived = tokio::time::timeout(TEST_TIMEOUT, async {
@@ -206,7 +206,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
             Some(Duration::from_millis(100))
         }
     }
-    let mut cluster = Cluster::start_on(Network::under(Arc::new(SlowCalls))).await;
+    let mut cluster = Cluster::start_on(Network::with_model(Arc::new(SlowCalls))).await;
     let value = "v".repeat(512 * 1024);
     for n in 0..KEYS {
         cluster.nodes[0].update_ok(&format!("k{n}"), put(&value)).await;
@@ -291,7 +291,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
         for (n, name) in NAMES.iter().enumerate() {
             let slots = |node: &Node| -> Vec<usize> {
                 let membership = node.replicator.membership().borrow().clone();
-                membership.voters().filter(|voter| voter.node.as_str() == *name).map(Member::replica).collect()
+                membership.voters().filter(|voter| voter.node.as_str() == *name).map(Member::slot_index).collect()
             };
             // Once the node is ready, it must vote with exactly one slot, that of its new disk.
             let before = slots(&cluster.nodes[n]);

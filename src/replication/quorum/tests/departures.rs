@@ -31,10 +31,10 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     }
     let forwarded = |n: usize| cluster.nodes[n].replicator.status().forwarded;
     let others: Vec<usize> = (0..3).filter(|n| *n != home).collect();
-    // Wait until both other nodes forward to the home. Then `retire` it: it takes no new updates, and must finish those in flight although
+    // Wait until both other nodes forward to the home. Then `drain` it: it takes no new updates, and must finish those in flight although
     // more keep arriving.
     wait_until("both other nodes forward writes to the home", async || others.iter().all(|n| forwarded(*n) > 0)).await;
-    let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.retire()).await;
+    let within = tokio::time::timeout(TEST_TIMEOUT, cluster.nodes[home].replicator.drain()).await;
     assert!(within.is_ok(), "the updates in flight must end, although new ones keep arriving");
     // The retired home still votes, and refuses forwarded updates explicitly. Wait until more are forwarded: their origins must then
     // propose them, or a client above panics.
@@ -42,7 +42,7 @@ async fn an_update_that_a_stopping_home_refuses_is_proposed_at_its_origin() {
     wait_until("they still try it", async || others.iter().map(|n| forwarded(*n)).sum::<u64>() > before).await;
     // Tell the others to stop forwarding to the home. Then check that every accepted increment was counted exactly once.
     for n in &others {
-        cluster.nodes[*n].replicator.avoid(vec![node(NAMES[home])]).await;
+        cluster.nodes[*n].replicator.stop_forwarding_to(vec![node(NAMES[home])]).await;
     }
     stop.cancel();
     assert_counted_once(clients, &cluster.nodes[others[0]]).await;

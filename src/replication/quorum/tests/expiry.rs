@@ -2,7 +2,7 @@
 //! accepted, `stored` is a node's own row or tombstone, and clock skews are in seconds.
 
 use super::*;
-use crate::store::feed::Taken;
+use crate::store::feed::EventBatch;
 use crate::types::Expiry;
 
 /// A put of a value with this time to live, by the time of `node`.
@@ -15,7 +15,7 @@ fn put_with_ttl(node: &Node, value: &'static str, ttl: Duration) -> Update {
 async fn expired_values_are_deleted_everywhere_and_watchers_see_them_as_expired() {
     let cluster = Cluster::start().await;
     let watch = cluster.nodes[1].watch("");
-    watch.begin_now();
+    watch.skip_to_latest();
     for n in 0..30 {
         let node = &cluster.nodes[n % 3];
         node.update_ok(&format!("k{n}"), put_with_ttl(node, "v", Duration::from_millis(300))).await;
@@ -33,7 +33,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_see_them_as_expired(
     let mut deleted = 0;
     while deleted < 30 {
         watch.changed().await;
-        let Taken { events, .. } = watch.take(100, 1 << 20).unwrap();
+        let EventBatch { events, .. } = watch.take(100, 1 << 20).unwrap();
         let of_expiry = events.iter().filter(|event| event.op == Op::Del);
         deleted += of_expiry.inspect(|event| assert!(event.has_expired, "{event:?}")).count();
     }

@@ -22,8 +22,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     // The journal has 599 undecided votes. The shard file already holds all but the last ten as committed.
     let name = |n: i64| format!("k{n}");
     let mut journal = journal_at(dir.path());
-    let entries: Vec<_> =
-        (1..600).map(|n| Entry::Accepted(address_of(&name(n)), record(old_ballot(n), "v"))).collect();
+    let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(address_of(&name(n)), record(old_ballot(n), "v"))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
     let store = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
@@ -52,11 +51,11 @@ async fn slow_files_are_read_ahead() {
     }
     // The row is not cached and the file counts as slow, so the driver would have to wait, until the row is read ahead.
     let keys = || vec![key("k1")];
-    assert!(first.store.has_to_wait(&shard(), keys));
+    assert!(first.store.would_block(&shard(), keys));
     first.store.read_ahead(&shard(), keys()).await.unwrap();
-    assert!(!first.store.has_to_wait(&shard(), keys));
+    assert!(!first.store.would_block(&shard(), keys));
     // Reads, writes and quorum reads still give the right results while the files count as slow.
-    let row = second.open_shard().await.read_elsewhere(&key("k2")).await.unwrap();
+    let row = second.open_shard().await.read_without_blocking(&key("k2")).await.unwrap();
     assert_eq!(row.unwrap().value, Value::from("v"));
     let writes = (0..20).map(|n| async move {
         let name = format!("k{n}");

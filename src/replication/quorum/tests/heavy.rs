@@ -67,11 +67,11 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     struct Slow;
 
     impl NetworkModel for Slow {
-        fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
-            Fate::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
+        fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> MessageOutcome {
+            MessageOutcome::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
         }
     }
-    Cluster::with_abandoned_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.assert_bundle_completed().await;
+    Cluster::with_abandoned_bundle(Network::with_model(Arc::new(Slow)), 4, &[2]).await.assert_bundle_completed().await;
 }
 
 /// The network turns every large request (a chunk) into one of an unknown kind, as a node without chunking would see it.
@@ -84,7 +84,10 @@ async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
             if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
         }
     }
-    Cluster::with_abandoned_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.assert_bundle_completed().await;
+    Cluster::with_abandoned_bundle(Network::with_model(Arc::new(Unknown)), 9, &[1, 2])
+        .await
+        .assert_bundle_completed()
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +112,7 @@ async fn values_that_a_transaction_reads_count_toward_its_size_limit() {
 /// A write of one key finishes before the Prepare of a thousand keys has even arrived. It must not starve those transactions.
 #[tokio::test(start_paused = true)]
 async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
-    let cluster = Cluster::start_on(Network::under(Arc::new(Bandwidth { bytes_per_second: 1 << 20 }))).await;
+    let cluster = Cluster::start_on(Network::with_model(Arc::new(Bandwidth { bytes_per_second: 1 << 20 }))).await;
     let adds =
         Transaction { then: large_keys(1_100).map(|key| (key, Change::Add(1))).collect(), ..Transaction::default() };
     let keep_busy = async |node: &Node| loop {

@@ -29,7 +29,7 @@ impl Partition {
     /// Starts a cluster of a, b and c in which the node `name` can be cut off. Nothing is dropped until `begin`.
     async fn of(name: &str) -> (Arc<Self>, Cluster) {
         let partition = Arc::new(Self { node: node(name), drops_inbound: false.into(), drops_outbound: false.into() });
-        (partition.clone(), Cluster::start_on(Network::under(partition)).await)
+        (partition.clone(), Cluster::start_on(Network::with_model(partition)).await)
     }
 
     /// From now on the node receives nothing if it `drops_inbound`, and what it sends is lost if it `drops_outbound`.
@@ -40,8 +40,8 @@ impl Partition {
 }
 
 impl NetworkModel for Partition {
-    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
-        self.packet(from, to).map_or(Fate::Lost, Fate::Arrives)
+    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> MessageOutcome {
+        self.packet(from, to).map_or(MessageOutcome::Lost, MessageOutcome::Arrives)
     }
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
@@ -65,10 +65,10 @@ struct Loss {
 }
 
 impl NetworkModel for Loss {
-    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
+    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> MessageOutcome {
         let is_hit = self.is_everywhere || [from, to].contains(&&node("c"));
         let losses = std::iter::repeat(()).take_while(|()| is_hit && self.rng.lock().random_bool(self.share));
-        Fate::Arrives(ONE_WAY + losses.map(|()| self.again_after).sum::<Duration>())
+        MessageOutcome::Arrives(ONE_WAY + losses.map(|()| self.again_after).sum::<Duration>())
     }
 }
 
@@ -105,7 +105,10 @@ async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuse
         let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].wait_reachable(1)).await;
         let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
         let is_refused = matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_))));
-        assert!(noticed.is_ok() && is_refused, "drops inbound: {drops_inbound}, outbound: {drops_outbound}: {refused:?}");
+        assert!(
+            noticed.is_ok() && is_refused,
+            "drops inbound: {drops_inbound}, outbound: {drops_outbound}: {refused:?}"
+        );
     }
 }
 
@@ -131,7 +134,7 @@ async fn all_make_progress_within_ten_seconds_on_links_that_lose_packets_flap_or
         ("flapping", loss(0.5, false, 350), 2),
         ("slow", Arc::new(Bandwidth { bytes_per_second: 32_000 }), 3),
     ] {
-        let cluster = Cluster::start_on(Network::under(network_model)).await;
+        let cluster = Cluster::start_on(Network::with_model(network_model)).await;
         let progress = timeout(PROGRESS_WITHIN, join_all(cluster.nodes[..writers].iter().map(ten_writes))).await;
         assert!(progress.is_ok(), "{links}");
     }
@@ -141,7 +144,7 @@ async fn all_make_progress_within_ten_seconds_on_links_that_lose_packets_flap_or
 async fn three_of_five_make_progress_within_ten_seconds() {
     let partition = Arc::new(Partition { node: node("a"), drops_inbound: false.into(), drops_outbound: false.into() });
     let opts = NodeOptions { voters: &["a", "b", "c", "d", "e"], ..NodeOptions::default() };
-    let cluster = Cluster::start_unconnected(Network::under(partition.clone()), opts).await.connected().await;
+    let cluster = Cluster::start_unconnected(Network::with_model(partition.clone()), opts).await.connected().await;
     join_all(cluster.nodes.iter().map(ten_writes)).await;
     partition.begin(true, true);
     // Node a has fallen silent, and b (index 1) now loses its links. The other three are still a majority.

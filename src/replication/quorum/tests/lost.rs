@@ -139,7 +139,10 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     for n in [1, 2] {
         cluster.start_node(n).await;
         // The node reports the shard as lost.
-        wait_until("the file is reported as lost", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
+        wait_until("the file is reported as lost", async || {
+            cluster.nodes[n].replicator.lost_shards.borrow().len() == 1
+        })
+        .await;
     }
     let node = &cluster.nodes[1];
     node.wait_reachable(2).await;
@@ -150,7 +153,7 @@ async fn deleted_files_are_detected_and_recover_keeps_the_remaining_rows() {
     cluster.start_node(0).await;
     wait_until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
     for node in &cluster.nodes {
-        wait_until("none is lost", async || node.replicator.lost_note().is_none()).await;
+        wait_until("none is lost", async || node.replicator.lost_shards_warning().is_none()).await;
         node.wait_reachable(3).await;
         assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().value, Value::from("v"));
     }

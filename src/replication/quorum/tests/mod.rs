@@ -39,7 +39,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::clock::{Clock, HybridClock, Now, OsClock};
-use crate::cluster::hello::{Local, PROTOCOL_VERSIONS, Versions};
+use crate::cluster::hello::{LocalNode, PROTOCOL_VERSIONS, Versions};
 use crate::disk::{Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{Durability, Journal, JournalConfig};
@@ -48,7 +48,7 @@ use crate::replication::register::{Address, Entry, Lineage, LocalWrite, Lsn, Rec
 use crate::replication::wire::{self, Batch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::store::{Frame, Shard, Store, StoreConfig, StoredRow, feed};
-use crate::transport::memory::{Fate, MemoryTransport, Network, NetworkModel};
+use crate::transport::memory::{MemoryTransport, MessageOutcome, Network, NetworkModel};
 use crate::transport::{Call, Event, Lane, Transport};
 use crate::types::{Ballot, Key, Value};
 
@@ -131,8 +131,8 @@ impl Clock for SettableClock {
 struct Latency(Duration);
 
 impl NetworkModel for Latency {
-    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> Fate {
-        Fate::Arrives(self.0)
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> MessageOutcome {
+        MessageOutcome::Arrives(self.0)
     }
 
     fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
@@ -146,8 +146,8 @@ struct Bandwidth {
 }
 
 impl NetworkModel for Bandwidth {
-    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
-        Fate::Arrives(Duration::from_secs(bytes as u64) / self.bytes_per_second)
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> MessageOutcome {
+        MessageOutcome::Arrives(Duration::from_secs(bytes as u64) / self.bytes_per_second)
     }
 }
 
@@ -238,10 +238,14 @@ impl Node {
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),
         };
         let first = if voters.is_empty() { first } else { first.with_replication_factor(factor).unwrap() };
-        let installed = Installed::read(&store, &recovered, first).await.unwrap();
+        let installed = InstalledMembership::read(&store, &recovered, first).await.unwrap();
         // Join the in-memory network, and start the driver.
-        let local =
-            Local { versions, cluster: "test".to_owned(), node: node(name), membership: installed.membership.clone() };
+        let local = LocalNode {
+            versions,
+            cluster: "test".to_owned(),
+            node: node(name),
+            membership: installed.membership.clone(),
+        };
         let ceiling = recovered.restored.ceiling;
         let handshake = NodeHandshake::new(local, journal.header(), ceiling, rand::random(), clock.clone());
         let handshake = Arc::new(handshake);
@@ -411,7 +415,7 @@ impl Cluster {
 
     /// Starts a cluster whose messages take this long, so that a test can act between the phases of a round.
     async fn start_with_latency_ms(millis: u64) -> Self {
-        Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
+        Self::start_on(Network::with_model(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
 
     /// Starts a cluster that garbage-collects tombstones after `grace`.

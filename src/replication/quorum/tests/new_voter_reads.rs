@@ -46,7 +46,7 @@ impl NetworkModel for CatchUpBlocker {
 /// Starts three nodes that all have the key `k`. Also returns the blocker of their network, which blocks no node yet.
 async fn start_three_with_key() -> (Cluster, Arc<CatchUpBlocker>) {
     let blocker = Arc::<CatchUpBlocker>::default();
-    let cluster = Cluster::start_on(Network::under(blocker.clone())).await;
+    let cluster = Cluster::start_on(Network::with_model(blocker.clone())).await;
     cluster.put_everywhere("k", "v").await;
     (cluster, blocker)
 }
@@ -61,7 +61,10 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
         let new_voter = &cluster.nodes[2];
         new_voter.wait_for_config(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
         new_voter.wait_reachable(3).await;
-        assert!(!new_voter.replicator.has_copy(&shard()) && !new_voter.replicator.holds_every_shard(), "after {restarts} restarts");
+        assert!(
+            !new_voter.replicator.has_copy(&shard()) && !new_voter.replicator.holds_every_shard(),
+            "after {restarts} restarts"
+        );
         assert!(new_voter.replicator.status().ready().is_err(), "after {restarts} restarts");
         cluster.restart(2).await;
     }
@@ -122,7 +125,8 @@ async fn a_caught_up_voter_serves_local_reads_after_a_restart_without_peers() {
 async fn a_new_disk_is_caught_up_once_it_has_compared_with_a_majority() {
     let blocker = Arc::<CatchUpBlocker>::default();
     // Without a replication factor, all five voters replicate every shard. Node a is cut off, and misses the write.
-    let mut cluster = Cluster::start_five(Network::under(blocker.clone()), NodeOptions { factor: None, ..opts() }).await;
+    let mut cluster =
+        Cluster::start_five(Network::with_model(blocker.clone()), NodeOptions { factor: None, ..opts() }).await;
     cluster.isolate(0);
     cluster.nodes[4].wait_reachable(4).await;
     cluster.nodes[4].update_ok("k", put("v")).await;
@@ -182,7 +186,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_is_fetched_anew_on_another_disk() {
     let mut cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     // Node `n` is no replica of the shard. It gets a copy by reading it.
     let n = others[0];
     cluster.nodes[replicas[0]].update_ok("k", put("old")).await;

@@ -11,7 +11,7 @@ use crate::store::{Error, ListQuery};
 
 impl Node {
     /// Makes a local write, or a local deletion if `value` is `None`. Returns its version, or zero for a deletion.
-    async fn own(&self, name: &str, value: Option<&str>) -> Result<Ballot, Error> {
+    async fn write_local(&self, name: &str, value: Option<&str>) -> Result<Ballot, Error> {
         let shard = self.store.get(&shard()).await?;
         let outcome = shard.write_local(&key(name), value.map_or_else(Update::del, put), None).await?;
         assert_eq!(outcome.verdict, Verdict::Written);
@@ -66,8 +66,8 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].put_ok("old", "1").await;
     cluster.isolate_first().await;
-    let upd = cluster.nodes[0].own("new", Some("mine")).await.unwrap();
-    cluster.nodes[0].own("old", None).await.unwrap();
+    let upd = cluster.nodes[0].write_local("new", Some("mine")).await.unwrap();
+    cluster.nodes[0].write_local("old", None).await.unwrap();
     let row = Some(Row { value: Value::from("mine"), upd });
     assert_eq!((cluster.nodes[0].read_local("new").await, cluster.nodes[0].value("old").await), (row.clone(), None));
     assert_eq!(cluster.nodes[0].listed().await, [("new".to_owned(), Value::from("mine"))]);
@@ -75,7 +75,7 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
 
     cluster.restart(0).await;
     assert_eq!((cluster.nodes[0].read_local("new").await, cluster.nodes[0].value("old").await), (row, None));
-    let later = cluster.nodes[0].own("new", Some("later")).await.unwrap();
+    let later = cluster.nodes[0].write_local("new", Some("later")).await.unwrap();
     assert!(later > upd);
     // The outbox has one entry per key: the second write of `new` has replaced the first.
     cluster.nodes[0].wait_for_status("two keys", |status| status.outbox.entries == 2).await;
@@ -93,7 +93,7 @@ async fn a_local_write_needs_no_peer_and_is_proposed_once_there_is_a_quorum() {
 async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     let mut cluster = Cluster::start().await;
     cluster.isolate_first().await;
-    cluster.nodes[0].own("small", Some("stays")).await.unwrap();
+    cluster.nodes[0].write_local("small", Some("stays")).await.unwrap();
     let directory = cluster.dirs[0].path().join(crate::replication::journal::DIRECTORY);
     let segments = || {
         let files = std::fs::read_dir(&directory).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -104,7 +104,7 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     let mut written = 0;
     wait_until("the first segment is given up", async || {
         written += 1;
-        cluster.nodes[0].own("big", Some(&format!("{written:08000}"))).await.unwrap();
+        cluster.nodes[0].write_local("big", Some(&format!("{written:08000}"))).await.unwrap();
         !segments().contains(&first)
     })
     .await;
@@ -119,12 +119,12 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
     cluster.isolate_first().await;
     let [alone, other, _] = cluster.nodes.as_slice() else { panic!() };
     for name in ["overtaken", "gone"] {
-        alone.own(name, Some("older")).await.unwrap();
+        alone.write_local(name, Some("older")).await.unwrap();
         other.put_ok(name, "newer").await;
     }
     other.update_ok("gone", Update::del()).await;
     other.put_ok("wins", "older").await;
-    alone.own("wins", Some("newer")).await.unwrap();
+    alone.write_local("wins", Some("newer")).await.unwrap();
     assert_eq!(alone.value("overtaken").await, Some(Value::from("older")));
     cluster.rejoin(0);
     alone.wait_drained().await;
@@ -142,8 +142,8 @@ async fn the_later_of_a_local_write_and_a_quorum_write_wins() {
 async fn a_local_deletion_is_remembered_against_older_local_writes() {
     let cluster = Cluster::start().await;
     cluster.isolate_first().await;
-    cluster.nodes[0].own("k", Some("older")).await.unwrap();
-    cluster.nodes[1].own("k", None).await.unwrap();
+    cluster.nodes[0].write_local("k", Some("older")).await.unwrap();
+    cluster.nodes[1].write_local("k", None).await.unwrap();
     cluster.nodes[1].wait_drained().await;
     cluster.rejoin(0);
     cluster.nodes[0].wait_drained().await;
@@ -158,7 +158,7 @@ async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let node = &cluster.nodes[0];
     for round in 0..50 {
         let first = node.put_ok("k", "granted").await;
-        let own = node.own("k", Some("own")).await.unwrap();
+        let own = node.write_local("k", Some("own")).await.unwrap();
         let after = node.put_ok("k", "after").await;
         assert!(first < own && own < after, "round {round}: {first} {own} {after}");
         assert_eq!(node.value("k").await, Some(Value::from("after")));
@@ -174,16 +174,16 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     cluster.isolate_first().await;
     let alone = &cluster.nodes[0];
     for n in 0..OUTBOX.entries_max {
-        alone.own(&format!("k{n}"), Some("v")).await.unwrap();
+        alone.write_local(&format!("k{n}"), Some("v")).await.unwrap();
     }
-    let refused = alone.own("one-more", Some("v")).await;
+    let refused = alone.write_local("one-more", Some("v")).await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::Busy(_)))), "{refused:?}");
-    alone.own("k7", Some("again")).await.unwrap();
+    alone.write_local("k7", Some("again")).await.unwrap();
     // The status is up to a tick old. Wait until it shows the full outbox, or `wait_drained` could see the empty one from before.
     alone.wait_for_status("full", |status| status.outbox.entries == OUTBOX.entries_max).await;
     cluster.rejoin(0);
     alone.wait_drained().await;
-    alone.own("one-more", Some("v")).await.unwrap();
+    alone.write_local("one-more", Some("v")).await.unwrap();
     cluster.all_show("k7", Some("again")).await;
     cluster.all_show("one-more", Some("v")).await;
 }
@@ -201,7 +201,7 @@ async fn a_watcher_sees_a_local_write_once() {
         let events = watch.take(10, 1 << 20).unwrap().events;
         events.iter().map(|event| event.op.value().cloned().unwrap()).collect::<Vec<_>>()
     };
-    cluster.nodes[0].own("k", Some("own")).await.unwrap();
+    cluster.nodes[0].write_local("k", Some("own")).await.unwrap();
     assert_eq!(next_values(&here).await, [Value::from("own")]);
     cluster.rejoin(0);
     cluster.nodes[0].wait_drained().await;
@@ -217,16 +217,16 @@ async fn a_stopping_node_proposes_its_local_writes_if_it_has_a_quorum() {
     cluster.isolate_first().await;
     let leaving = &cluster.nodes[0];
     for n in 0..50 {
-        leaving.own(&format!("k{n}"), Some("v")).await.unwrap();
+        leaving.write_local(&format!("k{n}"), Some("v")).await.unwrap();
     }
-    // `retire` is the step of a shutdown that refuses new writes and finishes those in flight. Without a quorum it does not wait for the
+    // `drain` is the step of a shutdown that refuses new writes and finishes those in flight. Without a quorum it does not wait for the
     // outbox. The second call, with a quorum, does.
-    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.drain()).await.unwrap();
     leaving.wait_for_status("still there", |status| status.outbox.entries == 50).await;
-    assert!(matches!(leaving.own("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
+    assert!(matches!(leaving.write_local("late", Some("v")).await, Err(Error::Rejected(Rejection::Busy(_)))));
     cluster.rejoin(0);
     leaving.wait_for_status("not alone", |status| status.reachable > 1).await;
-    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.retire()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, leaving.replicator.drain()).await.unwrap();
     for n in 0..50 {
         assert!(leaving.stored(&format!("k{n}")).await.is_some());
     }
@@ -248,7 +248,9 @@ async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_i
         })
         .await;
     // The node reaches all voters, and still keeps the write in its outbox.
-    cluster.nodes[0].wait_for_status("fully connected", |status| status.reachable == 3 && status.outbox.entries == 1).await;
+    cluster.nodes[0]
+        .wait_for_status("fully connected", |status| status.reachable == 3 && status.outbox.entries == 1)
+        .await;
     // Quorum writes must stay readable. Two are made, because with the bug the local write would have replaced the first by then.
     for value in ["1", "2"] {
         let written = cluster.nodes[1].put_ok("k", value).await;

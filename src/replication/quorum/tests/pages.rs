@@ -4,19 +4,19 @@
 
 use super::*;
 use crate::collections::paged::{Generation, upload_key};
-use crate::collections::{Collection as _, List, Storing};
+use crate::collections::{Collection as _, EncodeOptions, List};
 use crate::types::{Expiry, ValueType};
 
 /// The rows of a paged list of generation `generation`: its head at `owner`, its anchor (the row that names the owner), and its pages.
 fn paged_list_rows(generation: Generation, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
     // 200 elements of 100 bytes each.
     let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
-    let options = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+    let options = EncodeOptions { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
     // Encode the list as it would be stored. It is too large for one row, so that yields a head and the writes of its pages.
     let new_generation = || generation.0;
-    let (head, writes) = list.form().stored(ValueType::List, options, new_generation);
+    let (head, writes) = list.form().encode(ValueType::List, options, new_generation);
     let pages = writes.unwrap().rows.into_iter().map(|(key, page)| (key, page.unwrap().into()));
-    let head = (owner.clone(), Value::from(head).of_kind(ValueType::List).expiring(expires));
+    let head = (owner.clone(), Value::from(head).with_type(ValueType::List).expiring(expires));
     let anchor = (generation.anchor_key(), owner.as_str().as_bytes().to_vec().into());
     [head, anchor].into_iter().chain(pages).collect()
 }

@@ -28,7 +28,7 @@ fn value(seed: u64, number: usize) -> Value {
     let mut bytes = vec![0; VALUE_BYTES];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes[..=number].fill(1);
-    Value::from(bytes).of_kind(ValueType::Set)
+    Value::from(bytes).with_type(ValueType::Set)
 }
 
 /// The first node writes one key, or two in a transaction if `is_bundle`. Waits until all `nodes` have the new values.
@@ -45,8 +45,10 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     }
     for node in nodes {
         for (name, value) in rows {
-            wait_until("the value has arrived", async || node.read_local(name).await.is_some_and(|row| row.value == *value))
-                .await;
+            wait_until("the value has arrived", async || {
+                node.read_local(name).await.is_some_and(|row| row.value == *value)
+            })
+            .await;
         }
     }
 }
@@ -55,7 +57,7 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
 async fn amplification(versions: Versions, is_bundle: bool) -> f64 {
     let meter = Arc::<ByteMeter>::default();
     let opts = NodeOptions { versions, ..NodeOptions::default() };
-    let cluster = Cluster::start_unconnected(Network::under(meter.clone()), opts).await.connected().await;
+    let cluster = Cluster::start_unconnected(Network::with_model(meter.clone()), opts).await.connected().await;
     // The first write gives the peers their bases, and is not counted.
     write(&cluster.nodes, 0, is_bundle).await;
     meter.0.store(0, Ordering::Relaxed);

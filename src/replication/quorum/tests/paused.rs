@@ -2,7 +2,7 @@
 //! syncs, or the opening of one file, which makes them slow.
 //!
 //! All work is done on the test's thread (`blocking::run_inline`), so time passes only while every task waits, however slow the machine is.
-//! A loop that waits for no timer and no disk never lets it pass. `blocking::owe(duration)` charges simulated time to the current disk
+//! A loop that waits for no timer and no disk never lets it pass. `blocking::add_simulated_delay(duration)` charges simulated time to the current disk
 //! operation.
 
 use std::io;
@@ -19,7 +19,7 @@ use crate::disk::{File, Kind, Lock};
 /// How long a sync takes.
 const SYNC: Duration = Duration::from_millis(2);
 /// How long a sync, or the opening of a file, takes while a test holds it.
-pub(super) const HELD_FOR: Duration = Duration::from_secs(1);
+pub(super) const DELAY: Duration = Duration::from_secs(1);
 
 /// Whether the test runs on the paused clock. If so, this call also makes blocking work run inline. A test on a multi-threaded runtime gets
 /// false, and uses the operating system's clock and disk.
@@ -90,13 +90,13 @@ impl Drop for Hold {
 }
 
 impl PausedDisk {
-    /// Each sync of a file takes [`HELD_FOR`].
+    /// Each sync of a file takes [`DELAY`].
     pub(super) fn hold_syncs(&self) -> Hold {
         self.0.lock().syncs = true;
         Hold(self.clone())
     }
 
-    /// It takes [`HELD_FOR`] to open this shard file.
+    /// It takes [`DELAY`] to open this shard file.
     pub(super) fn hold_opening(&self, path: PathBuf) -> Hold {
         self.0.lock().opening = Some(path);
         Hold(self.clone())
@@ -124,7 +124,7 @@ impl File for PausedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        blocking::owe(if self.1.0.lock().syncs { HELD_FOR } else { SYNC });
+        blocking::add_simulated_delay(if self.1.0.lock().syncs { DELAY } else { SYNC });
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Disk for PausedDisk {
     /// The store calls this just before SQLite opens a file, so a delay here stands for a slow open.
     fn is_link(&self, path: &Path) -> io::Result<bool> {
         if self.0.lock().opening.as_deref() == Some(path) {
-            blocking::owe(HELD_FOR);
+            blocking::add_simulated_delay(DELAY);
         }
         OsDisk.is_link(path)
     }
@@ -161,7 +161,7 @@ impl Disk for PausedDisk {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        blocking::owe(SYNC);
+        blocking::add_simulated_delay(SYNC);
         std::fs::metadata(path).map(drop)
     }
 

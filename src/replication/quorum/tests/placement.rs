@@ -24,7 +24,8 @@ impl Cluster {
             node.dial(&cluster.nodes[from + 1..]);
         }
         for node in &cluster.nodes {
-            node.wait_for_status("fully connected", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
+            node.wait_for_status("fully connected", |status| status.ready().is_ok() && status.reachable == FIVE.len())
+                .await;
         }
         cluster
     }
@@ -48,7 +49,7 @@ impl Cluster {
     }
 
     /// The indexes of the nodes that replicate the test shard, and those of the other nodes.
-    pub(super) fn split(&self) -> (Vec<usize>, Vec<usize>) {
+    pub(super) fn replicas_and_others(&self) -> (Vec<usize>, Vec<usize>) {
         // While no change of the configuration is under way, the "old" replicas are the current ones.
         let replicas = self.membership().old_replicas(&shard());
         (0..FIVE.len()).partition(|n| replicas.contains(n))
@@ -72,7 +73,7 @@ impl Node {
 #[tokio::test(start_paused = true)]
 async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     assert_eq!((replicas.len(), others.len()), (3, 2));
     cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     for n in &replicas {
@@ -102,7 +103,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
 #[tokio::test(start_paused = true)]
 async fn a_first_copy_needs_a_majority_of_the_replicas() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     let reader = &cluster.nodes[others[0]];
     // Cut the reader off from two of the three replicas. It still reaches itself, the other non-replica and one replica.
     for away in &replicas[1..] {
@@ -123,7 +124,7 @@ async fn a_first_copy_needs_a_majority_of_the_replicas() {
 #[tokio::test(start_paused = true)]
 async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     let writer = &cluster.nodes[others[0]];
     writer.update_ok("k", put("v")).await;
     // Cut off one replica and the other non-replica. Two replicas are left, so the write succeeds.
@@ -155,7 +156,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
 #[tokio::test(start_paused = true)]
 async fn a_moved_shard_reaches_its_new_replicas_and_leaves_the_old_ones() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     for n in 0..200 {
         cluster.nodes[replicas[0]].update_ok(&format!("k{n}"), put("v")).await;
     }
@@ -196,7 +197,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
     // `None` means that all voters replicate every shard.
     for factor in [Some(3), Some(1), None] {
         cluster.nodes[2].replicator.change(VoterChange::Factor(factor)).await.unwrap();
-        cluster.wait_for_all_configs(|now| now.placement().replication_factor == factor).await;
+        cluster.wait_for_all_configs(|now| now.current_placement().replication_factor == factor).await;
         let name = format!("with {factor:?}");
         cluster.nodes[1].update_ok(&name, put("w")).await;
         for node in &cluster.nodes {
@@ -214,7 +215,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_missed_commits_is_repaired() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     let follower = &cluster.nodes[others[0]];
     cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     follower.wait_for_value("k", "v").await;
@@ -232,7 +233,7 @@ async fn a_copy_that_missed_commits_is_repaired() {
 async fn a_copy_that_nobody_uses_is_given_up() {
     let cluster =
         Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
     follower.wait_for_value("k", "v").await;
@@ -246,7 +247,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let cluster = Cluster::start_five(Network::new(), opts()).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
     follower.wait_for_value("k", "v").await;
@@ -267,7 +268,7 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
 async fn to_watch_a_shard_is_to_use_it() {
     let cluster =
         Cluster::start_five(Network::new(), NodeOptions { unused_drop_after: Duration::from_secs(1), ..opts() }).await;
-    let (replicas, others) = cluster.split();
+    let (replicas, others) = cluster.replicas_and_others();
     cluster.nodes[replicas[0]].update_ok("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
     let watch = follower.watch("");

@@ -104,7 +104,8 @@ async fn an_older_node_that_connected_just_before_the_raise_is_disconnected() {
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.wait_for_peer("d", true).await;
     // Write the raised level straight into the configuration, as a node would that had checked the versions before d connected.
-    let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
+    let update =
+        Update::put(Value::from(a.replicator.membership().borrow().with_protocol_level_at_least(LEVEL).encode()));
     let proposal =
         Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(TEST_TIMEOUT) };
     assert!(matches!(a.replicator.propose(proposal).await, Decision::Accept(_)));
@@ -121,7 +122,7 @@ async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its
     let lone = Node::start(&network, dirs[0].path(), "a", &["a"]).await;
     assert_eq!(lone.replicator.protocol_level(), LEVEL);
     // The level has survived the restart, although the configuration's register was never written.
-    assert!(!lone.replicator.membership().borrow().is_written());
+    assert!(!lone.replicator.membership().borrow().is_stored());
     let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
     peer.dial([&lone]);
     peer.wait_until_raised().await;

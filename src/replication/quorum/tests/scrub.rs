@@ -7,7 +7,7 @@
 //! through a quorum, and `wait_for_value` waits until a local read returns the value.
 
 use super::*;
-use crate::store::feed::Cut;
+use crate::store::feed::WatchEnd;
 
 impl Node {
     /// Runs SQL on this node's file of the shard, as another program might.
@@ -30,12 +30,12 @@ impl Node {
             status.wait_for(|status| status.running || status.bytes > before).await.unwrap();
             status.wait_for(done).await.unwrap();
         });
-        assert!(ended.await.is_ok(), "never done: {:?}", self.scrubbed());
-        assert_eq!(self.scrubbed().failed, 0);
+        assert!(ended.await.is_ok(), "never done: {:?}", self.scrub_status());
+        assert_eq!(self.scrub_status().failed, 0);
     }
 
     /// This node's scrub status.
-    fn scrubbed(&self) -> ScrubStatus {
+    fn scrub_status(&self) -> ScrubStatus {
         *self.replicator.scrub_status().borrow()
     }
 }
@@ -68,18 +68,22 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     assert_eq!(read.value, Value::from("bad"), "before a scrub, the altered value is served (see docs/reliability.md)");
     // Another node's scrub repairs nothing, because a node repairs only its own file.
     cluster.nodes[1].scrub(&shard()).await;
-    assert_eq!((cluster.nodes[1].scrubbed().mended, victim.scrubbed().mended), (0, 0), "a node must repair only its own file");
+    assert_eq!(
+        (cluster.nodes[1].scrub_status().mended, victim.scrub_status().mended),
+        (0, 0),
+        "a node must repair only its own file"
+    );
     victim.scrub(&shard()).await;
     assert_eq!(victim.read_local("k").await, Some(written.clone()));
     assert_eq!(victim.update_ok("k", Update::read()).await.before, Some(written));
-    assert_eq!((victim.scrubbed().mended, victim.scrubbed().unclear), (1, 0));
+    assert_eq!((victim.scrub_status().mended, victim.scrub_status().unclear), (1, 0));
     // The repair ends the watch, because the watcher may have seen the wrong value.
-    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "the watcher must be disconnected");
+    assert_eq!(watch.take(10, 1000), Err(WatchEnd::Lost), "the watcher must be disconnected");
     cluster.agree().await;
     victim.scrub(&shard()).await;
     // The counters are cumulative: the second scrub has repaired nothing more, and each scrub has read both rows.
-    assert_eq!(victim.scrubbed().mended, 1, "nothing is left to mend");
-    assert!(victim.scrubbed().rows >= 4);
+    assert_eq!(victim.scrub_status().mended, 1, "nothing is left to mend");
+    assert!(victim.scrub_status().rows >= 4);
 }
 
 /// Regression: rows were deleted, added and given other versions in the file, and the maintained digest showed none of it.
@@ -109,7 +113,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
         node.wait_for_value("added", "new").await;
     }
     // Only "stuck" counts as repaired by the scrub. The ordinary comparison of versions has fetched "deleted" and "lowered".
-    assert_eq!(victim.scrubbed().mended, 1, "the others were brought by the comparison of versions");
+    assert_eq!(victim.scrub_status().mended, 1, "the others were brought by the comparison of versions");
 }
 
 /// Regression: up to the GC floor, a missing row means "deleted". So no comparison fetched what one node lacked or removed its extra rows.
@@ -125,7 +129,7 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
         let mut all = true;
         for node in &cluster.nodes {
             let open = node.open_shard().await;
-            all &= open.gc_floor() > kept.upd && open.tombstones().unwrap().count == 0;
+            all &= open.gc_floor() > kept.upd && open.count_tombstones().unwrap().count == 0;
         }
         all
     };
@@ -135,7 +139,7 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
     for node in &cluster.nodes {
         node.scrub(&shard()).await;
     }
-    assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.scrubbed().mended)), [1, 1, 0]);
+    assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.scrub_status().mended)), [1, 1, 0]);
     for node in &cluster.nodes {
         assert_eq!(node.read_local("kept").await, Some(kept.clone()));
         assert_eq!(node.read_local("added").await, None);
@@ -148,7 +152,7 @@ async fn rows_that_differ_below_the_gc_floor_are_repaired_and_collection_resumes
         let mut all = true;
         for node in &cluster.nodes {
             let open = node.open_shard().await;
-            all &= node.stored("l").await.is_none() && open.tombstones().unwrap().count == 0;
+            all &= node.stored("l").await.is_none() && open.count_tombstones().unwrap().count == 0;
         }
         all
     })
@@ -166,7 +170,7 @@ async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     cluster.put_everywhere("k", "w").await;
     assert_ne!(cluster.nodes[0].root(), cluster.nodes[1].root());
     cluster.agree().await;
-    assert!(cluster.nodes.iter().all(|node| node.scrubbed().done == 0));
+    assert!(cluster.nodes.iter().all(|node| node.scrub_status().done == 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,7 +184,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
     }
     for (node, value) in cluster.nodes.iter().zip(["a", "b", "c"]) {
         node.scrub(&shard()).await;
-        assert_eq!((node.scrubbed().unclear, node.scrubbed().mended), (1, 0));
+        assert_eq!((node.scrub_status().unclear, node.scrub_status().mended), (1, 0));
         node.wait_for_value("k", value).await;
     }
     // A new write replaces all three values, so the row is no longer unclear.
@@ -188,7 +192,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
     for node in &cluster.nodes {
         node.wait_for_value("k", "again").await;
         node.scrub(&shard()).await;
-        assert_eq!(node.scrubbed().unclear, 0, "a write settles it");
+        assert_eq!(node.scrub_status().unclear, 0, "a write settles it");
     }
 }
 
@@ -205,8 +209,8 @@ async fn the_system_shard_is_scrubbed_too() {
     victim.tamper(&ShardId::system(), "UPDATE kv SET value = x'626164' WHERE key = 'x'");
     // `None` scrubs all shards. There are two: the system shard and that of "k".
     victim.replicator.scrub(None).unwrap();
-    wait_until("every shard is scrubbed", async || victim.scrubbed().last_pass.is_some()).await;
-    assert_eq!((victim.scrubbed().done, victim.scrubbed().mended), (2, 1), "{:?}", victim.scrubbed());
+    wait_until("every shard is scrubbed", async || victim.scrub_status().last_pass.is_some()).await;
+    assert_eq!((victim.scrub_status().done, victim.scrub_status().mended), (2, 1), "{:?}", victim.scrub_status());
     let open = victim.store.get(&ShardId::system()).await.unwrap();
     assert_eq!(open.read(&key("x")).unwrap().unwrap().value, Value::from("v"));
 }
@@ -229,5 +233,5 @@ async fn a_damaged_file_that_is_discarded_is_counted() {
     node.replicator.scrub(Some(shard())).unwrap();
     let is_counted = || recorder.handle().render().contains("outrigger_scrub_found_total{kind=\"damage\"} 1\n");
     wait_until("the damage is counted", async || is_counted()).await;
-    assert_eq!(node.scrubbed().damaged, 0, "the file must be discarded, not kept");
+    assert_eq!(node.scrub_status().damaged, 0, "the file must be discarded, not kept");
 }

@@ -9,7 +9,7 @@
 //! if it is a tombstone. `roots_agree` waits until all nodes have the same digest of their rows. *Forgotten* means garbage-collected.
 
 use super::*;
-use crate::store::feed::Cut;
+use crate::store::feed::WatchEnd;
 
 /// A grace period after which tombstones are collected during a test.
 const SHORT: Duration = Duration::from_millis(200);
@@ -23,7 +23,7 @@ impl Node {
     /// Waits until the key has no row here, and the shard no tombstones.
     async fn wait_collected(&self, name: &str) {
         wait_until(&format!("{name} is forgotten"), async || {
-            self.stored(name).await.is_none() && self.open_shard().await.tombstones().unwrap().count == 0
+            self.stored(name).await.is_none() && self.open_shard().await.count_tombstones().unwrap().count == 0
         })
         .await;
     }
@@ -167,7 +167,7 @@ async fn a_stale_row_below_the_peers_gc_floor_is_removed() {
     .await;
     assert_eq!(stale.floor().await, floor);
     // The row vanished without an event, so its watcher is cut off and has to start again from a snapshot.
-    assert_eq!(watch.take(10, 1000), Err(Cut::Lost), "the watcher must be disconnected");
+    assert_eq!(watch.take(10, 1000), Err(WatchEnd::Lost), "the watcher must be disconnected");
     for node in &cluster.nodes {
         assert_eq!(node.read_local("k").await, None);
     }

@@ -2,12 +2,12 @@
 //!
 //! `Cluster` and `Node` are in `mod.rs`. A cluster starts with three voters. `read_local` is a local read, `wait_for_value` waits until one
 //! returns the value, and `update_ok` runs an update that must succeed. `isolate(n)` cuts voter `n` off from the others, and `rejoin(n)`
-//! undoes that. `join_apart` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
+//! undoes that. `add_two_unconnected_observers` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
 
 use super::*;
 
 impl Node {
-    pub(super) async fn transact(&self, transaction: Transaction, timeout: Duration) -> Decision<Transacted> {
+    pub(super) async fn transact(&self, transaction: Transaction, timeout: Duration) -> Decision<TransactionOutcome> {
         self.replicator.transact(&shard(), transaction, Some(timeout)).await
     }
 
@@ -17,7 +17,7 @@ impl Node {
         names: [&str; 2],
         value: &'static str,
         timeout: Duration,
-    ) -> Decision<Transacted> {
+    ) -> Decision<TransactionOutcome> {
         let then = names.map(|name| (key(name), Change::Put(value.into()))).to_vec();
         self.transact(Transaction { then, ..Transaction::default() }, timeout).await
     }
@@ -97,7 +97,7 @@ async fn a_transaction_whose_proposer_is_cut_off_is_all_or_nothing() {
 #[tokio::test(start_paused = true)]
 async fn observers_hear_of_each_other_s_transactions() {
     let mut cluster = Cluster::start().await;
-    let (d, e) = cluster.join_apart().await;
+    let (d, e) = cluster.add_two_unconnected_observers().await;
     // The voters must pass each commit on. If e learnt of them only by comparing rows, which takes seconds each time, the 20 transactions
     // would exceed the timeout.
     let propagated = tokio::time::timeout(TEST_TIMEOUT, async {
@@ -117,7 +117,7 @@ async fn observers_hear_of_each_other_s_transactions() {
 #[tokio::test(start_paused = true)]
 async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let mut cluster = Cluster::start().await;
-    cluster.join_apart().await;
+    cluster.add_two_unconnected_observers().await;
     cluster.nodes[0].update_ok("known", Update::put("v".into())).await;
     for node in &cluster.nodes[1..] {
         node.wait_for_value("known", "v").await;
@@ -126,7 +126,12 @@ async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let put = cluster.nodes[0].put_both(["known", "new"], "w", TEST_TIMEOUT).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");
     for node in &cluster.nodes {
-        let is_there = async || node.store.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());
+        let is_there = async || {
+            node.store
+                .committed_row_without_opening(&shard(), &key("new"))
+                .unwrap()
+                .is_some_and(|new| new.row.is_some())
+        };
         wait_until("it is everywhere", is_there).await;
     }
 }

@@ -91,7 +91,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<V
 
 /// Waits until the next poll is due. An idle node polls only at its slow ticks, which are rarer.
 async fn next_poll(handles: &Handles, poll: &mut Interval) {
-    handles.idle.next_tick_if_idle().await;
+    handles.idle.delay_while_idle().await;
     poll.tick().await;
 }
 
@@ -108,7 +108,7 @@ async fn start_change(
         report_step(handles, &change.to_string(), "begun".to_owned());
         *preparing = Some(tokio::spawn(prepare_and_begin(handles.clone(), change)));
     } else {
-        handles.progress.send_replace(None);
+        handles.change_status.send_replace(None);
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ async fn is_needed(handles: &Handles, change: &VoterChange) -> Result<bool, Chan
 /// Checks that the voters needed to decide under the next configuration are connected. A joint epoch cannot be undone.
 async fn check_quorum_is_connected(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
     let connected = connected(handles).await;
-    let Some(shortfall) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
+    let Some(shortfall) = next.quorum_shortfall(|slot| connected.contains(&slot)) else { return Ok(()) };
     Err(unavailable(format!(
         "old and new voters could not decide together now, and nothing could be written: in reach {shortfall}; \
          nothing was changed, try again when more of them are up. If their disks are lost for good, see \
@@ -163,8 +163,12 @@ async fn prepare_and_begin(handles: Handles, change: VoterChange) {
 
 /// Makes the voters that gain shards copy them first, so that the joint epoch is short. Then checks that the epoch could finish.
 async fn prepare(handles: &Handles, change: &VoterChange, next: &Membership) -> Result<(), String> {
-    let gaining: Vec<&NodeId> =
-        next.members().iter().filter(|member| next.may_gain(member.replica())).map(|member| &member.node).collect();
+    let gaining: Vec<&NodeId> = next
+        .members()
+        .iter()
+        .filter(|member| next.may_gain_shards(member.slot_index()))
+        .map(|member| &member.node)
+        .collect();
     if !gaining.is_empty() {
         let step = format!("copying what a majority has, on {}", names(gaining.iter().copied()));
         report_step(handles, &change.to_string(), step);
@@ -173,7 +177,7 @@ async fn prepare(handles: &Handles, change: &VoterChange, next: &Membership) -> 
     for (node, fetched) in futures_util::future::join_all(fetches).await {
         match fetched {
             // The change is about this very node, so it must not go ahead without it.
-            Err(error) if change.needs(node) => {
+            Err(error) if change.gives_shards_to(node) => {
                 return Err(format!("{node} could not copy what a majority has: {error}; nothing was changed"));
             }
             // Any other node can copy the rest in step 3.

@@ -14,13 +14,13 @@ pub(in crate::replication::quorum) fn configuration_address() -> Address {
 
 /// A configuration, and the row it was read from.
 #[derive(Debug, Clone)]
-pub struct Installed {
+pub struct InstalledMembership {
     pub membership: Membership,
     /// `None` if no configuration has been written yet.
     pub(in crate::replication::quorum) row: Option<StoredRow>,
 }
 
-impl Installed {
+impl InstalledMembership {
     /// Reads the configuration from the shard file, or from the journal's chosen records if those are newer. If neither has one, uses
     /// `initial`, the membership that the configuration file names.
     pub async fn read(store: &Store, recovered: &Recovered, initial: Membership) -> Result<Self, StartError> {

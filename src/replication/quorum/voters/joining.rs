@@ -74,7 +74,8 @@ fn connected_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
 pub(super) async fn request_slot(handles: &Handles, membership: &Membership) {
     let disk = handles.handshake.disk_id();
     for peer in connected_voters(handles, membership) {
-        let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).register(disk)).await {
+        let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).request_slot(disk)).await
+        {
             Ok(Ok(())) => {
                 handles.handshake.set_why_no_slot(None);
                 return tracing::info!(%peer, "registered as a member");

@@ -90,18 +90,18 @@ fn due_task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Main
     if membership.is_joint() {
         return Some(MaintenanceTask::FinishJointEpoch(membership.epoch()));
     }
-    if let Some(change) = membership.lost_disk(|slot| connected.contains(&slot)) {
+    if let Some(change) = membership.replacement_of_lost_disk(|slot| connected.contains(&slot)) {
         return Some(MaintenanceTask::ReplaceDisk(change));
     }
     let lacks_disk_ids = membership.voters().any(|voter| voter.storage_id.is_none());
-    let all_are_connected = membership.voters().map(Member::replica).all(|slot| connected.contains(&slot));
+    let all_are_connected = membership.voters().map(Member::slot_index).all(|slot| connected.contains(&slot));
     let is_cluster = membership.members().len() > 1 && membership.epoch() >= FIRST_EPOCH;
     (lacks_disk_ids && all_are_connected && is_cluster).then_some(MaintenanceTask::RecordDiskIds)
 }
 
 /// How long a task must have been due before the voter in slot `me` runs it.
 fn delay_before(task: &MaintenanceTask, me: usize, membership: &Membership, connected: &BTreeSet<usize>) -> Duration {
-    let voter_slots = membership.voters().map(Member::replica);
+    let voter_slots = membership.voters().map(Member::slot_index);
     let voters_ahead = voter_slots.filter(|slot| *slot < me && connected.contains(slot)).count();
     let minimum = match task {
         MaintenanceTask::FinishJointEpoch(_) => Duration::ZERO,
@@ -133,7 +133,7 @@ async fn run_task(
 /// Whether too few voters are connected to finish the joint epoch that this change would begin.
 fn could_not_finish(membership: &Membership, change: &VoterChange, connected: &BTreeSet<usize>) -> bool {
     let Ok(Some(joint)) = membership.begin(change) else { return false };
-    let shortfall = joint.cannot_decide(|slot| connected.contains(&slot));
+    let shortfall = joint.quorum_shortfall(|slot| connected.contains(&slot));
     shortfall.is_some()
 }
 
@@ -144,7 +144,7 @@ async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(),
     // Whether a new voter has compared its rows with an old one, both given by their slots.
     let has_compared = |new, old| scan::has_compared(&progress, epoch, new, old);
     let new_voters = joint.new_voters();
-    let has_caught_up = |new: usize| joint.is_level(new, has_compared);
+    let has_caught_up = |new: usize| joint.has_caught_up(new, has_compared);
     let caught_up_count = new_voters.iter().filter(|new| has_caught_up(**new)).count();
     let step = format!(
         "epoch {epoch}: {caught_up_count} of {} new voters have compared their rows with a majority of the old ones",
@@ -152,11 +152,11 @@ async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(),
     );
     // Keep the name under which this node has reported the change so far, if any. But not that of a recovery: these steps are those
     // of an ordinary change, and must not pass for the recovery's own.
-    let reported_name = handles.progress.borrow().as_ref().map(|status| status.change.clone());
+    let reported_name = handles.change_status.borrow().as_ref().map(|status| status.change.clone());
     let name = reported_name.filter(|name| name != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
     report_step(handles, &name, step);
 
-    let enough_have_compared = joint.is_scanned(has_compared);
+    let enough_have_compared = joint.is_catch_up_complete(has_compared);
     if !enough_have_compared {
         return Ok(());
     }

@@ -16,7 +16,7 @@ pub(super) fn report_failure(handles: &Handles, change: &str, why: String) {
 /// Publishes and logs the status, if it differs from the last one.
 fn publish(handles: &Handles, status: ChangeStatus) {
     let status = Some(status);
-    handles.progress.send_if_modified(|published| {
+    handles.change_status.send_if_modified(|published| {
         let has_changed = *published != status;
         if has_changed {
             tracing::info!(?status, "changing voters");

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::register::update_membership;
 use crate::cluster::membership::{MEMBERS_MAX, Membership};
 use crate::cluster::protocol::{ProtocolLevel, SeenVersion, VersionSurvey};
-use crate::cluster::recovery::listed;
+use crate::cluster::recovery::format_names;
 use crate::messagepack::at_most;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::Input;
@@ -113,7 +113,7 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
         let check_members =
             |membership: &Membership| check_support(&survey, required_members(membership, &survey), level);
         let raise_if_all_support = |current: &Membership| match check_members(current) {
-            Ok(()) => Ok(Some(current.raised_to(level))),
+            Ok(()) => Ok(Some(current.with_protocol_level_at_least(level))),
             Err(_) => Ok(None),
         };
         let updated = update_membership(handles, raise_if_all_support).await;
@@ -144,7 +144,7 @@ async fn survey_versions(handles: &Handles, level: ProtocolLevel) -> Result<Vers
     let mut requests = FuturesUnordered::new();
     for voter in membership.voters().filter(|voter| connected_slot(&voter.node) == Some(voter.slot)) {
         let seen = tokio::time::timeout(SURVEY_TIMEOUT, HellosSeen::fetch_from(&voter.node, handles));
-        requests.push(async move { (voter.replica(), seen.await) });
+        requests.push(async move { (voter.slot_index(), seen.await) });
     }
     let mut answered_slots: BTreeSet<usize> = handles.own_slot().into_iter().collect();
     while let Some((slot, seen)) = requests.next().await {
@@ -176,6 +176,6 @@ fn check_support(survey: &VersionSurvey, nodes: BTreeSet<&NodeId>, level: Protoc
     }
     Err(Rejection::Refused(format!(
         "{}; upgrade every member, or `outrigger cluster remove` those that are gone",
-        listed(objections)
+        format_names(objections)
     )))
 }

@@ -112,7 +112,7 @@ impl Reconciler {
     }
 
     /// Waits until no scale-down needs this node's vote. It requests no changes afterwards.
-    pub(crate) async fn depart(&self) {
+    pub(crate) async fn wait_until_may_stop(&self) {
         self.departure.send_replace(Departure::Asked);
         // Cannot fail: this reconciler holds the sender.
         let _ = self.departure.subscribe().wait_for(|departure| *departure == Departure::Allowed).await;
@@ -164,7 +164,7 @@ impl Reconciler {
         self.publish_status(&pod_count, &wanted);
 
         let Some(me) = own_slot.and_then(|slot| membership.member(slot)) else { return false };
-        let is_voter = membership.is_voter(me.replica());
+        let is_voter = membership.is_voter(me.slot_index());
         state.record_own_vote(replicator, is_voter);
         // A stopping node does not ask for a vote of its own.
         let may_request = pod_count.is_ok() && (is_voter || !is_stopping);

@@ -24,12 +24,12 @@ use super::scan::{self, ASK_TIMEOUT};
 use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{Member, Membership};
-use crate::cluster::recovery::listed;
+use crate::cluster::recovery::format_names;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::RowFetcher;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::quorum::input::{RecoveryRequest, Voters};
+use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId, StorageId};
@@ -69,7 +69,7 @@ impl LostVoters {
 
 /// Whether the configuration gives the voter's slot to this disk.
 fn is_disk_of(voter: &Member, disk: StorageId) -> bool {
-    voter.is(&voter.node, disk)
+    voter.is_node_on_disk(&voter.node, disk)
 }
 
 /// The error with which a recovery is refused, for whatever reason.
@@ -81,13 +81,13 @@ fn refusal(why: &'static str) -> ChangeError {
 pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     let mut recovery = Recovery { handles, losses: Vec::new() };
     let recovered = recovery.run().await;
-    let has_begun = handles.progress.borrow().as_ref().is_some_and(|status| status.change == RECOVER);
+    let has_begun = handles.change_status.borrow().as_ref().is_some_and(|status| status.change == RECOVER);
     let losses = recovery.losses.join(". ");
     match &recovered {
         Ok(()) => report_step(handles, RECOVER, format!("done. {losses}")),
         Err(ChangeError::Unavailable(_)) if has_begun => report_step(handles, RECOVER, format!("broke off. {losses}")),
         // A refusal clears the status.
-        Err(_) if has_begun => drop(handles.progress.send_replace(None)),
+        Err(_) if has_begun => drop(handles.change_status.send_replace(None)),
         Err(_) => {}
     }
     recovered
@@ -116,7 +116,7 @@ impl Recovery<'_> {
         match self.choose_plan(&voters).await? {
             RecoveryPlan::DecideAlone => self.decide_alone(&voters).await,
             RecoveryPlan::RemoveLostVoters => self.remove_lost_voters(&voters).await,
-            RecoveryPlan::ResumeLostShards if self.handles.lost.borrow().is_empty() => {
+            RecoveryPlan::ResumeLostShards if self.handles.lost_shards.borrow().is_empty() => {
                 Err(refusal(MAJORITY_IN_REACH))
             }
             RecoveryPlan::ResumeLostShards => self.resume_lost_shards(&voters).await,
@@ -124,7 +124,7 @@ impl Recovery<'_> {
     }
 
     /// Chooses the kind of recovery, or refuses if the cluster can do without one.
-    async fn choose_plan(&self, voters: &Voters) -> Result<RecoveryPlan, ChangeError> {
+    async fn choose_plan(&self, voters: &AvailableVoters) -> Result<RecoveryPlan, ChangeError> {
         let (handshake, membership, away) = (&self.handles.handshake, &voters.membership, voters.unavailable());
         // This node has a slot but may not vote: it is fenced.
         if voters.me.is_none() && handshake.slot().is_some() {
@@ -138,18 +138,18 @@ impl Recovery<'_> {
             return self.refuse_if_others_reach_lost_disk(voters).await.map(|()| RecoveryPlan::DecideAlone);
         }
         // The voters have a majority, but some shard may have lost the majority of its replicas.
-        let every_shard_has_quorum = membership.is_enough(can_vote);
+        let every_shard_has_quorum = membership.has_majority_of_every_shard(can_vote);
         if !every_shard_has_quorum {
             return self.refuse_if_others_reach_lost_disk(voters).await.map(|()| RecoveryPlan::RemoveLostVoters);
         }
         // Every shard has a majority, so only files can be lost. A voter that is away may return, unless it is here with a new disk.
         let has_other_disk =
             |voter: &Member| handshake.connected_disk(&voter.node).is_some_and(|disk| !is_disk_of(voter, disk));
-        let voter_may_return = membership.voters().any(|voter| !can_vote(voter.replica()) && !has_other_disk(voter));
-        let has_failed_files = !self.handles.lost.borrow().is_empty();
+        let voter_may_return = membership.voters().any(|voter| !can_vote(voter.slot_index()) && !has_other_disk(voter));
+        let has_failed_files = !self.handles.lost_shards.borrow().is_empty();
         // If the shards tolerate one more failure, damage that is not yet detected would be repaired without loss (rule 13 of
         // docs/protocol.md).
-        let tolerated_failures = membership.placement().spare();
+        let tolerated_failures = membership.current_placement().tolerated_failures();
         let would_heal = away.len() < tolerated_failures;
         match (has_failed_files, voter_may_return) {
             (true, true) => Err(refusal(ABSENT_VOTER_MAY_HAVE_ROWS)),
@@ -158,13 +158,13 @@ impl Recovery<'_> {
         }
     }
 
-    async fn voters(&self) -> Result<Voters, ChangeError> {
+    async fn voters(&self) -> Result<AvailableVoters, ChangeError> {
         let voters = self.handles.ask(|reply| Input::GetVoters { reply }).await.map_err(unavailable)?;
         voters.ok_or_else(|| unavailable(HelperError::Stopping))
     }
 
     /// The connected nodes with a voter's name. One whose disk has no vote may still have its rows.
-    fn survivors(&self, voters: &Voters) -> BTreeSet<NodeId> {
+    fn survivors(&self, voters: &AvailableVoters) -> BTreeSet<NodeId> {
         let names = voters.membership.voters().map(|voter| voter.node.clone());
         names.filter(|node| self.handles.handshake.connected_disk(node).is_some()).collect()
     }
@@ -186,7 +186,8 @@ impl Recovery<'_> {
         let store = self.handles.store.clone();
         blocking(move || store.poison_damaged_shards()).await.map_err(unavailable)?;
         for _ in 0..POLLS_MAX {
-            if self.handles.store.failures().iter().all(|(shard, _)| self.handles.lost.borrow().contains(shard)) {
+            if self.handles.store.failures().iter().all(|(shard, _)| self.handles.lost_shards.borrow().contains(shard))
+            {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,10 +197,12 @@ impl Recovery<'_> {
     }
 
     /// Makes this node the only voter.
-    async fn decide_alone(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+    async fn decide_alone(&mut self, voters: &AvailableVoters) -> Result<(), ChangeError> {
         let handles = self.handles;
-        let sole_voter_membership = voters.membership.forced(&handles.handshake.node(), handles.handshake.disk_id());
-        let sole_voter_membership = sole_voter_membership.ok_or(refusal("this node has not heard of any configuration"))?;
+        let sole_voter_membership =
+            voters.membership.with_sole_voter(&handles.handshake.node(), handles.handshake.disk_id());
+        let sole_voter_membership =
+            sole_voter_membership.ok_or(refusal("this node has not heard of any configuration"))?;
         self.set_aside_failed_files().await?;
         // Keep the shards that are about to be fetched from being dropped as unneeded copies, and wait for a drop that is under way.
         handles.copies.expect_membership(sole_voter_membership.clone());
@@ -214,7 +217,7 @@ impl Recovery<'_> {
         install_without_vote(handles, &sole_voter_membership, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.unavailable());
         away.retain(|node| *node != handles.handshake.node());
-        let away = listed(away);
+        let away = format_names(away);
         self.record_loss(format!(
             "This node decides alone. Writes that were only on other disks (away: {away}) are lost, and so may be parts of transactions"
         ));
@@ -222,23 +225,24 @@ impl Recovery<'_> {
     }
 
     /// Removes the unreachable voters, even though some shards have no majority without them.
-    async fn remove_lost_voters(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+    async fn remove_lost_voters(&mut self, voters: &AvailableVoters) -> Result<(), ChangeError> {
         let (handles, lost_slots) = (self.handles, voters.unavailable());
         let connected = connected(handles).await;
-        let joint =
-            update_membership(handles, |current| Ok(current.begin_recovery(&lost_slots, |slot| connected.contains(&slot))))
-                .await?;
+        let joint = update_membership(handles, |current| {
+            Ok(current.begin_recovery(&lost_slots, |slot| connected.contains(&slot)))
+        })
+        .await?;
         let shards = self.shards_without_majority(voters).await;
         self.record_loss(format!(
             "The disks of {} are given up. Shards that had no majority without them may lack writes, or parts of transactions: \
              {}. A shard that was on no other disk is gone",
-            listed(voters.membership.names_of(&lost_slots)),
-            listed(shards),
+            format_names(voters.membership.names_of(&lost_slots)),
+            format_names(shards),
         ));
         if joint.is_joint() {
             self.wait_until_rows_compared(&joint, &lost_slots).await?;
             update_membership(handles, |current| {
-                Ok(current.finish_without(&lost_slots).filter(|_| current.epoch() == joint.epoch()))
+                Ok(current.finish_recovery(&lost_slots).filter(|_| current.epoch() == joint.epoch()))
             })
             .await?;
         }
@@ -247,7 +251,7 @@ impl Recovery<'_> {
 
     /// Refuses if another voter can reach a missing disk. A node that has just started, or is partly cut off, must not
     /// give up live disks.
-    async fn refuse_if_others_reach_lost_disk(&self, voters: &Voters) -> Result<(), ChangeError> {
+    async fn refuse_if_others_reach_lost_disk(&self, voters: &AvailableVoters) -> Result<(), ChangeError> {
         for absent in voters.unavailable().iter().filter_map(|slot| voters.membership.member(*slot)) {
             let handshake = &self.handles.handshake;
             if absent.node == handshake.node() || handshake.connected_disk(&absent.node).is_some() {
@@ -269,7 +273,7 @@ impl Recovery<'_> {
     }
 
     /// The shards that have lost a majority of their replicas, as far as the survivors know of them. The log names each.
-    async fn shards_without_majority(&self, voters: &Voters) -> BTreeSet<ShardId> {
+    async fn shards_without_majority(&self, voters: &AvailableVoters) -> BTreeSet<ShardId> {
         let (store, lost_slots) = (self.handles.store.clone(), voters.unavailable());
         let mut shards = BTreeSet::from_iter(blocking(move || store.all_shards()).await.unwrap_or_default());
         for (_, peer) in &voters.peers {
@@ -283,7 +287,11 @@ impl Recovery<'_> {
     }
 
     /// Waits, while all survivors stay in reach, until every new voter has compared its rows with each of them.
-    async fn wait_until_rows_compared(&mut self, joint: &Membership, lost_slots: &BTreeSet<usize>) -> Result<(), ChangeError> {
+    async fn wait_until_rows_compared(
+        &mut self,
+        joint: &Membership,
+        lost_slots: &BTreeSet<usize>,
+    ) -> Result<(), ChangeError> {
         let (handles, epoch) = (self.handles, joint.epoch());
         let lost_voters = LostVoters { epoch, slots: lost_slots.clone() };
         loop {
@@ -304,26 +312,29 @@ impl Recovery<'_> {
             join_all(current.peers.iter().map(|(_, peer)| send_acked(peer))).await;
             let caught_up_with = scan::ask_progress(handles, joint).await;
             let not_compared =
-                joint.not_compared(lost_slots, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
+                joint.uncompared_survivors(lost_slots, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
             if not_compared.is_empty() {
                 return Ok(());
             }
             self.report(format!(
                 "epoch {epoch}: copying the rows of {}; if files have failed there, recover there too",
-                listed(joint.names_of(&not_compared))
+                format_names(joint.names_of(&not_compared))
             ));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Resumes voting on the shards whose files failed here, with whatever rows the new files and the peers have.
-    async fn resume_lost_shards(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+    async fn resume_lost_shards(&mut self, voters: &AvailableVoters) -> Result<(), ChangeError> {
         let lost_shards = self.set_aside_failed_files().await?;
         if lost_shards.is_empty() {
             return Ok(());
         }
         for peer in &self.survivors(voters) {
-            RowFetcher::new(peer, self.handles).fetch_all(|shard| lost_shards.contains(shard)).await.map_err(unavailable)?;
+            RowFetcher::new(peer, self.handles)
+                .fetch_all(|shard| lost_shards.contains(shard))
+                .await
+                .map_err(unavailable)?;
         }
         let accepted = self
             .handles
@@ -334,14 +345,14 @@ impl Recovery<'_> {
         self.record_loss(format!(
             "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
              <namespace>.db.lost",
-            listed(lost_shards)
+            format_names(lost_shards)
         ));
         Ok(())
     }
 
     /// Sets the files aside that have failed, and returns their shards.
     async fn set_aside_failed_files(&self) -> Result<BTreeSet<ShardId>, ChangeError> {
-        let lost_shards = self.handles.lost.borrow().clone();
+        let lost_shards = self.handles.lost_shards.borrow().clone();
         // The loss must be durable before the journal may drop what was in the files.
         self.handles
             .ask(|done| Input::Recovery(RecoveryRequest::AwaitLossesDurable { done }))

@@ -7,7 +7,7 @@ use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::register::{Address, Lineage, Record};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{self, Condition, Op, Update, Verdict};
@@ -45,8 +45,10 @@ pub(super) async fn install_without_vote(
     let op = Op::Put(Value::from(membership.encode()));
     let record = Record { ballot, upd: ballot, op, lineage: Lineage::default() };
     // The driver replies once the record is durable, and drops the request if it cannot store it.
-    let reply =
-        handles.ask(|done| Input::Install { rows: vec![(address, record)], done }).await.map_err(unavailable)?;
+    let reply = handles
+        .ask(|done| Input::CommitFetchedRows { rows: vec![(address, record)], done })
+        .await
+        .map_err(unavailable)?;
     reply.ok_or_else(|| unavailable("the configuration could not be written to this disk"))
 }
 
@@ -54,7 +56,7 @@ pub(super) async fn install_without_vote(
 pub(super) async fn read_membership(handles: &Handles) -> Result<VersionedMembership, ChangeError> {
     let outcome = propose(handles, Update::read()).await?;
     // While the register is empty, the handshake holds the configuration that this node was started with.
-    let initial = handles.handshake.membership().raised_to(handles.handshake.protocol_level());
+    let initial = handles.handshake.membership().with_protocol_level_at_least(handles.handshake.protocol_level());
     match outcome.before {
         None => Ok(VersionedMembership { membership: initial, upd: None }),
         Some(row) => {
@@ -102,8 +104,10 @@ async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, C
     let Address { shard, key } = configuration_address();
     let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
     // A round that loses to a concurrent one is retried until the timeout.
-    let decision =
-        handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await.map_err(unavailable)?;
+    let decision = handles
+        .ask(|reply| Input::Propose { proposal, on_conflict: OnConflict::Retry, reply })
+        .await
+        .map_err(unavailable)?;
     match decision.ok_or_else(|| unavailable(HelperError::Stopping))? {
         Decision::Accept(outcome) => Ok(outcome),
         Decision::Reject(why) => Err(unavailable(why)),

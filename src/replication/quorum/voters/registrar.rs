@@ -65,7 +65,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<Q
         if known.members().len() + changes.len() > MEMBERS_MAX
             && let Some(present) = present_anywhere(&handles, &known).await
         {
-            absent.extend(known.observers().filter(|member| !present.contains(&member.replica())).cloned());
+            absent.extend(known.observers().filter(|member| !present.contains(&member.slot_index())).cloned());
         }
         let written = update_membership(&handles, |current| Ok(Some(current.with_changes(&changes, &absent)))).await;
         for (change, reply) in changes.iter().zip(replies) {
@@ -113,7 +113,8 @@ pub(in crate::replication::quorum) async fn deregister_vanished(handles: Handles
 /// The members that this node or a voter in reach is connected to. None if one of those voters is silent.
 async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<BTreeSet<usize>> {
     let mut present = connected(handles).await;
-    let is_other = |voter: &&Member| present.contains(&voter.replica()) && handles.own_slot() != Some(voter.replica());
+    let is_other =
+        |voter: &&Member| present.contains(&voter.slot_index()) && handles.own_slot() != Some(voter.slot_index());
     let ask = |voter: &Member| tokio::time::timeout(ASK_TIMEOUT, present_at(voter.node.clone(), handles));
     let asked: Vec<_> = membership.voters().filter(is_other).map(ask).collect();
     for slots in join_all(asked).await {

@@ -33,7 +33,7 @@ pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
 pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Handles) {
-    let (mut changes, mut lost_files) = (handles.membership.subscribe(), handles.lost.subscribe());
+    let (mut changes, mut lost_files) = (handles.membership.subscribe(), handles.lost_shards.subscribe());
     loop {
         let membership = changes.borrow_and_update().clone();
         lost_files.mark_unchanged();
@@ -63,7 +63,7 @@ async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, han
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     // Wait until no copy of a shard is in the middle of being dropped.
     handles.copies.wait_for_drops().await;
-    let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
+    let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.slot_index()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare_until_done(old, membership, me, handles)).collect();
     while let Some(slot) = comparing.next().await {
         handles.caught_up_with.lock().old_voters.insert(slot);
@@ -74,7 +74,7 @@ async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, han
 /// Compares with one old voter, retrying until it succeeds, and returns that voter's slot. If the old voter is this node, it only has to
 /// settle its own earlier votes.
 async fn compare_until_done(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
-    let (epoch, old_slot) = (membership.epoch(), old.replica());
+    let (epoch, old_slot) = (membership.epoch(), old.slot_index());
     loop {
         let compared = if me == old_slot {
             settle_old_epoch_votes(handles, epoch, old_slot).await
@@ -99,7 +99,7 @@ async fn compare_with_peer(
     me: usize,
     handles: &Handles,
 ) -> Result<(), HelperError> {
-    let old_slot = old.replica();
+    let old_slot = old.slot_index();
     let moves_here = |shard: &ShardId| {
         membership.moves(shard)
             && membership.old_replicas(shard).contains(&old_slot)
@@ -123,7 +123,7 @@ pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
 
 /// Promises nothing up to this ballot from now on, also after a restart.
 async fn raise_promise_floor(handles: &Handles, ballot: Ballot) -> Result<(), HelperError> {
-    handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(HelperError::Ahead(ballot))
+    handles.ask(|done| Input::RaisePromiseFloor { ballot, done }).await?.ok_or(HelperError::CeilingTooFarAhead(ballot))
 }
 
 /// Asks all new voters for their progress. Returns the answers by slot.
@@ -134,7 +134,7 @@ pub(super) async fn ask_progress(handles: &Handles, membership: &Membership) -> 
 
 /// The old voters with which a new voter has compared its rows, if it answers.
 async fn progress_of(handles: &Handles, new: &Member) -> Option<(usize, CaughtUpWith)> {
-    let slot = new.replica();
+    let slot = new.slot_index();
     let is_this_node = handles.handshake.slot() == Some(new.slot);
     if is_this_node {
         return Some((slot, handles.caught_up_with.lock().clone()));
@@ -174,7 +174,7 @@ mod tests {
             (9, with(2, &[0, 1, 2])),
         ]);
         let has = |new, old| has_compared(&caught_up_with, 2, new, old);
-        let is_caught_up = |new: usize| joint.is_level(new, has);
+        let is_caught_up = |new: usize| joint.has_caught_up(new, has);
         let caught_up = joint.new_voters().iter().filter(|new| is_caught_up(**new));
         assert_eq!(caught_up.copied().collect::<Vec<_>>(), [0, 3]);
     }

@@ -44,7 +44,7 @@ impl Overlay {
     }
 
     /// Invalidates the shard's cached rows. Call it if rows of the file may have changed other than by a batch.
-    pub(crate) fn file_changed(&self) {
+    pub(crate) fn invalidate_cached_rows(&self) {
         self.state.lock().invalidate_cache(&self.cache);
     }
 

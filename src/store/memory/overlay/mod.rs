@@ -147,7 +147,11 @@ impl OverlayState {
     /// Drops the stale elements at the front of `waiting`.
     fn drop_stale(&mut self) {
         while let Some((first_unapplied_seq, key)) = self.waiting.front() {
-            if self.by_key.get(key).is_some_and(|entry| entry.first_unapplied_seq == *first_unapplied_seq && !entry.is_in_flight) {
+            if self
+                .by_key
+                .get(key)
+                .is_some_and(|entry| entry.first_unapplied_seq == *first_unapplied_seq && !entry.is_in_flight)
+            {
                 return;
             }
             self.waiting.pop_front();
@@ -179,7 +183,7 @@ pub(crate) enum Visibility {
     /// A client's view, which includes uncommitted local writes.
     Client,
     /// The protocol's view: committed rows only.
-    Protocol,
+    Committed,
 }
 
 /// A copy of the frames in a range of keys, all taken at one moment.
@@ -205,7 +209,7 @@ pub(crate) struct Overlay {
 }
 
 fn memory_bytes(key: &Key, op: &Op) -> u64 {
-    FRAME_OVERHEAD_BYTES + u64::try_from(key.as_str().len() + op.weight()).unwrap_or(u64::MAX / 2)
+    FRAME_OVERHEAD_BYTES + u64::try_from(key.as_str().len() + op.value_bytes()).unwrap_or(u64::MAX / 2)
 }
 
 impl Overlay {
@@ -260,7 +264,8 @@ impl Overlay {
             }
             0
         } else {
-            let entry = KeyEntry { pending: Arc::new(new_pending(false)), first_unapplied_seq: seq, is_in_flight: false };
+            let entry =
+                KeyEntry { pending: Arc::new(new_pending(false)), first_unapplied_seq: seq, is_in_flight: false };
             state.by_key.insert(frame.key.clone(), entry);
             state.sorted_keys.insert(frame.key.clone());
             state.waiting.push_back((seq, frame.key.clone()));
@@ -371,7 +376,7 @@ impl Overlay {
 
     /// Copies all committed frames, without local writes.
     pub(crate) fn copy_all_committed(&self) -> OverlayCopy {
-        self.copy_all(Visibility::Protocol)
+        self.copy_all(Visibility::Committed)
     }
 
     /// Makes batch numbers continue after that of the last batch in the file.
@@ -381,12 +386,17 @@ impl Overlay {
     }
 
     /// Takes the oldest frames for one transaction; `None` if nothing waits. One batch is in flight at a time.
-    pub(crate) fn take(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
+    pub(crate) fn take_batch(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
         let mut state = self.state.lock();
         let state = &mut *state;
         debug_assert!(state.in_flight_seq.is_none(), "one batch at a time");
         let cache_generation = state.file_version.cache_generation;
-        let mut batch = FrameBatch { number: state.last_batch_number + 1, frames: Vec::new(), first_unapplied_seq: Vec::new(), cache_generation };
+        let mut batch = FrameBatch {
+            number: state.last_batch_number + 1,
+            frames: Vec::new(),
+            first_unapplied_seq: Vec::new(),
+            cache_generation,
+        };
         let mut bytes = 0;
         while batch.frames.len() < frames_max && bytes < bytes_max {
             state.drop_stale();
@@ -403,7 +413,7 @@ impl Overlay {
     }
 
     /// Call it once the batch is in the file. Moves its rows from the overlay to the row cache.
-    pub(crate) fn finish(&self, batch: &FrameBatch) {
+    pub(crate) fn finish_batch(&self, batch: &FrameBatch) {
         // The cache is updated without the overlay's lock, but before the frames are removed. Until then they take precedence over the
         // cache, so no read finds an older row in between.
         let is_cache_valid = self.advance_file_version(batch);
@@ -457,7 +467,7 @@ impl Overlay {
     }
 
     /// Requeues a failed batch ahead of all other frames. It may or may not have reached the file.
-    pub(crate) fn put_back(&self, batch: &FrameBatch) {
+    pub(crate) fn requeue_batch(&self, batch: &FrameBatch) {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.invalidate_cache(&self.cache);
@@ -480,7 +490,7 @@ impl Overlay {
     }
 
     /// The sequence number of the last frame that was inserted.
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last_frame_seq(&self) -> u64 {
         self.state.lock().last_frame_seq
     }
 

@@ -29,7 +29,7 @@ fn insert(overlay: &Overlay, frame: &Frame) -> bool {
 
 /// Takes a batch of up to `frames_max` frames, with no limit on bytes.
 fn take(overlay: &Overlay, frames_max: usize) -> Option<FrameBatch> {
-    overlay.take(frames_max, u64::MAX)
+    overlay.take_batch(frames_max, u64::MAX)
 }
 
 fn take_all(overlay: &Overlay) -> Option<FrameBatch> {
@@ -43,7 +43,7 @@ fn first_ballot(batch: &FrameBatch) -> Ballot {
 
 /// The ballot of the key's committed frame.
 fn ballot_in_overlay(overlay: &Overlay, name: &str) -> Option<i64> {
-    overlay.get(Visibility::Protocol, &Key::parse(name).unwrap()).map(|pending| pending.ballot.0)
+    overlay.get(Visibility::Committed, &Key::parse(name).unwrap()).map(|pending| pending.ballot.0)
 }
 
 #[test]
@@ -52,12 +52,12 @@ fn a_frame_that_replaced_one_in_flight_stays() {
     assert!(insert(&overlay, &frame("k", 1)));
     let batch = take_all(&overlay).unwrap();
     assert!(insert(&overlay, &frame("k", 2)));
-    overlay.finish(&batch);
+    overlay.finish_batch(&batch);
     assert_eq!(ballot_in_overlay(&overlay, "k"), Some(2));
     assert!(overlay.is_applied_up_to(1) && !overlay.is_applied_up_to(2));
     let batch = take_all(&overlay).unwrap();
     assert_eq!(first_ballot(&batch), Ballot(2));
-    overlay.finish(&batch);
+    overlay.finish_batch(&batch);
     assert!(overlay.is_empty() && overlay.is_applied_up_to(2) && take_all(&overlay).is_none());
     assert_eq!(overlay.backlog.frames.load(Ordering::Relaxed), 0);
     assert_eq!(overlay.backlog.bytes.load(Ordering::Relaxed), 0);
@@ -70,13 +70,13 @@ fn a_failed_batch_counts_as_unapplied_though_its_frames_were_replaced() {
     insert(&overlay, &frame("l", 2));
     let batch = take(&overlay, 1).unwrap();
     insert(&overlay, &frame("k", 3));
-    overlay.put_back(&batch);
+    overlay.requeue_batch(&batch);
     assert!(!overlay.is_applied_up_to(1), "frame 1 is in no file, nor is the one that replaced it");
     let batch = take(&overlay, 1).unwrap();
     assert_eq!(first_ballot(&batch), Ballot(3));
-    overlay.finish(&batch);
+    overlay.finish_batch(&batch);
     assert!(overlay.is_applied_up_to(1) && !overlay.is_applied_up_to(2));
-    overlay.finish(&take_all(&overlay).unwrap());
+    overlay.finish_batch(&take_all(&overlay).unwrap());
     assert!(overlay.is_empty() && overlay.is_applied_up_to(3));
 }
 
@@ -109,7 +109,7 @@ fn finish_as_written(overlay: &Overlay, batch: &FrameBatch) {
     for (_, pending) in &batch.frames {
         pending.set_newer_than_file(true);
     }
-    overlay.finish(batch);
+    overlay.finish_batch(batch);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_row_read_before_a_batch_is_not_cached_after_it() {
     cache_k_as_absent(&overlay, version_before_batch);
     let has_row_of_batch = matches!(lookup_k_in_cache(&overlay), CacheLookup::Row(row) if row.ballot == Ballot(1));
     assert!(has_row_of_batch, "the batch's row must stay in the cache");
-    overlay.file_changed();
+    overlay.invalidate_cached_rows();
     assert!(matches!(lookup_k_in_cache(&overlay), CacheLookup::Miss), "an invalidation must remove the row");
 }
 
@@ -134,7 +134,7 @@ fn a_row_cached_between_an_invalidation_and_the_end_of_a_batch_is_dropped() {
     let overlay = overlay();
     insert(&overlay, &frame("k", 2));
     let batch = take_all(&overlay).unwrap();
-    overlay.file_changed();
+    overlay.invalidate_cached_rows();
     cache_k_as_absent(&overlay, overlay.file_version());
     finish_as_written(&overlay, &batch);
     // A batch that was taken before an invalidation does not cache its own rows either.
@@ -147,7 +147,7 @@ fn a_failed_batch_invalidates_the_cache() {
     cache_k_as_absent(&overlay, overlay.file_version());
     insert(&overlay, &frame("k", 3));
     assert!(matches!(lookup_k_in_cache(&overlay), CacheLookup::Absent), "an insert must leave the cache alone");
-    overlay.put_back(&take_all(&overlay).unwrap());
+    overlay.requeue_batch(&take_all(&overlay).unwrap());
     assert!(matches!(lookup_k_in_cache(&overlay), CacheLookup::Miss), "a failed batch may have reached the file");
 }
 
@@ -191,10 +191,10 @@ proptest! {
                     in_flight = batch;
                 }
                 (OverlayStep::TakeBatch { frames_max }, None) => in_flight = take(&overlay, frames_max),
-                (OverlayStep::FailBatch, Some(batch)) => overlay.put_back(&batch),
+                (OverlayStep::FailBatch, Some(batch)) => overlay.requeue_batch(&batch),
                 (OverlayStep::WriteBatch, Some(batch)) => {
                     file.extend(batch.frames.iter().map(|(key, pending)| (key.clone(), pending.ballot.0)));
-                    overlay.finish(&batch);
+                    overlay.finish_batch(&batch);
                 }
                 // The step is not possible now.
                 (_, batch) => in_flight = batch,
@@ -211,10 +211,10 @@ proptest! {
             }
         }
         if let Some(batch) = in_flight {
-            overlay.put_back(&batch);
+            overlay.requeue_batch(&batch);
         }
         while let Some(batch) = take(&overlay, 2) {
-            overlay.finish(&batch);
+            overlay.finish_batch(&batch);
         }
         prop_assert!(overlay.is_empty() && overlay.is_applied_up_to(u64::MAX - 1));
         prop_assert_eq!(overlay.backlog.bytes.load(Ordering::Relaxed), 0);

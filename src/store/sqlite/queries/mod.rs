@@ -94,7 +94,7 @@ pub(crate) fn keys_with_values(
         if let Ok(key) = row.get_ref(1)?.as_str()
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
         {
-            keys.push((key, expires(row.get_ref(2)?), kind(row.get_ref(3)?)));
+            keys.push((key, expires(row.get_ref(2)?), decode_value_type(row.get_ref(3)?)));
         } else {
             skipped += 1;
         }
@@ -121,8 +121,8 @@ pub(crate) fn value(stored: ValueRef<'_>) -> Value {
 }
 
 /// The type of a value: a string, unless the table of types knows another.
-pub(crate) fn kind(stored: ValueRef<'_>) -> ValueType {
-    stored.as_bytes().ok().and_then(ValueType::named).unwrap_or_default()
+pub(crate) fn decode_value_type(stored: ValueRef<'_>) -> ValueType {
+    stored.as_bytes().ok().and_then(ValueType::from_name).unwrap_or_default()
 }
 
 /// A value's expiry, if the expiry table has one.

@@ -2,7 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension};
 
-use super::{expires, kind, value, version};
+use super::{decode_value_type, expires, value, version};
 use crate::store::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key};
@@ -70,7 +70,7 @@ pub(crate) fn row_by_rowid(conn: &Connection, key: &Key, rowid: i64) -> rusqlite
 fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
     let is_live: bool = row.get(0)?;
     let op = if is_live {
-        Op::Put(value(row.get_ref(1)?).of_kind(kind(row.get_ref(5)?)).expiring(expires(row.get_ref(4)?)))
+        Op::Put(value(row.get_ref(1)?).with_type(decode_value_type(row.get_ref(5)?)).expiring(expires(row.get_ref(4)?)))
     } else {
         Op::Del
     };

@@ -18,7 +18,7 @@ use rusqlite::{Connection, params_from_iter};
 
 use super::key_range::KeyRange;
 use super::rows::row_by_key;
-use super::{KEY_COUNT, expires, key_count, kind, value, version};
+use super::{KEY_COUNT, decode_value_type, expires, key_count, value, version};
 use crate::store::digest::Buckets;
 use crate::store::error::Error;
 use crate::store::memory::overlay::{OverlayCopy, PendingFrame, Visibility};
@@ -63,7 +63,7 @@ impl ScanFor<'_> {
     pub(crate) fn visibility(self) -> Visibility {
         match self {
             Self::Rows | Self::Keys => Visibility::Client,
-            Self::Committed | Self::Pairs(_) => Visibility::Protocol,
+            Self::Committed | Self::Pairs(_) => Visibility::Committed,
         }
     }
 
@@ -79,7 +79,7 @@ impl ScanFor<'_> {
     fn includes(&self, key: &Key) -> bool {
         match self {
             Self::Rows | Self::Committed | Self::Keys => true,
-            Self::Pairs(buckets) => buckets.hold(key),
+            Self::Pairs(buckets) => buckets.contains_key(key),
         }
     }
 }
@@ -213,8 +213,8 @@ impl<'a> Snapshot<'a> {
         let expires = expires(row.get_ref(2).map_err(to_error())?);
         let value = if matches!(scan_for, ScanFor::Rows | ScanFor::Committed) {
             let bytes = value(row.get_ref(3).map_err(to_error())?);
-            let stored_type = kind(row.get_ref(4).map_err(to_error())?);
-            Some(bytes.of_kind(stored_type).expiring(expires))
+            let stored_type = decode_value_type(row.get_ref(4).map_err(to_error())?);
+            Some(bytes.with_type(stored_type).expiring(expires))
         } else {
             None
         };
@@ -222,7 +222,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The number of clients' keys with a value that has not expired, and the highest version of any row or tombstone.
-    pub(crate) fn count(&self) -> Result<(u64, Ballot), Error> {
+    pub(crate) fn live_keys_and_highest_version(&self) -> Result<(u64, Ballot), Error> {
         let to_error = || Error::sqlite("counting the rows of", self.path);
         let query_number = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(to_error());
         let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \

@@ -23,7 +23,7 @@ impl FileFault {
     pub(crate) fn of(disk: &dyn Disk, error: &Error) -> Self {
         match error {
             // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
-            _ if error.is_of_disk() => Self::Fatal,
+            _ if error.affects_whole_disk() => Self::Fatal,
             Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
             Error::Io { source, path, .. } => match source.kind() {
                 std::io::ErrorKind::InvalidData => Self::Fatal,

@@ -23,7 +23,7 @@ impl Writer {
         let raised = self.try_raise_floor(floor, missed_deletions);
         let (removed, dropped) = self.forget_digest_if_fatal(raised)?;
         self.gc_floor = floor;
-        self.digest.raise(floor, &removed);
+        self.digest.raise_gc_floor(floor, &removed);
         self.digest_in_file = DigestInFile::Absent;
         self.sync()?;
         Ok(dropped)

@@ -53,7 +53,7 @@ pub(crate) enum ShrinkOutcome {
     /// There may be more.
     Partly,
     /// A reader blocks the checkpoint, or there is no disk space to work in.
-    NotNow,
+    RetryLater,
 }
 
 impl Writer {
@@ -80,7 +80,7 @@ impl Writer {
             {
                 // Skip frames that an earlier try or process has already written.
                 if self.needs_frame(frame, &cached_row)? {
-                    bytes += frame.pending.op.weight() as u64;
+                    bytes += frame.pending.op.value_bytes() as u64;
                     step.push(frame);
                 }
             }
@@ -135,7 +135,7 @@ impl Writer {
         // Checkpoint first, so that the WAL's space is free for the work.
         match self.empty_wal() {
             Ok(true) => {}
-            Ok(false) => return Ok((ShrinkOutcome::NotNow, reusable_bytes)),
+            Ok(false) => return Ok((ShrinkOutcome::RetryLater, reusable_bytes)),
             // The checkpoint failed for lack of space. It may need less after a vacuum, so go on with that.
             Err(error) if can_vacuum && FileFault::of(&*self.disk, &error) == FileFault::Full => {}
             Err(error) => return Err(error),
@@ -146,7 +146,7 @@ impl Writer {
             let step_bytes = STEP_BYTES.min(budget.free_bytes() / 4);
             self.drop_free_pages((step_bytes / page_bytes).max(1))
         } else if is_worth_rewriting && budget.fits(used_bytes + STEP_BYTES) {
-            schema::rewrite(&self.conn)
+            schema::vacuum(&self.conn)
         } else {
             return Ok((ShrinkOutcome::Fully, reusable_bytes));
         };
@@ -154,7 +154,7 @@ impl Writer {
         let shrunk = shrunk.map_err(Error::sqlite("making smaller", &self.path));
         self.end_step(shrunk)?;
         self.wal_bytes += STEP_BYTES;
-        Ok((if self.empty_wal()? { ShrinkOutcome::Partly } else { ShrinkOutcome::NotNow }, 0))
+        Ok((if self.empty_wal()? { ShrinkOutcome::Partly } else { ShrinkOutcome::RetryLater }, 0))
     }
 
     fn page_usage(&self) -> Result<PageUsage, Error> {

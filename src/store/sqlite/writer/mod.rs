@@ -57,7 +57,7 @@ pub(crate) struct Writer {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// How long to wait for another program's lock.
-    lock_timeout: Duration,
+    busy_timeout: Duration,
     /// Whether the connection is set to sync each commit (`synchronous = FULL`).
     syncs_commits: bool,
     /// Something was written since the last [`Writer::sync`].
@@ -82,15 +82,15 @@ impl Writer {
             conn,
             disk,
             path,
-            lock_timeout: schema::BUSY_TIMEOUT,
+            busy_timeout: schema::BUSY_TIMEOUT,
             syncs_commits: false,
             // A WAL that an earlier process left may never have been synced. If there is none, skip the sync, which would make
             // each use of a shard cost as much as a write.
             is_unsynced: !meta.is_synced,
             is_directory_synced: false,
-            wal_bytes: meta.log_bytes,
+            wal_bytes: meta.wal_bytes,
             gc_floor: meta.gc_floor,
-            batch: meta.batch,
+            batch: meta.last_batch_number,
             digest_in_file: if meta.is_digest_saved { DigestInFile::Current } else { DigestInFile::MaybeStale },
             digest: meta.digest.map_or(DigestState::Unknown, DigestState::Known),
             has_rowids: None,
@@ -214,9 +214,9 @@ impl Writer {
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.conn.busy_timeout(lock_timeout).map_err(Error::sqlite("writing", &self.path))?;
-        let previous_timeout = std::mem::replace(&mut self.lock_timeout, lock_timeout);
+        let previous_timeout = std::mem::replace(&mut self.busy_timeout, lock_timeout);
         let result = work(self);
-        self.lock_timeout = previous_timeout;
+        self.busy_timeout = previous_timeout;
         self.conn.busy_timeout(previous_timeout).map_err(Error::sqlite("writing", &self.path))?;
         result
     }

@@ -12,7 +12,7 @@ use crate::store::error::Error;
 use crate::store::sqlite::upserts::{INSERT_TOMBSTONE, RAISE_BALLOT, UPSERT, set_attributes};
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
-use crate::store::{Seen, StoredRow};
+use crate::store::{RowState, StoredRow};
 use crate::types::{Ballot, Key};
 
 /// The key in `outrigger_meta` for the time of the last scrub.
@@ -26,7 +26,7 @@ pub struct RowRepair {
     /// The GC floor as of which it was compared.
     pub floor: Ballot,
     /// The row that the scrub found in this file.
-    pub seen: Option<Seen>,
+    pub seen: Option<RowState>,
     /// The row that a majority of the replicas holds. `None` if they have no row, as of the floor.
     pub to: Option<StoredRow>,
 }
@@ -77,7 +77,7 @@ impl Writer {
     fn try_repair(&mut self, RowRepair { key, floor, seen, to }: &RowRepair) -> rusqlite::Result<Option<Sum>> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = queries::row_by_key(&tx, key)?;
-        if Seen::of(key, stored.as_ref(), *floor) != *seen || !is_repairable(stored.as_ref(), to.as_ref(), *floor) {
+        if RowState::of(key, stored.as_ref(), *floor) != *seen || !is_repairable(stored.as_ref(), to.as_ref(), *floor) {
             return Ok(None);
         }
         let run = |sql: &str| tx.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
@@ -113,12 +113,12 @@ impl Writer {
     }
 
     /// When the shard was last fully scrubbed, in Unix seconds; 0 for never.
-    pub(crate) fn scrubbed(&self) -> Result<i64, Error> {
+    pub(crate) fn last_scrub_time(&self) -> Result<i64, Error> {
         schema::meta(&self.conn, SCRUBBED).map_err(Error::sqlite("reading", &self.path))
     }
 
     /// Records the time of the last scrub in the file.
-    pub(crate) fn set_scrubbed(&mut self, at: i64) -> Result<(), Error> {
+    pub(crate) fn set_last_scrub_time(&mut self, at: i64) -> Result<(), Error> {
         self.is_unsynced = true;
         schema::set_meta(&self.conn, SCRUBBED, at).map_err(Error::sqlite("writing", &self.path))
     }

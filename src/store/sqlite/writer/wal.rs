@@ -44,7 +44,7 @@ pub(crate) enum LeftoverWal {
 impl Writer {
     /// Counts what these frames added to the WAL, and checkpoints it once it is long.
     pub(super) fn checkpoint_if_wal_is_long(&mut self, frames: &[FrameWithRowid<'_>]) -> Result<(), Error> {
-        let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.weight()).sum();
+        let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.value_bytes()).sum();
         let writes = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_ROW);
         self.wal_bytes += writes * WAL_BYTES_PER_ROW + u64::try_from(value_bytes).unwrap_or(0);
         if self.wal_bytes > WAL_BYTES_SOFT_MAX {

@@ -299,13 +299,13 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
 
     // A broken CA file is reported, and the previous one stays in use.
     harness.file("a-ca.pem", "-----BEGIN CERTIFICATE-----\nnonsense\n");
-    until("a reload error", || a.transport.trouble()).await;
+    until("a reload error", || a.transport.reload_error()).await;
     let mut c = harness.start_with(old.config(&harness, "c", "c", &old.pem)).await;
     c.connect(&mut a).await;
 
     // Once a trusts both CAs it admits b, and its existing connection to c survives the reload.
     harness.file("a-ca.pem", &both);
-    until("a successful reload", || a.transport.trouble().is_none().then_some(())).await;
+    until("a successful reload", || a.transport.reload_error().is_none().then_some(())).await;
     b.transport.forget(a.addr);
     b.connect(&mut a).await;
     a.assert_delivers(&mut c, "sent over the connection from before the reload").await;

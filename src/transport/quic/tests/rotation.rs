@@ -98,7 +98,8 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let key = harness.dir.path().join("key of a");
     let raw = Arc::clone(&a.transport);
     // Waits until the transport reports, in these words, why it cannot use the key file.
-    let expect_reload_error = async |words: &str| until(words, || raw.trouble().filter(|error| error.contains(words))).await;
+    let expect_reload_error =
+        async |words: &str| until(words, || raw.reload_error().filter(|error| error.contains(words))).await;
     harness.file("key of a", "");
     expect_reload_error("holds 0 bytes").await;
     harness.file("key of a", format!("{NEW}\nshort\n"));
@@ -113,7 +114,7 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     b.connect(&mut a).await;
     assert_eq!(raw.identity_changes(), 0);
     harness.file("key of a", OLD);
-    until("the end of the trouble", || raw.trouble().is_none().then_some(())).await;
+    until("the end of the trouble", || raw.reload_error().is_none().then_some(())).await;
     a.rotate_keys(&harness, &[NEW, OLD]).await;
     b.assert_delivers(&mut a, "still here").await;
 }

@@ -12,9 +12,9 @@ use std::ops::Range;
 
 use self::SetOperator::{Difference, Intersection, Union};
 use self::SetOutput::{Count, Members, Stored};
-use super::arguments::{abs_as_usize, at_least, double_or, or_unlimited, refuse};
-use super::listing::{begin_scored, members};
-use super::typed::{ELEMENT_STEPS, HELD_ELEMENT_BYTES, RunResult, repeatable};
+use super::arguments::{abs_as_usize, double_or_error, or_unlimited, parse_at_least, refuse};
+use super::listing::{begin_scored, write_members};
+use super::typed::{ELEMENT_MEMORY_BYTES, ELEMENT_STEPS, RunResult, command_fn};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
 use crate::api::resp::reply::check_reply_bytes;
@@ -118,7 +118,7 @@ impl SetOperand {
 
     /// The members at the indexes `indexes`, each with the score 0. Charges only for these members.
     fn members_at(&self, indexes: Range<usize>, workspace: &Workspace<'_>) -> RunResult<ScoredMembers<'_>> {
-        workspace.reserve_element_memory(indexes.len() * HELD_ELEMENT_BYTES)?;
+        workspace.reserve_element_memory(indexes.len() * ELEMENT_MEMORY_BYTES)?;
         workspace.charge_elements(indexes.len())?;
         Ok(match self {
             Self::Plain(set) => indexes.map(|index| (0.0, set.name(index))).collect(),
@@ -129,11 +129,11 @@ impl SetOperand {
     /// The score that each of `wanted` has here.
     fn scores(&self, wanted: &[(f64, &[u8])], workspace: &Workspace<'_>) -> RunResult<Vec<Option<f64>>> {
         let names = wanted.iter().map(|(_, member)| *member);
-        workspace.budget.pay(names.clone().map(|name| ELEMENT_STEPS + name.len()).sum())?;
+        workspace.budget.charge(names.clone().map(|name| ELEMENT_STEPS + name.len()).sum())?;
         match self {
             Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
             Self::Sorted(set) => {
-                workspace.budget.pay(STEPS_PER_SCANNED_BYTE * set.bytes().len())?;
+                workspace.budget.charge(STEPS_PER_SCANNED_BYTE * set.bytes().len())?;
                 Ok(set.scores(names))
             }
         }
@@ -181,7 +181,7 @@ impl Combination {
         while options.remaining() > 0 {
             if allows_weights && options.take_with_operands("WEIGHTS", self.operands.len()) {
                 for (_, weight) in &mut self.operands {
-                    *weight = double_or(options.next_arg(), "weight value is not a float")?;
+                    *weight = double_or_error(options.next_arg(), "weight value is not a float")?;
                 }
             } else if allows_weights && options.take_with_operands("AGGREGATE", 1) {
                 self.aggregate = aggregate(options.next_arg())?;
@@ -251,10 +251,12 @@ impl Combination {
         let (mut all, mut bytes) = (HashMap::new(), 0);
         for (operand, weight) in operands {
             for (score, member) in operand.entries(*weight, workspace)? {
-                all.entry(member).and_modify(|so_far| *so_far = (self.aggregate)(*so_far, score)).or_insert_with(|| {
-                    bytes += member.len() + UNION_MEMBER_BYTES;
-                    score
-                });
+                all.entry(member).and_modify(|so_far| *so_far = (self.aggregate)(*so_far, score)).or_insert_with(
+                    || {
+                        bytes += member.len() + UNION_MEMBER_BYTES;
+                        score
+                    },
+                );
                 check_reply_bytes(bytes)?;
                 workspace.reserve_element_memory(bytes)?;
             }
@@ -278,7 +280,7 @@ fn parse_limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
     if !options.take_with_operands("LIMIT", 1) {
         return Err(syntax());
     }
-    at_least(0, options.next_arg(), "LIMIT can't be negative").map(or_unlimited)
+    parse_at_least(0, options.next_arg(), "LIMIT can't be negative").map(or_unlimited)
 }
 
 /// `SUNION`, `SINTER` and `SDIFF`. If there is an `event` (the name of a keyspace notification), the result is stored under the first key.
@@ -292,13 +294,13 @@ fn parse_set_operation(
     let first_source = if event.is_some() { 2 } else { 1 };
     let sources = limits.keys(args.from(first_source))?;
     let keys = target.iter().chain(&sources).cloned().collect();
-    let run = repeatable(args, move |_, workspace, reply| {
+    let run = command_fn(args, move |_, workspace, reply| {
         let allows_sorted = false;
         let combination = Combination::open(operator, &sources, allows_sorted, workspace)?;
         let result = Set::default().with(combination.result(workspace)?.into_iter().map(|(_, member)| member));
         match target.as_ref().zip(event) {
-            Some((target, event)) => workspace.store(target, &result, event, reply)?,
-            None => members(&result, reply),
+            Some((target, event)) => workspace.store_result_and_reply(target, &result, event, reply)?,
+            None => write_members(&result, reply),
         }
         Ok(())
     });
@@ -307,7 +309,7 @@ fn parse_set_operation(
 
 /// `SINTERCARD`.
 fn parse_sintercard(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let count = at_least(1, args.at(1), "numkeys should be greater than 0")?;
+    let count = parse_at_least(1, args.at(1), "numkeys should be greater than 0")?;
     if count > args.len() - 2 {
         return refuse("Number of keys can't be greater than number of args");
     }
@@ -317,7 +319,7 @@ fn parse_sintercard(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refus
     }
     let sources = limits.keys(args.from(2).take(count))?;
     let keys = sources.clone();
-    let run = repeatable(args, move |_, workspace, reply| {
+    let run = command_fn(args, move |_, workspace, reply| {
         let allows_sorted = false;
         let mut combination = Combination::open(Intersection, &sources, allows_sorted, workspace)?;
         combination.count_max = count_max;
@@ -345,7 +347,7 @@ fn parse_sorted_set_operation(
     let target = (output == Stored).then(|| limits.key(args.at(1))).transpose()?;
     let sources = limits.keys(args.from(first).take(end - first))?;
     let keys = target.iter().chain(&sources).cloned().collect();
-    let run = repeatable(args, move |args, workspace, reply| {
+    let run = command_fn(args, move |args, workspace, reply| {
         let allows_sorted = true;
         let mut combination = Combination::open(operator, &sources, allows_sorted, workspace)?;
         combination.read_options(OptionReader::new(args, end), output)?;
@@ -354,7 +356,9 @@ fn parse_sorted_set_operation(
         }
         let mut result = combination.result(workspace)?;
         match &target {
-            Some(target) => workspace.store(target, &SortedSet::default().with(result), name, reply)?,
+            Some(target) => {
+                workspace.store_result_and_reply(target, &SortedSet::default().with(result), name, reply)?
+            }
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));

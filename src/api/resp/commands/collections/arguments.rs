@@ -12,7 +12,7 @@ pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
 }
 
 /// Parses a number that is at least `min`. `error_text` is the text of the error.
-pub(super) fn at_least(min: usize, word: &[u8], error_text: &str) -> Result<usize, Refusal> {
+pub(super) fn parse_at_least(min: usize, word: &[u8], error_text: &str) -> Result<usize, Refusal> {
     let number = parse_i64(word).and_then(|number| usize::try_from(number).ok());
     number.filter(|number| *number >= min).map_or_else(|| refuse(error_text), Ok)
 }
@@ -22,7 +22,7 @@ pub(super) fn pop_count(args: Args<'_>) -> Result<Option<usize>, Refusal> {
     if args.len() > 3 {
         return Err(syntax());
     }
-    args.from(2).next().map(|word| at_least(0, word, "value is out of range, must be positive")).transpose()
+    args.from(2).next().map(|word| parse_at_least(0, word, "value is out of range, must be positive")).transpose()
 }
 
 /// The timeout of a blocking command. 0 means no limit, and yields `None`. `limits` supplies the current time, in nanoseconds.
@@ -53,11 +53,11 @@ pub(super) fn or_unlimited(count: usize) -> usize {
 }
 
 pub(super) fn double(word: &[u8]) -> Result<f64, Refusal> {
-    double_or(word, "value is not a valid float")
+    double_or_error(word, "value is not a valid float")
 }
 
 /// Parses a float, and refuses one that overflows or underflows. `error_text` is the text of the error.
-pub(super) fn double_or(word: &[u8], error_text: &str) -> Result<f64, Refusal> {
+pub(super) fn double_or_error(word: &[u8], error_text: &str) -> Result<f64, Refusal> {
     whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(error_text), Ok)
 }
 
@@ -97,7 +97,7 @@ impl Indexes {
     }
 
     /// The indexes that the range covers in a collection of this length.
-    pub(super) fn of(self, length: usize) -> Range<usize> {
+    pub(super) fn resolve(self, length: usize) -> Range<usize> {
         // `past` is 1 for the last index, which turns it into an exclusive end.
         let position = |index: i64, past: usize| match index {
             ..0 => (length + past).saturating_sub(abs_as_usize(index)),
@@ -110,6 +110,6 @@ impl Indexes {
     /// The most indexes that the range can cover, in a collection of any length.
     pub(super) fn count_max(self) -> usize {
         // Most ranges are longest in a huge collection. One such as `-5 2` is empty there, and covers at most 5 in a short one.
-        self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { abs_as_usize(self.0) } else { 0 })
+        self.resolve(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { abs_as_usize(self.0) } else { 0 })
     }
 }

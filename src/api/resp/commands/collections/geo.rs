@@ -2,7 +2,7 @@
 
 use super::arguments::{double, refuse};
 use super::geohash::GeoPoint;
-use super::sorted_sets::{ZaddOptions, number_steps};
+use super::sorted_sets::{ZaddOptions, score_parsing_steps};
 use super::typed::{ReadCost, read};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax};
 use crate::api::resp::commands::spec::{O_LOG, ONE_KEY, Spec};
@@ -17,8 +17,8 @@ use crate::collections::SortedSet;
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("geoadd", -5, "write", ONE_KEY, add)
         .about("geo", "3.2.0", O_LOG, "Adds members at given points, or moves them")
-        .costs(number_steps),
-    Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, coordinates, |reply| reply.nil_array()))
+        .costs(score_parsing_steps),
+    Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, write_coordinates, |reply| reply.nil_array()))
         .about("geo", "3.2.0", O_LOG, "The longitude and latitude of members"),
     Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| reply_per_member(a, l, write_geohash, |reply| reply.nil()))
         .about("geo", "3.2.0", O_LOG, "The geohashes of members"),
@@ -55,7 +55,7 @@ pub(super) fn point_of(set: &SortedSet, member: &[u8]) -> Option<GeoPoint> {
 }
 
 /// Replies with the longitude and the latitude, each with up to 17 decimals.
-pub(super) fn coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
+pub(super) fn write_coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
     reply.array(2);
     for degrees in [point.longitude, point.latitude] {
         reply.line_of(
@@ -65,7 +65,7 @@ pub(super) fn coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
     }
 }
 
-pub(super) fn rounded_distance(distance: f64, reply: &mut Reply<'_>) {
+pub(super) fn write_distance(distance: f64, reply: &mut Reply<'_>) {
     reply.bulk(format!("{distance:.4}").as_bytes());
 }
 
@@ -85,7 +85,12 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         // Skip the member. `ZaddOptions::request` finds it in `args`, as the last of each group of words.
         options.next_arg();
     }
-    ZaddOptions { only_new, only_old, counts_changed, ..ZaddOptions::default() }.request(args, limits, scores, WORDS_PER_MEMBER)
+    ZaddOptions { only_new, only_existing: only_old, counts_changed, ..ZaddOptions::default() }.request(
+        args,
+        limits,
+        scores,
+        WORDS_PER_MEMBER,
+    )
 }
 
 /// Replies for each named member: with `write_point` if it has a point, and with `write_absent` otherwise.
@@ -114,7 +119,7 @@ fn distance(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let meters_per_unit = args.from(4).next().map_or(Ok(1.0), unit_meters)?;
     read(args, limits, ReadCost::Scan, move |set, args, reply| {
         match point_of(set, args.at(2)).zip(point_of(set, args.at(3))) {
-            Some((from, to)) => rounded_distance(from.distance(to) / meters_per_unit, reply),
+            Some((from, to)) => write_distance(from.distance(to) / meters_per_unit, reply),
             None => reply.nil(),
         }
     })

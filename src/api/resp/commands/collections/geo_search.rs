@@ -6,10 +6,10 @@
 use std::ops::{ControlFlow, Range};
 
 use self::GeoSyntax::{AroundMember, AroundPoint, Keywords};
-use super::arguments::{abs_as_usize, double_or, refuse};
-use super::geo::{coordinates, point_of, read_point, rounded_distance, unit_meters};
+use super::arguments::{abs_as_usize, double_or_error, refuse};
+use super::geo::{point_of, read_point, unit_meters, write_coordinates, write_distance};
 use super::geohash::{GeoArea, GeoPoint};
-use super::typed::{HELD_ELEMENT_BYTES, RunResult, repeatable};
+use super::typed::{ELEMENT_MEMORY_BYTES, RunResult, command_fn};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::reply::Reply;
@@ -96,7 +96,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
         _ => None,
     };
     let keys = (source.clone(), target.clone());
-    let run = repeatable(args, move |args, workspace, reply| {
+    let run = command_fn(args, move |args, workspace, reply| {
         let (set, mut search) = (workspace.open::<SortedSet>(&source)?, GeoSearch::default());
         let parsed = search.parse(args, form, writes, !set.is_empty());
         let center = search.point.or_else(|| point_of(&set, search.member?));
@@ -114,7 +114,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
             if search.stores_distance { (distance, set.name(rank)) } else { set.entry(rank) }
         };
         let event = if form == Keywords { "geosearchstore" } else { "georadiusstore" };
-        workspace.store(target, &SortedSet::default().with(found.into_iter().map(entry)), event, reply)
+        workspace.store_result_and_reply(target, &SortedSet::default().with(found.into_iter().map(entry)), event, reply)
     });
     Ok(match keys {
         (source, Some(target)) => Request::atomic(vec![source, target], run),
@@ -151,7 +151,7 @@ impl<'a> GeoSearch<'a> {
     /// Reads a radius and its unit.
     fn parse_circle(&mut self, options: &mut OptionReader<'_>) -> Result<(), Refusal> {
         let (radius, unit) = (options.next_arg(), options.next_arg());
-        let radius = double_or(radius, "need numeric radius")?;
+        let radius = double_or_error(radius, "need numeric radius")?;
         self.unit_meters = if radius < 0.0 { refuse("radius cannot be negative") } else { unit_meters(unit) }?;
         self.area = Some(GeoArea::Circle { radius: radius * self.unit_meters });
         Ok(())
@@ -166,8 +166,8 @@ impl<'a> GeoSearch<'a> {
         } else if !matches!(self.area, Some(GeoArea::Rectangle { .. })) && options.take_with_operands("BYRADIUS", 2) {
             self.parse_circle(options)?;
         } else if !matches!(self.area, Some(GeoArea::Circle { .. })) && options.take_with_operands("BYBOX", 3) {
-            let width = double_or(options.next_arg(), "need numeric width")?;
-            let height = double_or(options.next_arg(), "need numeric height")?;
+            let width = double_or_error(options.next_arg(), "need numeric width")?;
+            let height = double_or_error(options.next_arg(), "need numeric height")?;
             if width.min(height) < 0.0 {
                 return refuse("height or width cannot be negative");
             }
@@ -232,7 +232,7 @@ impl<'a> GeoSearch<'a> {
         // Stop once `ANY` is satisfied, or memory runs out. The latter is reported after the loop.
         let should_stop = |matches: usize| {
             (self.takes_any && matches >= count)
-                || workspace.reserve_element_memory(matches * HELD_ELEMENT_BYTES).is_err()
+                || workspace.reserve_element_memory(matches * ELEMENT_MEMORY_BYTES).is_err()
         };
         let (mut found, is_reverse) = (Vec::new(), false);
         for mut ranks in candidates {
@@ -248,7 +248,7 @@ impl<'a> GeoSearch<'a> {
                 ControlFlow::Continue(())
             });
         }
-        workspace.reserve_element_memory(found.len() * HELD_ELEMENT_BYTES)?;
+        workspace.reserve_element_memory(found.len() * ELEMENT_MEMORY_BYTES)?;
         // `COUNT` without `ANY` asks for the nearest members, so it sorts even if no order is given.
         match self.is_descending {
             None if self.count.is_none() || self.takes_any => {}
@@ -268,13 +268,13 @@ impl<'a> GeoSearch<'a> {
             }
             reply.bulk(member);
             if self.with_distance {
-                rounded_distance(distance, reply);
+                write_distance(distance, reply);
             }
             if self.with_hash {
                 reply.integer(score as i64);
             }
             if self.with_coordinates {
-                coordinates(GeoPoint::of_score(score), reply);
+                write_coordinates(GeoPoint::of_score(score), reply);
             }
         }
     }

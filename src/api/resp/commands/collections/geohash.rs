@@ -65,7 +65,8 @@ impl GeoPoint {
             return EARTH_RADIUS_METERS * (to - from).abs();
         }
         let north_south = ((to - from) / 2.0).sin();
-        2.0 * EARTH_RADIUS_METERS * (north_south * north_south + from.cos() * to.cos() * east_west * east_west).sqrt().min(1.0).asin()
+        2.0 * EARTH_RADIUS_METERS
+            * (north_south * north_south + from.cos() * to.cos() * east_west * east_west).sqrt().min(1.0).asin()
     }
 }
 
@@ -153,7 +154,8 @@ mod tests {
         for _ in 0..5_000 {
             // Clamping puts about a third of the centers on an edge of the map.
             let mut random_coordinate = |max: f64| rng.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
-            let center = GeoPoint { longitude: random_coordinate(LONGITUDE_MAX), latitude: random_coordinate(LATITUDE_MAX) };
+            let center =
+                GeoPoint { longitude: random_coordinate(LONGITUDE_MAX), latitude: random_coordinate(LATITUDE_MAX) };
             let meters = 10_f64.powf(rng.random_range(-1.0..7.7));
             let area = match rng.random() {
                 true => GeoArea::Circle { radius: meters },

@@ -4,13 +4,13 @@
 //!
 //! - `read` is for a read whose cost is known beforehand.
 //! - `query` is for a read that is charged as it runs.
-//! - `edit` is for a write. The string given to `save` names the keyspace event.
+//! - `edit_request` is for a write. The string given to `save` names the keyspace event.
 //!
 //! Costs are in *steps*, each about a nanosecond of CPU time.
 
 use super::arguments::refuse;
 use super::listing::{IndexSpan, write_bounded_element, write_each};
-use super::typed::{ELEMENT_STEPS, QuotaGrowth, ReadCost, edit, length, query, read};
+use super::typed::{ELEMENT_STEPS, QuotaGrowth, ReadCost, edit_request, length, query, read};
 use crate::api::admission::budget::{LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, wrong_arity};
 use crate::api::resp::commands::float::Float;
@@ -118,14 +118,14 @@ fn set(args: Args<'_>, limits: Limits<'_>, name: &str, answer: fn(usize, &mut Re
     if !args.len().is_multiple_of(2) {
         return Err(wrong_arity(name));
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
         let after = hash.with(context.args.pairs_from(2));
         context.save(&after, "hset").map(|()| answer(after.len().abs_diff(hash.len()), reply))
     })
 }
 
 fn set_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
         let after = hash.with([(context.args.at(2), context.args.at(3))]);
         // If the field exists, the length stays the same. Then nothing is saved, and the reply is 0.
         context.save_if_resized_and_reply(hash, &after, "hset", reply)
@@ -133,14 +133,14 @@ fn set_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal>
 }
 
 fn delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |hash: &Hash, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, |hash: &Hash, context, reply| {
         context.save_if_resized_and_reply(hash, &hash.without(context.args.from(2)), "hdel", reply)
     })
 }
 
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let increment = integer(args.at(3))?;
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
         let field = context.args.at(2);
         let Some(number) = hash.get(field).map_or(Some(0), parse_i64) else {
             return refuse("hash value is not an integer");
@@ -156,11 +156,11 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if Float::ZERO.plus(increment).is_none() {
         return refuse("value is NaN or Infinity");
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |hash: &Hash, context, reply| {
         let field = context.args.at(2);
         let before = hash.get(field).unwrap_or(b"0");
         let is_small = increment.is_small() && Float::looks_small(before);
-        context.workspace.budget.pay(if is_small { SMALL_SUM_STEPS } else { LARGE_SUM_STEPS })?;
+        context.workspace.budget.charge(if is_small { SMALL_SUM_STEPS } else { LARGE_SUM_STEPS })?;
         let Some(number) = Float::parse(before) else { return refuse("hash value is not a float") };
         let Some(sum) = number.plus(increment) else { return refuse("increment would produce NaN or Infinity") };
         let sum = sum.to_string();

@@ -66,15 +66,15 @@ pub(super) fn write_bounded_element(
     check_reply_bytes(reply.bytes() + length)?;
     // Account for the reply's memory, and charge the work to the command's CPU budget.
     workspace.reserve_memory(MemoryUse::Reply, reply.bytes() + length)?;
-    workspace.budget.pay(ELEMENT_STEPS + copy_steps(length))?;
+    workspace.budget.charge(ELEMENT_STEPS + copy_steps(length))?;
     reply.bulk_or_nil(element);
     Ok(())
 }
 
 /// Writes all members of a set. A small set of integers is listed in numeric order, as Redis does.
-pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
+pub(super) fn write_members(set: &Set, reply: &mut Reply<'_>) {
     reply.set(set.len());
-    match set.as_few_integers() {
+    match set.indexes_in_numeric_order() {
         Some(indexes) => indexes.into_iter().for_each(|index| reply.bulk(set.name(index))),
         None => write_each(set, IndexSpan::all(set), reply, |member, reply| reply.bulk(member.name)),
     }

@@ -1,13 +1,13 @@
 //! Commands on lists. Those that take from an end are in `pops.rs`.
 //!
-//! Each command's function parses its arguments (0 is the command's name, 1 the key), and hands a closure to `read` or `edit` (`typed.rs`),
+//! Each command's function parses its arguments (0 is the command's name, 1 the key), and hands a closure to `read` or `edit_request` (`typed.rs`),
 //! which later run it on the list. A missing key is an empty list. The string given to `save` names the keyspace event.
 
 use std::ops::{ControlFlow, Range};
 
-use super::arguments::{Indexes, abs_as_usize, at_least, or_unlimited, refuse, signed_count};
+use super::arguments::{Indexes, abs_as_usize, or_unlimited, parse_at_least, refuse, signed_count};
 use super::listing::{IndexSpan, in_direction, write_elements};
-use super::typed::{QuotaGrowth, ReadCost, edit, length, read};
+use super::typed::{QuotaGrowth, ReadCost, edit_request, length, read};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
@@ -79,7 +79,7 @@ pub(super) fn with_pushed<'a>(
 
 /// `LPUSH` and `RPUSH`, or, if `creates` is false, `LPUSHX` and `RPUSHX`, which leave a missing key alone.
 fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
         if list.is_empty() && !creates {
             reply.count(0);
             return Ok(());
@@ -92,13 +92,13 @@ fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -
 fn range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
     read(args, limits, ReadCost::Elements(indexes.count_max()), move |list: &List, _, reply| {
-        write_elements(list, IndexSpan::forward(indexes.of(list.len())), reply);
+        write_elements(list, IndexSpan::forward(indexes.resolve(list.len())), reply);
     })
 }
 
 /// Parses an index, which counts from the end if it is negative. `None` if it is out of range.
 fn parse_index(arg: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
-    Ok(Indexes::parse(arg, arg)?.of(list.len()).next())
+    Ok(Indexes::parse(arg, arg)?.resolve(list.len()).next())
 }
 
 fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -111,7 +111,7 @@ fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Arguments, |list: &List, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, |list: &List, context, reply| {
         if list.is_empty() {
             return refuse("no such key");
         }
@@ -142,7 +142,7 @@ fn find_indexes(list: &List, wanted: &[u8], span: IndexSpan, skipped: usize, cou
 fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     // The new element goes to the pivot's index plus `shift`: 0 for `BEFORE`, 1 for `AFTER`.
     let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
-    edit(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
         let Some(pivot) = find_indexes(list, context.args.at(3), IndexSpan::all(list), 0, 1).pop() else {
             reply.integer(if list.is_empty() { 0 } else { -1 });
             return Ok(());
@@ -154,8 +154,8 @@ fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
-        let kept = indexes.of(list.len());
+    edit_request(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
+        let kept = indexes.resolve(list.len());
         if kept.len() < list.len() {
             context.save(&list.trimmed(kept), "ltrim")?;
         }
@@ -166,7 +166,7 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = integer(args.at(2))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
         // A negative count removes from the tail, and 0 removes all matches.
         let span = IndexSpan { indexes: 0..list.len(), is_reverse: count < 0 };
         let found = find_indexes(list, context.args.at(3), span, 0, or_unlimited(abs_as_usize(count)));
@@ -187,9 +187,9 @@ fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         if options.take_with_operands("RANK", 1) {
             rank = signed_count(options.next_arg())?;
         } else if options.take_with_operands("COUNT", 1) {
-            count = Some(at_least(0, options.next_arg(), "COUNT can't be negative")?);
+            count = Some(parse_at_least(0, options.next_arg(), "COUNT can't be negative")?);
         } else if options.take_with_operands("MAXLEN", 1) {
-            compared_max = at_least(0, options.next_arg(), "MAXLEN can't be negative")?;
+            compared_max = parse_at_least(0, options.next_arg(), "MAXLEN can't be negative")?;
         } else {
             return Err(syntax());
         }

@@ -21,4 +21,4 @@ pub(super) mod sorted_sets;
 pub(super) mod streams;
 mod typed;
 
-pub(super) use typed::HELD_ELEMENT_BYTES;
+pub(super) use typed::ELEMENT_MEMORY_BYTES;

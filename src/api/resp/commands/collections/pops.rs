@@ -6,14 +6,14 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::arguments::{at_least, double_or, pop_count, timeout_of_millis};
+use super::arguments::{double_or_error, parse_at_least, pop_count, timeout_of_millis};
 use super::listing::{IndexSpan, write_each, write_elements, write_scored_members};
 use super::lists::CollectionEnd::{First, Last};
 use super::lists::{CollectionEnd, element_at, indexes_at_end, with_pushed};
-use super::typed::{QuotaGrowth, RunResult, check_reply_size, edit};
+use super::typed::{QuotaGrowth, RunResult, check_reply_size, edit_request};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPositions, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::wait::{Awaited, Wait};
@@ -166,7 +166,7 @@ fn pop_from<C: Poppable>(
 /// `LPOP` and `RPOP`.
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
-    edit(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |list: &List, context, reply| {
         let popped = pop_from(list, context.key, end, count.unwrap_or(1), context.workspace)?;
         match count {
             None if list.is_empty() => reply.nil(),
@@ -181,7 +181,7 @@ fn pop_list(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Re
 /// `ZPOPMIN` and `ZPOPMAX`.
 fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
         let popped = pop_from(set, context.key, end, count.unwrap_or(1), context.workspace)?;
         if count.is_some() {
             let with_scores = true;
@@ -196,7 +196,7 @@ fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd) -> Result<
 
 /// Parses a timeout in seconds. 0 means for ever.
 fn parse_timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
-    let millis = (double_or(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
+    let millis = (double_or_error(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
     timeout_of_millis(millis as i64, limits)
 }
 
@@ -221,8 +221,8 @@ fn pop_request<C: Poppable>(
                 Wait {
                     keys,
                     awaited: Awaited::Element(C::KIND),
-                    target,
-                    put_back,
+                    destination: target,
+                    give_back_command: put_back,
                     timeout: parse_timeout(timeout_arg, limits)?,
                 },
                 run,
@@ -230,7 +230,7 @@ fn pop_request<C: Poppable>(
         }
         None => Request::atomic(keys.into_iter().chain(target).collect(), move |workspace, reply| {
             // The command only removes or moves data, so a full quota does not refuse it.
-            workspace.buffer.set_only_removes_or_moves(true);
+            workspace.buffer.set_removing_or_moving(true);
             run(workspace, reply).map(drop)
         }),
     })
@@ -245,7 +245,7 @@ fn pop_from_first_nonempty<C: Poppable>(
     reply: &mut Reply<'_>,
 ) -> RunResult<bool> {
     // The executor tries a blocking pop on one key at a time, which is then the `source`.
-    let source = workspace.source;
+    let source = workspace.blocking_pop_key;
     let mut tried = keys.iter().filter(|key| source.is_none_or(|source| source == *key));
     let Some(key) = tried.find(|key| workspace.buffer.get(key).is_some()) else {
         reply.nil_array();
@@ -255,7 +255,7 @@ fn pop_from_first_nonempty<C: Poppable>(
     let popped = pop_from(&from, key, end, count.unwrap_or(1), workspace)?;
     // The reply is the key, followed by the element's items, or with a `count` by one array of all elements.
     reply.array(1 + if count.is_some() { 1 } else { C::REPLY_ITEMS * popped.len() });
-    reply.bulk(&bytes_of(key));
+    reply.bulk(&decode_key(key));
     if count.is_some() {
         reply.array(popped.len());
     }
@@ -278,13 +278,18 @@ fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Collection
 }
 
 /// `LMPOP` and `ZMPOP`, and with `timeout_arg` their blocking forms.
-fn parse_multi_pop<C: Poppable>(args: Args<'_>, limits: Limits<'_>, timeout_arg: Option<&[u8]>) -> Result<Request, Refusal> {
+fn parse_multi_pop<C: Poppable>(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    timeout_arg: Option<&[u8]>,
+) -> Result<Request, Refusal> {
     // The keys are the arguments `keys_start..keys_end`. Their number comes just before them, and the end to take from just after.
     let keys_start = 2 + usize::from(timeout_arg.is_some());
-    let keys_end = keys_start.saturating_add(at_least(1, args.at(keys_start - 1), "numkeys should be greater than 0")?);
+    let keys_end =
+        keys_start.saturating_add(parse_at_least(1, args.at(keys_start - 1), "numkeys should be greater than 0")?);
     let (end, mut options) = (end_at::<C>(args, keys_end)?, OptionReader::new(args, keys_end + 1));
     let count = if options.take_with_operands("COUNT", 1) {
-        at_least(1, options.next_arg(), "count should be greater than 0")?
+        parse_at_least(1, options.next_arg(), "count should be greater than 0")?
     } else {
         1
     };

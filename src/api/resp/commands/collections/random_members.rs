@@ -1,11 +1,11 @@
-//! Commands that pick fields or members at random. `query` and `edit` (`typed.rs`) run a closure on the key's collection, to read or to
+//! Commands that pick fields or members at random. `query` and `edit_request` (`typed.rs`) run a closure on the key's collection, to read or to
 //! change it. In the closure, `workspace` is the command's workspace: its transaction buffer and its CPU budget.
 
 use std::collections::HashMap;
 
 use super::arguments::{abs_as_usize, pop_count, refuse, signed_count};
 use super::listing::write_bounded_element;
-use super::typed::{HELD_ELEMENT_BYTES, QuotaGrowth, RunResult, check_reply_size, edit, query};
+use super::typed::{ELEMENT_MEMORY_BYTES, QuotaGrowth, RunResult, check_reply_size, edit_request, query};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax};
 use crate::api::resp::commands::spec::{O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::reply::{Reply, check_reply_bytes};
@@ -39,14 +39,15 @@ fn random_below(bound: usize, workspace: &mut Workspace<'_>) -> usize {
 /// Up to `count` distinct random indexes below `length`: the first steps of a Fisher-Yates shuffle that stores only the swapped indexes.
 fn distinct(length: usize, count: usize, workspace: &mut Workspace<'_>) -> RunResult<Vec<usize>> {
     // Check the memory, and charge the CPU budget, before anything is drawn.
-    workspace.reserve_element_memory(count.min(length) * HELD_ELEMENT_BYTES)?;
+    workspace.reserve_element_memory(count.min(length) * ELEMENT_MEMORY_BYTES)?;
     workspace.charge_elements(2 * count.min(length))?;
     if count >= length {
         return Ok((0..length).collect());
     }
     let mut swapped = HashMap::new();
     let draw = |next| {
-        let (drawn, displaced) = (next + random_below(length - next, workspace), swapped.get(&next).copied().unwrap_or(next));
+        let (drawn, displaced) =
+            (next + random_below(length - next, workspace), swapped.get(&next).copied().unwrap_or(next));
         swapped.insert(drawn, displaced).unwrap_or(drawn)
     };
     Ok((0..count).map(draw).collect())
@@ -54,7 +55,7 @@ fn distinct(length: usize, count: usize, workspace: &mut Workspace<'_>) -> RunRe
 
 fn pop(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = pop_count(args)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &Set, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |set: &Set, context, reply| {
         let indexes = distinct(set.len(), count.unwrap_or(1), context.workspace)?;
         let mut taken = indexes.iter().map(|index| set.name(*index));
         if !indexes.is_empty() {
@@ -95,7 +96,11 @@ fn pick<C: Collection>(
 ) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return query(args, limits, |from: &C, _, workspace, reply| {
-            write_bounded_element((!from.is_empty()).then(|| from.name(random_below(from.len(), workspace))), workspace, reply)
+            write_bounded_element(
+                (!from.is_empty()).then(|| from.name(random_below(from.len(), workspace))),
+                workspace,
+                reply,
+            )
         });
     }
     let count = signed_count(args.at(2))?;

@@ -1,13 +1,13 @@
 //! Commands on ranges of a sorted set: by rank, by score, or by name (lexicographically) if all scores are equal.
 //!
-//! A member's *rank* is its index in the set's order. `read` and `edit` (`typed.rs`) run a closure on the set that argument 1 names.
+//! A member's *rank* is its index in the set's order. `read` and `edit_request` (`typed.rs`) run a closure on the set that argument 1 names.
 
 use std::ops::Range;
 
 use self::RangeBy::{Lex, Rank, Score};
 use super::arguments::{Indexes, lenient_double, refuse};
 use super::listing::{IndexSpan, write_scored_members};
-use super::typed::{HELD_ELEMENT_BYTES, QuotaGrowth, ReadCost, edit, read, repeatable};
+use super::typed::{ELEMENT_MEMORY_BYTES, QuotaGrowth, ReadCost, command_fn, edit_request, read};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_LENGTH, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::request::Request;
@@ -133,9 +133,9 @@ impl MemberRange {
     }
 
     /// The ranks of the members that are in this range.
-    fn of(&self, set: &SortedSet) -> Range<usize> {
+    fn ranks_in(&self, set: &SortedSet) -> Range<usize> {
         match self {
-            Self::Ranks(indexes) => indexes.of(set.len()),
+            Self::Ranks(indexes) => indexes.resolve(set.len()),
             Self::Between(low, high) => {
                 let start = low.rank(set);
                 start..high.rank(set).max(start)
@@ -197,7 +197,7 @@ impl RangeQuery {
 
     /// The ranks to reply with, after `LIMIT` is applied.
     fn span(&self, set: &SortedSet) -> IndexSpan {
-        let all = self.range.of(set);
+        let all = self.range.ranks_in(set);
         let offset = self.offset.min(all.len());
         let count = self.count_max.min(all.len() - offset);
         let start = match self.range {
@@ -223,13 +223,13 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (query, to, from) =
         (RangeQuery::parse(args, RangePreset::NONE, true)?, limits.key(args.at(1))?, limits.key(args.at(2))?);
     let keys = vec![to.clone(), from.clone()];
-    let run = repeatable(args, move |_, workspace, reply| {
+    let run = command_fn(args, move |_, workspace, reply| {
         let set = workspace.open_and_charge(&from)?;
         let ranks = query.span(&set).indexes;
         workspace.charge_elements(ranks.len())?;
-        workspace.reserve_element_memory(ranks.len() * HELD_ELEMENT_BYTES)?;
+        workspace.reserve_element_memory(ranks.len() * ELEMENT_MEMORY_BYTES)?;
         let entries = ranks.map(|rank| set.entry(rank));
-        workspace.store(&to, &SortedSet::default().with(entries), "zrangestore", reply)
+        workspace.store_result_and_reply(&to, &SortedSet::default().with(entries), "zrangestore", reply)
     });
     Ok(Request::atomic(keys, run))
 }
@@ -237,14 +237,14 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `ZCOUNT` and `ZLEXCOUNT`.
 fn count(args: Args<'_>, limits: Limits<'_>, by: RangeBy) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
-    read(args, limits, ReadCost::Lookup, move |set, _, reply| reply.count(range.of(set).len()))
+    read(args, limits, ReadCost::Lookup, move |set, _, reply| reply.count(range.ranks_in(set).len()))
 }
 
 /// The `ZREMRANGEBY` commands. `event` is the name of the keyspace notification.
 fn remove(args: Args<'_>, limits: Limits<'_>, by: RangeBy, event: &'static str) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
-    edit(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
-        let ranks = range.of(set);
+    edit_request(args, limits, QuotaGrowth::Nothing, move |set: &SortedSet, context, reply| {
+        let ranks = range.ranks_in(set);
         if set.is_paged() {
             context.workspace.charge_elements(ranks.len())?;
         }

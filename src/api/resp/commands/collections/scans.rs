@@ -14,10 +14,10 @@ use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal};
 use crate::api::resp::commands::database::{Scan, cursor};
 use crate::api::resp::commands::spec::{O_REPLY_LENGTH, ONE_KEY, Spec};
-use crate::api::resp::numbers::shortest;
+use crate::api::resp::numbers::format_shortest;
 use crate::api::resp::request::Request;
 use crate::api::resp::workspace::Workspace;
-use crate::collections::{Collection, Element, Form, Hash, Set, SortedSet};
+use crate::collections::{Collection, Element, Hash, RawCollection, Set, SortedSet};
 
 /// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
 /// arguments and `l` the size limits.
@@ -27,7 +27,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("hash", "2.8.0", O_REPLY_LENGTH, "Some fields with their values, and where to go on"),
     Spec::new("sscan", -3, "readonly", ONE_KEY, |a, l| scan::<Set>(a, l, None))
         .about("set", "2.8.0", O_REPLY_LENGTH, "Some members, and where to go on"),
-    Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(|member| shortest(member.score).as_bytes().to_vec())))
+    Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(|member| format_shortest(member.score).as_bytes().to_vec())))
         .about("sorted-set", "2.8.0", O_REPLY_LENGTH, "Some members with their scores, and where to go on"),
 ];
 
@@ -72,7 +72,7 @@ fn scan<C: Collection>(
         };
         let (mut found, mut bytes) = (Vec::new(), 0);
         let next_cursor = visit_batch(collection, start, count, workspace, |element| {
-            workspace.budget.pay(ELEMENT_STEPS)?;
+            workspace.budget.charge(ELEMENT_STEPS)?;
             if glob.map_or(Ok(true), |glob| glob.matches(element.name, workspace.budget))? {
                 bytes += element.name.len() + element.value.len();
                 found.push(element.name.to_vec());
@@ -97,9 +97,9 @@ fn visit_batch<C: Collection>(
     workspace: &Workspace<'_>,
     mut visit: impl FnMut(Element<'_>) -> RunResult<bool>,
 ) -> RunResult<u64> {
-    let Form::Paged(paged) = collection.form() else {
+    let RawCollection::Paged(paged) = collection.form() else {
         // A flat collection: compute the checksum of every name, and charge that work to the command's budget first.
-        workspace.budget.pay(copy_steps(collection.bytes().len()) + CHECKSUM_STEPS * collection.len())?;
+        workspace.budget.charge(copy_steps(collection.bytes().len()) + CHECKSUM_STEPS * collection.len())?;
         let checksums = checksum_range(start, count, collection.len());
         let elements = (0..collection.len()).map(|index| collection.element(index));
         for element in elements.filter(|element| checksums.contains(&crc32c::crc32c(element.name).into())) {
@@ -116,7 +116,11 @@ fn visit_batch<C: Collection>(
         if last_result.is_ok() {
             last_result = visit(element);
         }
-        if elements_left > 0 && matches!(last_result, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if elements_left > 0 && matches!(last_result, Ok(true)) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     });
     last_result.map(|_| next_cursor.map_or(0, u64::from))
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::arguments::{abs_as_usize, is_out_of_range, lenient_double, refuse};
 use super::listing::{in_direction, write_bounded_element};
-use super::typed::{ELEMENT_STEPS, RunResult, repeatable};
+use super::typed::{ELEMENT_STEPS, RunResult, command_fn};
 use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
@@ -75,7 +75,7 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
     let reads_one_key =
         options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
     let source = key.clone();
-    let run = repeatable(args, move |_, workspace, reply| {
+    let run = command_fn(args, move |_, workspace, reply| {
         match workspace.buffer.get(&source).map(|value| value.value_type()) {
             Some(ValueType::Set) => options.run(&workspace.open::<Set>(&source)?, workspace, reply),
             Some(ValueType::SortedSet) => options.run(&workspace.open::<SortedSet>(&source)?, workspace, reply),
@@ -140,8 +140,8 @@ impl SortOptions {
             workspace.reserve_element_memory(bytes)?;
             elements.push(found);
         }
-        workspace.budget.pay(copy_steps(bytes))?;
-        workspace.store(
+        workspace.budget.charge(copy_steps(bytes))?;
+        workspace.store_result_and_reply(
             target,
             &List::default().spliced(0..0, elements.iter().map(|element| &**element)),
             "sortstore",
@@ -163,14 +163,20 @@ impl SortOptions {
                 ))
                 .into());
             }
-            workspace.budget.pay(STEPS_PER_COMPARED_BYTE * length)?;
+            workspace.budget.charge(STEPS_PER_COMPARED_BYTE * length)?;
             let number = text.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
             entries.push(SortEntry { text, number, index });
         }
         // With `ALPHA` all numbers are 0, so the texts decide. Otherwise equal numbers are ordered by the elements themselves.
         entries.sort_by(|one, other| {
             let (one, other) = if self.is_descending { (other, one) } else { (one, other) };
-            let break_tie = || if self.is_alpha { one.text.cmp(&other.text) } else { source.name(one.index).cmp(source.name(other.index)) };
+            let break_tie = || {
+                if self.is_alpha {
+                    one.text.cmp(&other.text)
+                } else {
+                    source.name(one.index).cmp(source.name(other.index))
+                }
+            };
             one.number.total_cmp(&other.number).then_with(break_tie)
         });
         Ok(entries.into_iter().map(|entry| entry.index).collect())
@@ -188,7 +194,7 @@ fn number_of(text: &[u8]) -> Result<f64, Refusal> {
 /// Resolves a pattern for an element. `#` is the element itself. In any other pattern the element replaces the first `*`, and the
 /// result names a string, or with `->` a field of a hash.
 fn look_up(pattern: &[u8], element: &[u8], workspace: &mut Workspace<'_>) -> Result<Option<Bytes>, Stop> {
-    workspace.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
+    workspace.budget.charge(ELEMENT_STEPS + pattern.len() + element.len())?;
     let mut halves = pattern.splitn(2, |byte| *byte == b'*');
     let Some((before, after)) = halves.next().zip(halves.next()) else {
         return Ok((pattern == ELEMENT_ITSELF).then(|| Bytes::copy_from_slice(element)));

@@ -1,12 +1,14 @@
 //! Commands on single members of a sorted set. Those on ranges are in `ranges.rs`.
 //!
-//! `read` and `edit` (`typed.rs`) run a closure on the sorted set that argument 1 names. A small set is stored as one value, in the order
+//! `read` and `edit_request` (`typed.rs`) run a closure on the sorted set that argument 1 names. A small set is stored as one value, in the order
 //! of its scores, so finding a member by name scans it. CPU work is counted in *steps* of about a nanosecond.
 
 use std::collections::BTreeMap;
 
 use super::arguments::{double, refuse};
-use super::typed::{CHARGED_SEARCHES_MAX, ELEMENT_STEPS, QuotaGrowth, ReadCost, edit, length, pass_steps, read};
+use super::typed::{
+    CHARGED_SEARCHES_MAX, ELEMENT_STEPS, QuotaGrowth, ReadCost, edit_request, length, read, scan_steps,
+};
 use crate::api::admission::budget::Stop;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_LOG, ONE_KEY, Spec};
@@ -21,7 +23,7 @@ use crate::collections::{Collection as _, SortedSet};
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("zadd", -4, "write", ONE_KEY, |a, l| add(a, l, false))
         .about("sorted-set", "1.2.0", O_LOG, "Adds members, or changes their scores")
-        .costs(number_steps),
+        .costs(score_parsing_steps),
     Spec::new("zincrby", 4, "write", ONE_KEY, |a, l| add(a, l, true))
         .about("sorted-set", "1.2.0", O_LOG, "Adds to the score of a member"),
     Spec::new("zrem", -3, "write", ONE_KEY, remove)
@@ -39,7 +41,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 ];
 
 /// The cost in steps of parsing a command that consists mostly of numbers.
-pub(super) fn number_steps(bytes: usize) -> usize {
+pub(super) fn score_parsing_steps(bytes: usize) -> usize {
     ELEMENT_STEPS + 8 * bytes
 }
 
@@ -47,17 +49,17 @@ pub(super) fn number_steps(bytes: usize) -> usize {
 #[derive(Clone, Copy, Default)]
 pub(super) struct ZaddOptions {
     pub(super) only_new: bool,
-    pub(super) only_old: bool,
+    pub(super) only_existing: bool,
     pub(super) counts_changed: bool,
-    pub(super) only_up: bool,
-    pub(super) only_down: bool,
+    pub(super) only_greater: bool,
+    pub(super) only_less: bool,
     pub(super) increments: bool,
 }
 
 impl ZaddOptions {
     /// The score that a member gets. `None` if the member is left unchanged.
     fn new_score(self, before: Option<f64>, given: f64) -> Result<Option<f64>, Refusal> {
-        let Some(before) = before else { return Ok((!self.only_old).then_some(given)) };
+        let Some(before) = before else { return Ok((!self.only_existing).then_some(given)) };
         if self.only_new {
             return Ok(None);
         }
@@ -65,7 +67,7 @@ impl ZaddOptions {
         if after.is_nan() {
             return refuse("resulting score is not a number (NaN)");
         }
-        let is_wrong_direction = (self.only_up && after <= before) || (self.only_down && after >= before);
+        let is_wrong_direction = (self.only_greater && after <= before) || (self.only_less && after >= before);
         Ok((!is_wrong_direction).then_some(after))
     }
 
@@ -80,7 +82,7 @@ impl ZaddOptions {
     ) -> Result<Request, Refusal> {
         let first_group = args.len() - scores.len() * width;
         let first_member = first_group + width - 1;
-        edit(args, limits, QuotaGrowth::Arguments, move |set: &SortedSet, context, reply| {
+        edit_request(args, limits, QuotaGrowth::Arguments, move |set: &SortedSet, context, reply| {
             let members = context.args.from(first_member).step_by(width);
             charge_searches(set, scores.len(), context.workspace)?;
             let stored_scores = set.scores(members.clone());
@@ -110,9 +112,9 @@ impl ZaddOptions {
     }
 }
 
-/// Charges for finding this many members by name: one pass over the set for each, up to a limit. `edit` has already charged for the first.
+/// Charges for finding this many members by name: one pass over the set for each, up to a limit. `edit_request` has already charged for the first.
 fn charge_searches(set: &SortedSet, names: usize, workspace: &Workspace<'_>) -> Result<(), Stop> {
-    workspace.budget.pay(names.saturating_sub(1).min(CHARGED_SEARCHES_MAX) * pass_steps(set))
+    workspace.budget.charge(names.saturating_sub(1).min(CHARGED_SEARCHES_MAX) * scan_steps(set))
 }
 
 /// Parses `ZADD`, or `ZINCRBY` if `increments` is set.
@@ -134,11 +136,19 @@ fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, 
         return refuse("INCR option supports a single increment-element pair");
     }
     let scores = args.from(args.len() - operands).step_by(2).map(double).collect::<Result<_, _>>()?;
-    ZaddOptions { only_new, only_old, counts_changed, only_up, only_down, increments }.request(args, limits, scores, 2)
+    ZaddOptions {
+        only_new,
+        only_existing: only_old,
+        counts_changed,
+        only_greater: only_up,
+        only_less: only_down,
+        increments,
+    }
+    .request(args, limits, scores, 2)
 }
 
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |set: &SortedSet, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, |set: &SortedSet, context, reply| {
         charge_searches(set, context.args.len() - 2, context.workspace)?;
         context.save_if_resized_and_reply(set, &set.without(context.args.from(2)), "zrem", reply)
     })

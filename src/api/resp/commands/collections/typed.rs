@@ -15,7 +15,7 @@
 //!   nanosecond.
 //! - A `ReadCommand` computes a reply from a key's value alone, without a workspace. That is the fastest kind of read.
 //! - A collection is *flat* (one value) or, if it is large, *paged* (a *head* under its key, and a tree of further rows).
-//!   `Form` is either of the two.
+//!   `RawCollection` is either of the two.
 
 use std::marker::PhantomData;
 
@@ -26,9 +26,9 @@ use crate::api::resp::args::{Args, Limits, Refusal, wrong_type};
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
-use crate::api::resp::views::{PagedView, View};
+use crate::api::resp::views::{PagedReadCommand, ReadCommand};
 use crate::api::resp::workspace::Workspace;
-use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
+use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Malformed, RawCollection};
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};
 
@@ -46,7 +46,7 @@ pub(super) const CHARGED_SEARCHES_MAX: usize = 8;
 const ARGUMENT_STEPS: usize = 2 * ELEMENT_STEPS;
 
 /// The memory overhead of an element that a command holds.
-pub(in super::super) const HELD_ELEMENT_BYTES: usize = 48;
+pub(in super::super) const ELEMENT_MEMORY_BYTES: usize = 48;
 /// A command that handles more elements at once gets the longer timeout of a large transaction.
 const SHORT_TIMEOUT_ELEMENTS_MAX: usize = 4_096;
 
@@ -100,7 +100,7 @@ fn malformed(why: Malformed) -> Refusal {
 /// The collection in `value`, or an empty one if there is no value. `decode_form` decides whether pages can be read.
 fn decode<C: Collection>(
     value: Option<&Value>,
-    decode_form: impl FnOnce(&Value) -> Result<Form, Malformed>,
+    decode_form: impl FnOnce(&Value) -> Result<RawCollection, Malformed>,
 ) -> Result<C, Refusal> {
     match value {
         None => Ok(C::default()),
@@ -124,16 +124,16 @@ impl Workspace<'_> {
     /// Opens a collection, and charges for a copy of its value and for one pass over it. Pages are charged as they are read.
     pub(super) fn open_and_charge<C: Collection>(&mut self, key: &Key) -> RunResult<C> {
         let collection: C = self.open(key)?;
-        self.budget.pay(pass_steps(&collection))?;
+        self.budget.charge(scan_steps(&collection))?;
         Ok(collection)
     }
 
     /// Charges for sorting, hashing or returning the whole collection, which keeps all of it in memory.
     pub(super) fn charge_whole_collection(&self, collection: &impl Collection) -> RunResult {
-        let bytes = collection.form().weight();
-        self.reserve_element_memory(bytes + collection.len() * HELD_ELEMENT_BYTES)?;
+        let bytes = collection.form().approximate_bytes();
+        self.reserve_element_memory(bytes + collection.len() * ELEMENT_MEMORY_BYTES)?;
         self.charge_elements(collection.len())?;
-        Ok(self.budget.pay(bytes)?)
+        Ok(self.budget.charge(bytes)?)
     }
 
     /// Charges for handling this many elements.
@@ -141,7 +141,7 @@ impl Workspace<'_> {
         if elements > SHORT_TIMEOUT_ELEMENTS_MAX {
             self.require_long_timeout()?;
         }
-        Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
+        Ok(self.budget.charge(elements.saturating_mul(ELEMENT_STEPS))?)
     }
 
     /// Reserves memory for elements of this many bytes. Fails if that is more than a transaction may read.
@@ -167,14 +167,14 @@ impl Workspace<'_> {
             // The commands of a batch share one write, and a paged collection counts that write only once.
             let is_first_change = !self.buffer.is_written(key);
             let value = self.encode_collection(collection.form(), C::KIND, is_first_change)?;
-            self.buffer.replace(key, value);
+            self.buffer.put_keeping_expiry(key, value);
         }
         self.buffer.add_keyspace_event(key, event);
         Ok(())
     }
 
     /// Replaces whatever the key holds with a result, and replies with the result's length.
-    pub(super) fn store(
+    pub(super) fn store_result_and_reply(
         &mut self,
         key: &Key,
         result: &impl Collection,
@@ -192,7 +192,7 @@ impl Workspace<'_> {
 }
 
 /// The cost in steps of copying a collection's value and visiting each element in it.
-pub(super) fn pass_steps(collection: &impl Collection) -> usize {
+pub(super) fn scan_steps(collection: &impl Collection) -> usize {
     let bytes = collection.bytes().len();
     let visit_steps = if collection.is_paged() { bytes } else { VISIT_STEPS * collection.len() };
     copy_steps(bytes) + visit_steps
@@ -231,10 +231,10 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> CollectionRead<C, F> {
     }
 }
 
-impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for CollectionRead<C, F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedReadCommand for CollectionRead<C, F> {
     fn reply_bytes(&self, head: &Value) -> usize {
-        let (ReadCost::Elements(count), Ok(form)) = (self.cost, Form::without_pages(head)) else { return 0 };
-        let total_bytes = form.weight();
+        let (ReadCost::Elements(count), Ok(form)) = (self.cost, RawCollection::without_pages(head)) else { return 0 };
+        let total_bytes = form.approximate_bytes();
         let mean_element_bytes = total_bytes / form.len(C::KIND).max(1);
         mean_element_bytes.saturating_mul(count).min(total_bytes)
     }
@@ -245,12 +245,12 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for Collectio
     }
 }
 
-impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for CollectionRead<C, F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> ReadCommand for CollectionRead<C, F> {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        self.write_reply(decode(value, Form::flat), reply);
+        self.write_reply(decode(value, RawCollection::flat), reply);
     }
 
-    fn as_paged(&self) -> Option<&dyn PagedView> {
+    fn as_paged(&self) -> Option<&dyn PagedReadCommand> {
         Some(self)
     }
 
@@ -298,13 +298,13 @@ pub(super) fn read<C: Collection>(
     // runs as a query instead, which is charged for them.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
         return query(args, limits, move |collection: &C, args, workspace, reply| {
-            workspace.budget.pay(STEPS_PER_BYTE_MAX * collection.bytes().len())?;
+            workspace.budget.charge(STEPS_PER_BYTE_MAX * collection.bytes().len())?;
             answer(collection, args, reply);
             Ok(())
         });
     }
 
-    Ok(Request::view(
+    Ok(Request::costly_read(
         limits.key(args.at(1))?,
         CollectionRead { cost, owned_args: OwnedArgs::copy(args), answer, collection_type: PhantomData },
     ))
@@ -312,7 +312,7 @@ pub(super) fn read<C: Collection>(
 
 /// `HLEN`, `LLEN`, `SCARD`, `ZCARD` and `XLEN`.
 pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match decode::<C>(value, Form::without_pages) {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match decode::<C>(value, RawCollection::without_pages) {
         // Not `len`, which for a stream also counts the records of its header and groups.
         Ok(collection) => reply.count(collection.form().count(C::KIND)),
         Err(refusal) => reply.refusal(&refusal),
@@ -328,19 +328,19 @@ pub(super) fn query<C: Collection>(
     let key = limits.key(args.at(1))?;
     Ok(Request::query(
         [key.clone()],
-        repeatable(args, move |args, workspace, reply| answer(&workspace.open(&key)?, args, workspace, reply)),
+        command_fn(args, move |args, workspace, reply| answer(&workspace.open(&key)?, args, workspace, reply)),
     ))
 }
 
 /// Wraps a command's body, which runs after its keys are read, and again if its write conflicts. The wrapper keeps a copy of the arguments,
 /// charges for them, and turns a refusal into the reply.
-pub(super) fn repeatable<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static>(
+pub(super) fn command_fn<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static>(
     args: Args<'_>,
     run: F,
 ) -> impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + use<F> {
     let owned_args = OwnedArgs::copy(args);
     move |workspace, reply| {
-        workspace.budget.pay(argument_steps(&owned_args))?;
+        workspace.budget.charge(argument_steps(&owned_args))?;
         run(owned_args.args(), workspace, reply).or_else(|error| error.write_reply(reply))
     }
 }
@@ -381,17 +381,17 @@ pub(super) enum QuotaGrowth {
 }
 
 /// Changes the collection that the first argument names.
-pub(super) fn edit<C: Collection>(
+pub(super) fn edit_request<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
     quota_growth: QuotaGrowth,
     change: impl Fn(&C, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    edit_at(1, args, limits, quota_growth, change)
+    edit_request_at(1, args, limits, quota_growth, change)
 }
 
 /// Changes the collection that the argument at `key_index` names.
-pub(super) fn edit_at<C: Collection>(
+pub(super) fn edit_request_at<C: Collection>(
     key_index: usize,
     args: Args<'_>,
     limits: Limits<'_>,
@@ -406,13 +406,13 @@ pub(super) fn edit_at<C: Collection>(
     let longest_argument_bytes = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
     let owned_args = OwnedArgs::copy(args);
     Ok(Request::edit(limits.key(args.at(key_index))?, growth, move |key, workspace, reply| {
-        workspace.check_element(longest_argument_bytes)?;
+        workspace.check_element_size(longest_argument_bytes)?;
         if owned_args.args().len() > SHORT_TIMEOUT_PAGED_ARGUMENTS_MAX
             && workspace.buffer.get(key).is_some_and(|value| value.is_paged())
         {
             workspace.require_long_timeout()?;
         }
-        workspace.budget.pay(argument_steps(&owned_args))?;
+        workspace.budget.charge(argument_steps(&owned_args))?;
         let result = workspace
             .open_and_charge(key)
             .and_then(|before| change(&before, &mut CommandContext { args: owned_args.args(), workspace, key }, reply));

@@ -12,7 +12,7 @@ use crate::api::admission::budget::{ITEM_STEPS, Stop};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, wrong_type};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::api::resp::views::View;
+use crate::api::resp::views::ReadCommand;
 use crate::api::resp::workspace::Workspace;
 use crate::types::{Key, Value};
 
@@ -52,7 +52,7 @@ fn save(key: &Key, sketch: Sketch, workspace: &mut Workspace<'_>, reply: &mut Re
     let bytes = sketch.into_changed_bytes();
     let fits = workspace.check_length(bytes.len()).inspect_err(|why| reply.failure(why)).is_ok();
     if fits {
-        workspace.buffer.replace(key, Value::from(bytes));
+        workspace.buffer.put_keeping_expiry(key, Value::from(bytes));
     }
     fits
 }
@@ -62,13 +62,13 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (key, elements): (_, Vec<_>) = (limits.key(args.at(1))?, args.from(2).map(copy).collect());
     Ok(Request::edit(key, DENSE_BYTES, move |key, workspace, reply| {
         let before = workspace.buffer.get(key);
-        workspace.budget.pay(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
+        workspace.budget.charge(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
         let (mut sketch, mut has_changed) = match sketch_of(before.as_ref()) {
             Ok(sketch) => (sketch, before.is_none()),
             Err(refusal) => return refuse(&refusal, reply),
         };
         for element in &elements {
-            workspace.budget.pay(ITEM_STEPS + element.len() + sketch.bytes_to_search())?;
+            workspace.budget.charge(ITEM_STEPS + element.len() + sketch.bytes_to_search())?;
             match sketch.add(element) {
                 Ok(is_new) => has_changed |= is_new,
                 Err(invalid) => return refuse(&invalid.into(), reply),
@@ -89,7 +89,7 @@ fn refuse(refusal: &Refusal, reply: &mut Reply<'_>) -> Result<(), Stop> {
 /// Computes the reply to `PFCOUNT` of one key.
 struct Cardinality;
 
-impl View for Cardinality {
+impl ReadCommand for Cardinality {
     fn steps(&self, length: usize) -> usize {
         REGISTERS_STEPS + length
     }
@@ -105,7 +105,7 @@ impl View for Cardinality {
 /// `PFCOUNT`. With one key it is a plain read. Several keys are read atomically, and their union is counted.
 fn count(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
-        return Ok(Request::view(limits.key(args.at(1))?, Cardinality));
+        return Ok(Request::costly_read(limits.key(args.at(1))?, Cardinality));
     }
     let keys = limits.keys(args.from(1))?;
     Ok(Request::atomic(keys.clone(), move |workspace, reply| {
@@ -127,7 +127,7 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             Ok(found) => found,
             Err(refusal) => return refuse(&refusal, reply),
         };
-        workspace.budget.pay(REGISTERS_STEPS + union.bytes_to_search())?;
+        workspace.budget.charge(REGISTERS_STEPS + union.bytes_to_search())?;
         if let Err(invalid) = sketch.merge(&union) {
             return refuse(&invalid.into(), reply);
         }
@@ -142,7 +142,7 @@ fn merge(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn union_of(keys: &[Key], workspace: &mut Workspace<'_>) -> Result<Result<Union, Refusal>, Stop> {
     let mut union = Union::default();
     for key in keys {
-        workspace.budget.pay(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
+        workspace.budget.charge(REGISTERS_STEPS + workspace.buffer.peek(key).len())?;
         if let Err(refusal) = sketch_of(workspace.buffer.get(key).as_ref()).and_then(|sketch| Ok(union.add(&sketch)?)) {
             return Ok(Err(refusal));
         }

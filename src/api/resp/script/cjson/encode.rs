@@ -6,7 +6,7 @@ use mlua::{Function, LuaString, Table, Value};
 
 use super::super::native::{CallArguments, DEPTH_MAX, number_of, type_of};
 use super::settings::{NotFinite, Settings};
-use crate::api::resp::numbers::rounded;
+use crate::api::resp::numbers::format_rounded;
 
 /// A table that is partly written.
 enum EncodingTable {
@@ -131,7 +131,7 @@ impl Encoder<'_> {
         match self.settings.not_finite {
             NotFinite::Refused if !number.is_finite() => Err(self.serialise_error("number", "must not be NaN or Inf")),
             NotFinite::Null if !number.is_finite() => self.put(b"null"),
-            _ => self.put(rounded(number, self.settings.precision).as_bytes()),
+            _ => self.put(format_rounded(number, self.settings.precision).as_bytes()),
         }
     }
 

@@ -22,7 +22,7 @@ impl Acceptor {
         ballot: Ballot,
         mut keys: impl Iterator<Item = (&'a Address, &'a Stored)> + Clone,
     ) -> bool {
-        let is_refused_by_future_floor = ballot <= self.floor && self.is_ahead(self.floor, now);
+        let is_refused_by_future_floor = ballot <= self.promise_floor && self.is_too_far_ahead(self.promise_floor, now);
         if !is_refused_by_future_floor {
             return false;
         }

@@ -32,7 +32,7 @@ impl Acceptor {
 
     /// Refuses every ballot up to `ballot` from now on, for all keys. `inner` is sealed until the durable ceiling has reached that ballot.
     pub fn raise_floor<T>(&mut self, ballot: Ballot, now: Now, inner: T) -> Sealed<T> {
-        self.floor = self.floor.max(ballot);
+        self.promise_floor = self.promise_floor.max(ballot);
         self.seal(ballot, now, inner)
     }
 
@@ -66,7 +66,7 @@ impl Acceptor {
 
     /// Whether a ballot is too far ahead of this node's time to be admitted.
     #[must_use]
-    pub fn is_ahead(&self, ballot: Ballot, now: Now) -> bool {
+    pub fn is_too_far_ahead(&self, ballot: Ballot, now: Now) -> bool {
         ballot.nanos().saturating_sub(self.cluster_time(now)) > nanos(self.config.max_skew)
     }
 

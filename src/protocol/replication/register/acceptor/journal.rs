@@ -24,12 +24,12 @@ impl Acceptor {
     /// Whether there are entries that the journal has to write now. An entry that only says that a record is chosen does not count: it is
     /// written with the next batch, or after [`Acceptor::request_flush`]. If a restart loses it, the node asks the other replicas.
     #[must_use]
-    pub fn has_entries(&self) -> bool {
+    pub fn needs_flush(&self) -> bool {
         self.needs_flush
     }
 
     /// Requests a write of all entries that were appended so far.
-    pub fn hasten(&mut self) {
+    pub fn request_flush(&mut self) {
         self.needs_flush |= !self.entries.is_empty();
     }
 
@@ -42,14 +42,14 @@ impl Acceptor {
     }
 
     /// Seals `inner` until everything appended so far is durable.
-    pub fn after_all<T>(&mut self, inner: T) -> Sealed<T> {
-        self.hasten();
+    pub fn seal_until_all_durable<T>(&mut self, inner: T) -> Sealed<T> {
+        self.request_flush();
         Sealed::new(self.appended, inner)
     }
 
     /// Journals a local write, and seals `inner` until the write is durable and its version is under the ceiling. A
     /// local write is not a vote: it changes none of this acceptor's answers.
-    pub fn note<T>(&mut self, now: Now, address: &Address, write: LocalWrite, inner: T) -> Sealed<T> {
+    pub fn journal_local_write<T>(&mut self, now: Now, address: &Address, write: LocalWrite, inner: T) -> Sealed<T> {
         let ceiling_lsn = self.ensure_ceiling(write.upd, now);
         let lsn = self.append(Entry::Local(address.clone(), write));
         Sealed::new(lsn.max(ceiling_lsn), inner)
@@ -59,8 +59,8 @@ impl Acceptor {
     pub(in crate::replication::register) fn append(&mut self, entry: Entry) -> Lsn {
         self.needs_flush |= !matches!(entry, Entry::Committed(..) | Entry::Settled(..));
         self.entries_bytes += match &entry {
-            Entry::Accepted(_, record) | Entry::Chosen(_, record) => record.op.weight(),
-            Entry::Bundled(bundle) => bundle.cost(),
+            Entry::Accepted(_, record) | Entry::Chosen(_, record) => record.op.value_bytes(),
+            Entry::Bundled(bundle) => bundle.processing_cost(),
             _ => 0,
         };
         self.entries.push(entry);

@@ -78,7 +78,7 @@ impl Acceptor {
         self.remove_intent_up_to(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
         if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
-            let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.weight());
+            let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.value_bytes());
             self.pending_record_count -= 1;
             self.pending_bytes = self.pending_bytes.saturating_sub(freed_bytes);
         }

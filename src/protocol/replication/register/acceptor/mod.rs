@@ -160,8 +160,8 @@ pub(super) struct KeyState {
 #[cfg_attr(test, derive(Clone))]
 pub struct Acceptor {
     config: AcceptorConfig,
-    /// The promise floor: every ballot up to it is refused, for all keys. It is not a shard's GC floor, which is `Stored::floor`.
-    pub(super) floor: Ballot,
+    /// The promise floor: every ballot up to it is refused, for all keys. It is not a shard's GC floor, which is `Stored::promise_floor`.
+    pub(super) promise_floor: Ballot,
     /// The horizon, which the driver derives from the voters' ceilings (`cluster/horizon.rs`).
     horizon: Ballot,
     /// This node's clock may turn out to be far ahead of the cluster's.
@@ -172,7 +172,7 @@ pub struct Acceptor {
     pub(super) ceilings_appended: VecDeque<(Ballot, Lsn)>,
     pub(super) keys: KeyMap<Address, KeyState>,
     /// For each shard that is being garbage-collected or whose file is lost, the ballot up to which it refuses all rounds (`refusals.rs`).
-    pub(super) refused: HashMap<ShardId, Ballot>,
+    pub(super) refused_upto_by_shard: HashMap<ShardId, Ballot>,
     /// The unsettled bundles and their write intents.
     pub(super) bundles: Bundles,
     pub(super) lineages: Lineages,
@@ -202,17 +202,17 @@ impl Acceptor {
         let lineages = Lineages::new(config.lineages_max);
         let mut acceptor = Self {
             config,
-            floor: restored.ceiling,
+            promise_floor: restored.ceiling,
             horizon: Ballot::ZERO,
             is_time_in_doubt: false,
             ceiling: restored.ceiling,
             ceilings_appended: VecDeque::new(),
             keys: KeyMap::default(),
-            refused: restored.refused,
+            refused_upto_by_shard: restored.refused,
             bundles: Bundles::restored(restored.bundles),
             lineages,
             pending_record_count: restored.pending.len(),
-            pending_bytes: restored.pending.iter().map(|(_, record)| record.op.weight()).sum(),
+            pending_bytes: restored.pending.iter().map(|(_, record)| record.op.value_bytes()).sum(),
             oldest_open: Duration::ZERO,
             promise_limit_raised_until: None,
             appended: Lsn(0),
@@ -230,8 +230,8 @@ impl Acceptor {
 
     /// The promise floor. Every ballot up to it is refused, because promises up to there may have been forgotten.
     #[must_use]
-    pub fn floor(&self) -> Ballot {
-        self.floor
+    pub fn promise_floor(&self) -> Ballot {
+        self.promise_floor
     }
 
     /// The durable ceiling.
@@ -259,13 +259,13 @@ impl Acceptor {
 
     /// The number of pending records plus the number of unsettled bundles.
     #[must_use]
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.pending_record_count + self.bundle_count()
     }
 
     /// Checks an outgoing message of this node. The error says which rule it breaks.
-    pub fn check_leaving(&self, message: &Message) -> Result<(), BrokenRule> {
-        rules::check_leaving(message, self.ceiling, |address, ballot| {
+    pub fn check_outgoing(&self, message: &Message) -> Result<(), BrokenRule> {
+        rules::check_outgoing(message, self.ceiling, |address, ballot| {
             // Whether this node's vote at that ballot has yet to reach the disk.
             self.pending_vote(address)
                 .is_some_and(|pending| pending.record.ballot == ballot && pending.lsn > self.durable)
@@ -273,9 +273,9 @@ impl Acceptor {
     }
 
     /// Like [`Acceptor::check_outgoing`], for a message about several keys.
-    pub fn check_bundle_leaving(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
+    pub fn check_outgoing_bundle(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
         let (ballot, ceiling) = (message.ballot(), self.ceiling);
-        if message.is_binding() && ballot > ceiling {
+        if message.must_be_under_ceiling() && ballot > ceiling {
             return Err(BrokenRule::AboveCeiling { ballot, ceiling });
         }
         Ok(())
@@ -317,9 +317,9 @@ impl Acceptor {
     pub(super) fn set_pending(&mut self, address: &Address, pending: PendingVote) {
         let state = self.keys.entry(address.clone()).or_default();
         self.oldest_open = self.oldest_open.min(pending.since);
-        self.pending_bytes += pending.record.op.weight();
+        self.pending_bytes += pending.record.op.value_bytes();
         if let Some(replaced) = state.pending.replace(pending) {
-            self.pending_bytes = self.pending_bytes.saturating_sub(replaced.record.op.weight());
+            self.pending_bytes = self.pending_bytes.saturating_sub(replaced.record.op.value_bytes());
         } else {
             self.pending_record_count += 1;
         }

@@ -16,13 +16,13 @@ impl Acceptor {
     ///
     /// The new replicas know what became of those votes. If one were still here when this node becomes a replica again, it might outrank
     /// what was chosen meanwhile.
-    pub fn let_go(&mut self, is_replica_of: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
+    pub fn drop_votes_of_former_shards(&mut self, is_replica_of: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
         let is_obsolete = |address: &Address, pending: &PendingVote| !pending.chosen && !is_replica_of(&address.shard);
         let mut dropped = self.drop_bundles(&is_replica_of);
         for (address, state) in &mut self.keys {
             let Some(pending) = state.pending.take_if(|pending| is_obsolete(address, pending)) else { continue };
             self.pending_record_count -= 1;
-            self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.weight());
+            self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.value_bytes());
             dropped.push((address.clone(), pending.record.ballot));
         }
         for (address, ballot) in &dropped {
@@ -33,7 +33,7 @@ impl Acceptor {
 
     /// At most `limit` keys whose vote has been open since the monotonic time `before` or longer, each with its ballot. The caller has to
     /// settle them (rule 7 of docs/protocol.md).
-    pub fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
+    pub fn stale_votes(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
         if before < self.oldest_open {
             // No vote is that old. Skip the scan, since there may be very many keys, and this is called often.
             return Vec::new();
@@ -68,13 +68,13 @@ impl Acceptor {
 
     /// The entries that the journal has to write again before it deletes its old segments: every pending record, every unsettled bundle,
     /// and for each shard that refuses old ballots, the ballot up to which it does (`refusals.rs`).
-    pub fn kept_entries(&self) -> Vec<Entry> {
+    pub fn entries_to_rewrite(&self) -> Vec<Entry> {
         let entry = |(address, state): (&Address, &KeyState)| {
             let PendingVote { record, chosen, .. } = state.pending.as_ref()?;
             let (address, record) = (address.clone(), record.clone());
             Some(if *chosen { Entry::Chosen(address, record) } else { Entry::Accepted(address, record) })
         };
-        let refused = self.refused.iter().map(|(shard, upto)| Entry::Refused(shard.clone(), *upto));
+        let refused = self.refused_upto_by_shard.iter().map(|(shard, upto)| Entry::Refused(shard.clone(), *upto));
         self.keys.iter().filter_map(entry).chain(refused).chain(self.bundle_entries_to_keep()).collect()
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use super::Acceptor;
 use crate::clock::Now;
-use crate::replication::register::bundles::NARROW_KEYS_MAX;
+use crate::replication::register::bundles::LEGACY_ROUND_KEYS_MAX;
 use crate::replication::register::message::Address;
 use crate::replication::register::rules::BrokenRule;
 use crate::types::Ballot;
 
 /// A round over more keys than this raises the limit on promises for a while. A few such rounds would exceed the usual limit, and would
 /// keep raising the floor above each other's ballots.
-const MANY_KEYS: usize = NARROW_KEYS_MAX;
+const MANY_KEYS: usize = LEGACY_ROUND_KEYS_MAX;
 /// The factor by which such a round raises the limit.
 const RAISED_LIMIT_FACTOR: usize = 4;
 /// How long the limit stays raised. `on_slow_tick` lowers it again.
@@ -45,8 +45,8 @@ impl Acceptor {
 
     /// Records one promise, without enforcing the limit. A ballot at or below the promise floor breaks the rule.
     fn record_promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
-        if ballot <= self.floor {
-            return Err(BrokenRule::BelowFloor { address: address.clone(), ballot, floor: self.floor });
+        if ballot <= self.promise_floor {
+            return Err(BrokenRule::BelowFloor { address: address.clone(), ballot, floor: self.promise_floor });
         }
         let state = self.keys.entry(address.clone()).or_default();
         state.promised = state.promised.max(ballot);
@@ -78,7 +78,7 @@ impl Acceptor {
 
     /// Drops promises and raises the floor to cover them, so that they are still honoured.
     pub(in crate::replication::register) fn forget_promises(&mut self, upto: Ballot) {
-        self.floor = self.floor.max(upto);
+        self.promise_floor = self.promise_floor.max(upto);
         self.keys.retain(|_, state| state.pending.is_some() || state.promised > upto);
     }
 }

@@ -25,7 +25,7 @@ fn address(key: &str) -> Address {
 
 /// A put of one byte at this ballot, built on the ballot before.
 fn record(ballot: i64) -> Record {
-    let lineage = Lineage::on(Ballot(ballot - 1), &Lineage::default());
+    let lineage = Lineage::built_on(Ballot(ballot - 1), &Lineage::default());
     Record { ballot: Ballot(ballot), upd: Ballot(ballot), op: Op::Put(Value::from("v")), lineage }
 }
 
@@ -74,7 +74,7 @@ fn a_vote_survives_a_restart() {
     let pending = vec![(address("k"), record(0x2000))];
     let mut acceptor =
         Acceptor::new(AcceptorConfig::default(), Restored { ceiling: Ballot(0x3000), pending, ..Restored::default() });
-    assert_eq!((acceptor.pending(), acceptor.pending_bytes()), (1, 1));
+    assert_eq!((acceptor.pending_count(), acceptor.pending_bytes()), (1, 1));
     // A restarted acceptor refuses every ballot up to its old ceiling.
     assert!(is_refused(&acceptor.prepare("k", 0x3000, &ABSENT)));
     assert_eq!(reported_ballot(&acceptor.prepare("k", 0x4000, &ABSENT)), Ballot(0x2000));
@@ -87,10 +87,10 @@ fn dropping_old_promises_raises_the_promise_floor_and_keeps_votes() {
     assert!(matches!(acceptor.accept("voted", 0x2000, &ABSENT), Body::Accepted { .. }));
     acceptor.prepare("old", 0x3000, &ABSENT);
     acceptor.prepare("young", 0x7000, &ABSENT);
-    assert_eq!(acceptor.floor(), Ballot::ZERO);
+    assert_eq!(acceptor.promise_floor(), Ballot::ZERO);
     // The third promise exceeds the limit. Those up to the median, 0x6000, are dropped.
     acceptor.prepare("other", 0x6000, &ABSENT);
-    assert_eq!(acceptor.floor(), Ballot(0x6000), "the older ones are forgotten");
+    assert_eq!(acceptor.promise_floor(), Ballot(0x6000), "the older ones are forgotten");
     assert!(is_refused(&acceptor.prepare("new", 0x5800, &ABSENT)));
     // The promise of 0x7000 was kept: it still refuses a ballot that is above the floor.
     assert!(is_refused(&acceptor.prepare("young", 0x6800, &ABSENT)), "the newest promise is still kept");
@@ -105,7 +105,7 @@ fn old_promises_are_dropped_even_among_many_pending_votes() {
     for (key, ballot) in [("a", 0x3000), ("b", 0x4000), ("c", 0x5000)] {
         acceptor.prepare(key, ballot, &ABSENT);
     }
-    assert_eq!((acceptor.floor(), acceptor.pending()), (Ballot(0x4000), 9));
+    assert_eq!((acceptor.promise_floor(), acceptor.pending_count()), (Ballot(0x4000), 9));
     assert!(is_refused(&acceptor.prepare("d", 0x3800, &ABSENT)));
 }
 
@@ -116,17 +116,17 @@ fn storing_an_older_record_keeps_a_higher_promise() {
     acceptor.accept("k", 0x2000, &ABSENT);
     acceptor.prepare("k", 0x5000, &ABSENT);
     acceptor.on_stored(&address("k"), Ballot(0x2000));
-    assert_eq!(acceptor.pending(), 0);
+    assert_eq!(acceptor.pending_count(), 0);
     assert!(is_refused(&acceptor.prepare("k", 0x4000, &stored(0x2000))));
 }
 
 #[test]
 fn no_answer_can_be_opened_before_the_journal_is_synced() {
     let mut acceptor = acceptor(AcceptorConfig::default());
-    // No journal entry is durable yet. That must hold back the answers to a local write (`note`), an Accept, a read and a Prepare.
+    // No journal entry is durable yet. That must hold back the answers to a local write (`journal_local_write`), an Accept, a read and a Prepare.
     let nothing = Durable::synced(Lsn(0));
     let own = LocalWrite { upd: Ballot(0x1000), op: Op::Del };
-    assert!(acceptor.note(NOW, &address("own"), own, ()).open(nothing).is_err());
+    assert!(acceptor.journal_local_write(NOW, &address("own"), own, ()).open(nothing).is_err());
     let vote = acceptor.on_accept(NOW, &address("k"), record(0x2000), &ABSENT).unwrap();
     assert!(vote.open(nothing).is_err());
     assert!(acceptor.on_read(&address("k"), Ballot(0x3000), None, &ABSENT).open(nothing).is_err());
@@ -182,15 +182,15 @@ fn a_vote_is_open_until_it_is_chosen() {
     let mut acceptor = acceptor(AcceptorConfig::default());
     acceptor.accept("k", 0x2000, &ABSENT);
     // How many open votes were given by this second of the monotonic clock. The limit of 9 is never reached.
-    let stale = |acceptor: &mut Acceptor, seconds| acceptor.stale(Duration::from_secs(seconds), 9).len();
+    let stale = |acceptor: &mut Acceptor, seconds| acceptor.stale_votes(Duration::from_secs(seconds), 9).len();
     // The vote was given at second 5 (`NOW`). Each is asked twice, because a call caches the time of the oldest open vote.
     assert_eq!([4, 5, 4, 5].map(|seconds| stale(&mut acceptor, seconds)), [0, 1, 0, 1]);
-    // `kept_entries` is what a new journal segment must repeat. `peek` is the key's latest record, chosen or not.
-    assert!(matches!(acceptor.kept_entries()[..], [Entry::Accepted(..)]));
+    // `entries_to_rewrite` is what a new journal segment must repeat. `peek` is the key's latest record, chosen or not.
+    assert!(matches!(acceptor.entries_to_rewrite()[..], [Entry::Accepted(..)]));
     assert_eq!(acceptor.peek(&address("k"), &stored(0x1000)), Some(record(0x2000)));
     assert!(matches!(acceptor.on_commit(&address("k"), Ballot(0x2000), &ABSENT), Learned::Commit(_)));
     assert_eq!(stale(&mut acceptor, 5), 0);
-    assert!(matches!(acceptor.kept_entries()[..], [Entry::Chosen(..)]));
+    assert!(matches!(acceptor.entries_to_rewrite()[..], [Entry::Chosen(..)]));
     assert!(acceptor.take_entries().0.contains(&Entry::Committed(address("k"), Ballot(0x2000))));
     // A proposer that missed the acknowledgement repeats its Accept, after the record has reached the shard.
     acceptor.on_applied(&Commit { address: address("k"), record: record(0x2000) });

@@ -32,7 +32,7 @@ impl Acceptor {
         proposer_version: Option<Ballot>,
         stored: &Stored,
     ) -> Result<Sealed<Body>, BrokenRule> {
-        if self.is_ahead(ballot, now) {
+        if self.is_too_far_ahead(ballot, now) {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         if self.has_write_intent(address, stored) {
@@ -84,7 +84,7 @@ impl Acceptor {
         stored: &Stored,
     ) -> Result<Sealed<Body>, BrokenRule> {
         let ballot = record.ballot;
-        if self.is_ahead(ballot, now) {
+        if self.is_too_far_ahead(ballot, now) {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         if let Some(answer) = self.answer_if_already_accepted(now, address, &record, stored)? {
@@ -150,7 +150,7 @@ impl Acceptor {
 
     /// The ballot that a new round on the key has to exceed.
     pub(in crate::replication::register) fn ballot_to_beat(&self, address: &Address, stored: &Stored) -> Ballot {
-        self.ballot_to_beat_ignoring_floor(address, stored).max(self.floor)
+        self.ballot_to_beat_ignoring_floor(address, stored).max(self.promise_floor)
     }
 
     /// The highest of the key's promise, its vote, its write intent, its row, and what its shard refuses. This leaves out the promise

@@ -109,7 +109,7 @@ impl Acceptor {
         keys: &[Key],
         stored: &[Stored],
     ) -> Result<Sealed<BundleBody>, BrokenRule> {
-        if self.is_ahead(ballot, now) {
+        if self.is_too_far_ahead(ballot, now) {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         let addresses: Vec<Address> = keys.iter().map(|key| address(shard, key)).collect();
@@ -153,7 +153,7 @@ impl Acceptor {
         stored: &[Stored],
     ) -> Result<Sealed<BundleBody>, BrokenRule> {
         let ballot = bundle.ballot;
-        if self.is_ahead(ballot, now) {
+        if self.is_too_far_ahead(ballot, now) {
             return Ok(refuse(ballot, Refusal::ClockAhead, Ballot::ZERO));
         }
         let existing = self.bundles.by_id.get(&(bundle.shard.clone(), bundle.id)).cloned();

@@ -31,7 +31,7 @@ pub(super) struct UnsettledBundle {
 
 impl UnsettledBundle {
     pub(super) fn new(bundle: Bundle, lsn: Lsn, chosen_lsn: Option<Lsn>, since: Duration) -> Self {
-        let grace = settling_grace(bundle.records.len(), bundle.cost());
+        let grace = settling_grace(bundle.records.len(), bundle.processing_cost());
         Self { bundle, lsn, chosen_lsn, since, grace, intent_count: 0 }
     }
 

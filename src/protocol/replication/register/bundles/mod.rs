@@ -53,7 +53,7 @@ use crate::types::{Ballot, Key, ShardId};
 /// The most keys that one round prepares: those of its transaction, plus those of the bundles whose intents it finds.
 pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
 /// The most keys in a round that nodes before protocol level 4 can read.
-pub const NARROW_KEYS_MAX: usize = 1_024;
+pub const LEGACY_ROUND_KEYS_MAX: usize = 1_024;
 
 fn address(shard: &ShardId, key: &Key) -> Address {
     Address { shard: shard.clone(), key: key.clone() }
@@ -82,14 +82,14 @@ impl Bundle {
             ballot,
             upd: record.upd,
             op: record.op.clone(),
-            lineage: Lineage::on(record.ballot, &record.lineage),
+            lineage: Lineage::built_on(record.ballot, &record.lineage),
         };
         let records = self.records.iter().map(|(key, record)| (key.clone(), repropose(record))).collect();
         Self { shard: self.shard.clone(), id: self.id, ballot, records }
     }
 
     /// Whether the bundle is well-formed, and belongs to `shard`.
-    fn is_sound(&self, shard: &ShardId) -> bool {
+    fn is_well_formed(&self, shard: &ShardId) -> bool {
         self.shard == *shard
             && self.id <= self.ballot
             && !self.records.is_empty()
@@ -107,13 +107,13 @@ impl Bundle {
     }
 
     /// The bytes of its keys and values.
-    fn weight(&self) -> usize {
-        self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
+    fn payload_bytes(&self) -> usize {
+        self.records.iter().map(|(key, record)| key.as_str().len() + record.op.value_bytes()).sum()
     }
 
     /// An estimate of the work that the bundle causes, expressed in bytes: its payload, plus a fixed amount for each key.
-    pub fn cost(&self) -> usize {
-        self.weight() + self.records.len() * KEY_COST_BYTES
+    pub fn processing_cost(&self) -> usize {
+        self.payload_bytes() + self.records.len() * KEY_COST_BYTES
     }
 }
 
@@ -198,26 +198,28 @@ impl BundleMessage {
     /// Whether the message is valid only between nodes in the same epoch, as requests for votes and their answers are. See
     /// [`Body::requires_same_epoch`](super::Body::requires_same_epoch).
     #[must_use]
-    pub fn is_of_epoch(&self) -> bool {
+    pub fn requires_same_epoch(&self) -> bool {
         !matches!(self.body, BundleBody::Settled(_) | BundleBody::Chosen(_))
     }
 
     /// Whether every bundle in the message is well-formed, and belongs to the message's shard.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_well_formed(&self) -> bool {
         match &self.body {
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => {
-                bundle.is_sound(&self.shard)
+                bundle.is_well_formed(&self.shard)
             }
-            BundleBody::Promised { bundles, .. } => bundles.iter().all(|(bundle, _)| bundle.is_sound(&self.shard)),
+            BundleBody::Promised { bundles, .. } => {
+                bundles.iter().all(|(bundle, _)| bundle.is_well_formed(&self.shard))
+            }
             _ => true,
         }
     }
 
     /// Whether the message issues, promises or accepts a ballot. A restart must not forget that, so the ceiling has to cover the ballot.
-    pub(super) fn is_binding(&self) -> bool {
+    pub(super) fn must_be_under_ceiling(&self) -> bool {
         !matches!(self.body, BundleBody::Read { .. } | BundleBody::Held { .. } | BundleBody::Refused { .. })
-            && self.is_of_epoch()
+            && self.requires_same_epoch()
     }
 
     /// The keys whose rows an acceptor needs in order to answer the message.
@@ -232,13 +234,13 @@ impl BundleMessage {
 
     /// An estimate of the work of handling the message, expressed in bytes. The driver uses it to tell whether that will take long.
     /// It is the `transfer_cost`, but at least `KEY_COST_BYTES` for each key, since many short keys are expensive too.
-    pub fn cost(&self) -> usize {
+    pub fn processing_cost(&self) -> usize {
         let keys = match &self.body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
             BundleBody::Held { votes, .. } | BundleBody::Promised { votes, .. } => votes.len(),
             _ => 0,
         };
-        self.weight().max(keys * KEY_COST_BYTES)
+        self.transfer_cost().max(keys * KEY_COST_BYTES)
     }
 
     /// The round that the message belongs to.
@@ -259,11 +261,11 @@ impl BundleMessage {
 
     /// The bytes that the message counts as in send queues and timeouts. This is an estimate, and its size on the wire is smaller.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn transfer_cost(&self) -> usize {
         // A flat estimate for the message's fixed fields, and for a vote that carries no operation.
         const FIXED_BYTES: usize = 64;
         let vote_cost = |vote: &Vote| match vote {
-            Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),
+            Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.value_bytes(),
             _ => FIXED_BYTES,
         };
         FIXED_BYTES
@@ -274,9 +276,11 @@ impl BundleMessage {
                 BundleBody::Held { votes, .. } => votes.iter().map(vote_cost).sum(),
                 BundleBody::Promised { votes, bundles, .. } => {
                     votes.iter().map(vote_cost).sum::<usize>()
-                        + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
+                        + bundles.iter().map(|(bundle, _)| bundle.processing_cost()).sum::<usize>()
                 }
-                BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),
+                BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => {
+                    bundle.processing_cost()
+                }
                 _ => 0,
             }
     }

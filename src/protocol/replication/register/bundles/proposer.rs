@@ -27,7 +27,7 @@ use crate::replication::register::proposer::Proposer;
 use crate::replication::register::record::Record;
 use crate::replication::register::tries::TrySearch;
 use crate::replication::register::updates::OpId;
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, RoundKind};
 
@@ -80,10 +80,10 @@ impl Proposer {
 
     /// Queues the request of the round's next step, sets its timeout, and puts the round back among the running ones under `ballot`.
     fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
-        round.asked = Arc::clone(&self.reachable);
+        round.can_answer = Arc::clone(&self.reachable);
         round.refused.clear();
         let message = BundleMessage { shard: round.job.shard.clone(), body };
-        self.start_step_timer(now, &mut round, message.weight());
+        self.start_step_timer(now, &mut round, message.transfer_cost());
         self.actions.push(Action::AskAll { ballot, message });
         self.transactions.running.insert(ballot, round);
     }
@@ -96,7 +96,7 @@ impl Proposer {
             let _ = self.clock.merge(*above, now.wall);
         }
         let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
-        self.extend_step_for_large_answer(now, &mut round, message.weight());
+        self.extend_step_for_large_answer(now, &mut round, message.transfer_cost());
         // A round that settles the write intent of one particular replica needs that replica's promise, in addition to a majority.
         let required_replica = round.required_replica();
         match (message.body, &mut round.phase) {
@@ -107,14 +107,14 @@ impl Proposer {
             (BundleBody::Promised { votes, bundles, .. }, BundlePhase::Preparing(promises)) => {
                 promises.insert(voter, Promise { votes, bundles });
                 let has_promised = |voter| promises.contains_key(&voter);
-                if round.electors.quorums.is_met(has_promised) && required_replica.is_none_or(has_promised) {
+                if round.replica_set.quorums.is_met(has_promised) && required_replica.is_none_or(has_promised) {
                     self.measure_step_time(now, &round);
                     return self.on_majority_promised(now, ballot, round);
                 }
             }
             (BundleBody::Accepted(_), BundlePhase::Accepting(voting)) => {
                 voting.agreed.insert(voter);
-                if round.electors.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
+                if round.replica_set.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
                     // The bundle is chosen.
                     let (bundle, own_try) = (voting.bundle.clone(), voting.own_try);
                     round.phase =
@@ -124,7 +124,7 @@ impl Proposer {
             }
             (BundleBody::Noted(_), BundlePhase::Learning(voting)) => {
                 voting.agreed.insert(voter);
-                if round.electors.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
+                if round.replica_set.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
                     return self.on_settled(now, round);
                 }
             }
@@ -141,7 +141,7 @@ impl Proposer {
     /// Answers a read-only transaction as soon as a majority agrees on what its keys hold. This needs no promises.
     pub(super) fn try_answer_read(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Reading(replies) = &round.phase else { return };
-        if let Some(bases) = snapshot(&round.keys, replies, &round.electors.quorums) {
+        if let Some(bases) = snapshot(&round.keys, replies, &round.replica_set.quorums) {
             if bases.values().any(|base| base.has_expired(ballot)) {
                 // The deletion of an expired value has to be written (rule 15 of docs/protocol.md).
                 return self.begin_bundle_prepare(now, round);
@@ -151,7 +151,7 @@ impl Proposer {
         }
         // No agreement yet. Wait for the remaining answers. With all of them in, read again, and in the end fall back to a Prepare.
         let have_all_answered =
-            round.asked.iter().all(|voter| replies.contains_key(voter) || round.refused.contains(voter));
+            round.can_answer.iter().all(|voter| replies.contains_key(voter) || round.refused.contains(voter));
         if !have_all_answered {
             self.transactions.running.insert(ballot, round);
         } else if round.retries + 1 < READS_MAX {
@@ -166,9 +166,11 @@ impl Proposer {
     /// Takes the next step after a Prepare.
     fn on_majority_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
-        match resolve(&round.keys, promises, &round.electors.quorums) {
+        match resolve(&round.keys, promises, &round.replica_set.quorums) {
             Some(Resolved::Ready(base_state)) => self.run_transaction(now, ballot, round, base_state),
-            Some(Resolved::Complete(found, base_state)) => self.complete_bundle(now, ballot, round, &found, base_state),
+            Some(Resolved::MustComplete(found, base_state)) => {
+                self.complete_bundle(now, ballot, round, &found, base_state)
+            }
             // A bundle that may be chosen has keys that were not prepared. Prepare again with them, if they fit into one round.
             Some(Resolved::NeedsMoreKeys { all_keys, latest }) => {
                 if all_keys.len() <= self.transactions.keys_max_for(&round.job, latest.records.len()) {
@@ -229,7 +231,7 @@ impl Proposer {
             TrySearch::Unknown => return self.end_job(now, &round, Some(Decision::Timeout)),
             // An earlier try took effect, so its writes are already there.
             TrySearch::TookEffect(index) => match round.tries.get(index) {
-                Some(attempt) => (attempt.transacted.clone(), BTreeMap::new()),
+                Some(attempt) => (attempt.outcome.clone(), BTreeMap::new()),
                 None => return,
             },
             // No try has taken effect, so the transaction is evaluated anew.
@@ -246,21 +248,21 @@ impl Proposer {
 
         let records = new_records(ballot, bases, writes);
         let bundle = Bundle { shard: round.job.shard.clone(), id: ballot, ballot, records };
-        if bundle.weight() > BUNDLE_BYTES_MAX && round.job.has_client() {
+        if bundle.payload_bytes() > BUNDLE_BYTES_MAX && round.job.has_client() {
             // A rejection says that nothing was written, which is certain only if no try was sent.
             let decision = if round.tries.is_empty() {
-                Decision::Reject(too_large_error(bundle.weight()))
+                Decision::Reject(too_large_error(bundle.payload_bytes()))
             } else {
                 Decision::Timeout
             };
             return self.end_job(now, &round, Some(decision));
         }
         let own_try = round.tries.len();
-        round.tries.push(BundleTry { ballots: vec![ballot], transacted: outcome, took_effect: None });
+        round.tries.push(BundleTry { ballots: vec![ballot], outcome, took_effect: None });
         self.send_bundle_accept(now, ballot, round, bundle, Some(own_try));
     }
 
-    fn evaluate(&self, round: &BundleRound, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> Transacted {
+    fn evaluate(&self, round: &BundleRound, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> TransactionOutcome {
         let before = bases.iter().map(|(key, base)| (key.clone(), (base.row(), base.version()))).collect();
         round.job.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
     }
@@ -271,7 +273,7 @@ impl Proposer {
         now: Now,
         round: &BundleRound,
         bases: &BTreeMap<Key, Base>,
-        outcome: Transacted,
+        outcome: TransactionOutcome,
     ) {
         for (key, base) in bases {
             let no_single_key_clients = Vec::new();
@@ -288,7 +290,7 @@ impl Proposer {
         let own_try = voting.own_try.and_then(|index| round.tries.get(index));
         let is_own_bundle = own_try.is_some();
         let client_answer = match round.job.purpose {
-            Purpose::Client(id) => own_try.map(|attempt| (id, attempt.transacted.clone())),
+            Purpose::Client(id) => own_try.map(|attempt| (id, attempt.outcome.clone())),
             Purpose::Settle { .. } => None,
         };
         self.actions.push(Action::Settled { bundle: voting.bundle, noted: voting.agreed, ended: client_answer });
@@ -304,7 +306,7 @@ impl Proposer {
 
     /// Learns that another node has settled this bundle. If it is a try of a round that is backing off, that round ends without another
     /// Prepare, which would outbid the other node's next round. Returns the answer to give the client once the bundle is visible here.
-    pub fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, Transacted)> {
+    pub fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, TransactionOutcome)> {
         let running = &mut self.transactions.running;
         let (ballot, answer) =
             running.iter().find_map(|(ballot, round)| Some((*ballot, round.answer_if_own_try(bundle)?)))?;
@@ -359,7 +361,7 @@ fn needs_vote_without_writes(
 fn new_records(ballot: Ballot, bases: BTreeMap<Key, Base>, mut writes: BTreeMap<Key, Op>) -> Vec<(Key, Record)> {
     let record = |(key, base): (Key, Base)| {
         let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
-        let (upd, op) = match (written, &base.record) {
+        let (upd, op) = match (written, &base.version_and_op) {
             (Some(op), _) => (ballot, op),
             (None, Some((upd, op))) => (*upd, op.clone()),
             // The transaction relied on the key being absent, which is voted on as a deletion.

@@ -38,7 +38,7 @@ pub(super) enum Resolved {
         latest: Bundle,
     },
     /// This bundle may be chosen, so it has to be completed. It comes with what the keys hold without it.
-    Complete(Bundle, BaseState),
+    MustComplete(Bundle, BaseState),
     /// No bundle has to be completed. The transaction can be evaluated on this state.
     Ready(BaseState),
 }
@@ -162,7 +162,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let is_snapshot = is_consistent_snapshot(keys, promises);
     let base_state = BaseState { bases, settled_bundles, is_certain, is_snapshot };
     Some(match latest_open {
-        Some(bundle) => Resolved::Complete(bundle.clone(), base_state),
+        Some(bundle) => Resolved::MustComplete(bundle.clone(), base_state),
         None => Resolved::Ready(base_state),
     })
 }
@@ -247,7 +247,7 @@ impl MajorityView<'_> {
         // - It was settled. Then one of these replicas had a note, and has since turned the bundle into rows, which the bases include.
         // - It was not settled. Then it will never be chosen, because a majority has promised a newer round.
         // What remains is to find out how its intents can be removed.
-        let is_absent = |key: &Key| self.bases.get(key).is_some_and(|base| base.record.is_none());
+        let is_absent = |key: &Key| self.bases.get(key).is_some_and(|base| base.version_and_op.is_none());
         if self.is_newer_than_some_base(bundle) || bundle.keys().any(is_absent) {
             // Some key has no row that would replace the intent: its row is older, or was a deletion that has been garbage-collected.
             BundleState::Orphaned

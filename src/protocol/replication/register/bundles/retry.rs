@@ -17,10 +17,10 @@ use super::round::{BundlePhase, BundleRound, Purpose, RoundJob};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
-use crate::replication::register::contention::{OnLoss, check_quorum, contention_error};
+use crate::replication::register::contention::{OnConflict, check_quorum, contention_error};
 use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::types::{Ballot, RoundKind};
 
 impl Proposer {
@@ -53,7 +53,14 @@ impl Proposer {
     }
 
     /// The current step cannot succeed. The round prepares again at once, ends, or backs off.
-    fn on_bundle_step_failed(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, ballot_to_exceed: Ballot) {
+    fn on_bundle_step_failed(
+        &mut self,
+        now: Now,
+        ballot: Ballot,
+        mut round: BundleRound,
+        why: Refusal,
+        ballot_to_exceed: Ballot,
+    ) {
         let is_first_claim = round.claim.is_some() && round.previous_claim.is_none();
         if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
             // A large Prepare is slow, so on a busy key it is always outbid by the time it arrives. Its claim still keeps rivals away, so
@@ -73,7 +80,7 @@ impl Proposer {
         let has_rival = round.retries > 0 || is_rival_ballot;
         let has_open_try = round.tries.iter().any(|attempt| attempt.may_take_effect());
         // The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
-        if has_rival && round.job.on_conflict == OnLoss::Return && !has_open_try {
+        if has_rival && round.job.on_conflict == OnConflict::ReturnToCaller && !has_open_try {
             return self.end_job(now, &round, Some(Decision::Reject(contention_error())));
         }
         self.back_off_bundle(now, ballot, round);
@@ -120,14 +127,14 @@ impl Proposer {
         self.transactions.waiting = waiting;
         for job in late {
             if let Purpose::Client(id) = job.purpose {
-                let why = self.find_quorum(&job.shard).err().unwrap_or_else(contention_error);
+                let why = self.check_quorum(&job.shard).err().unwrap_or_else(contention_error);
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
             }
         }
     }
 
     /// What to tell the client of a round that has run out of time, or has lost its quorum.
-    fn decision_on_giving_up(&self, round: &mut BundleRound) -> Decision<Transacted> {
+    fn decision_on_giving_up(&self, round: &mut BundleRound) -> Decision<TransactionOutcome> {
         if !round.tries.is_empty() {
             return Decision::Timeout;
         }
@@ -142,10 +149,16 @@ impl Proposer {
     ///
     /// A round with a heavy bundle instead goes on without its client, and gets one longer deadline. Otherwise a bundle that takes longer
     /// than a deadline would never be completed, because every new round would run out of time too.
-    fn end_or_prolong(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
+    fn end_or_prolong(
+        &mut self,
+        now: Now,
+        ballot: Ballot,
+        mut round: BundleRound,
+        decision: Decision<TransactionOutcome>,
+    ) {
         let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
         let has_heavy_bundle = round.settles_heavy_bundle() || (round.is_heavy() && is_voting);
-        if !has_heavy_bundle || round.is_prolonged || self.find_quorum(&round.job.shard).is_err() {
+        if !has_heavy_bundle || round.is_prolonged || self.check_quorum(&round.job.shard).is_err() {
             return self.end_job(now, &round, Some(decision));
         }
         if let Purpose::Client(id) = round.job.purpose {
@@ -160,7 +173,7 @@ impl Proposer {
     /// Restarts all rounds after a change of voters. See [`Proposer::set_electorate`].
     pub(in crate::replication::register) fn restart_bundle_rounds(&mut self, now: Now) {
         for round in self.transactions.running.values_mut() {
-            round.electors = self.config.electorate.on(&round.job.shard);
+            round.replica_set = self.config.electorate.for_shard(&round.job.shard);
             round.phase = BundlePhase::BackingOff;
             round.step_deadline = now.monotonic;
         }
@@ -171,8 +184,8 @@ impl Proposer {
     pub(in crate::replication::register) fn on_reachable_changed_for_bundles(&mut self) {
         let (electorate, reachable) = (&self.config.electorate, &self.reachable);
         for round in self.transactions.running.values_mut() {
-            if !round.asked.is_subset(reachable) {
-                Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
+            if !round.can_answer.is_subset(reachable) {
+                Arc::make_mut(&mut round.can_answer).retain(|replica| reachable.contains(replica));
                 if round.is_heavy() && !round.may_succeed() {
                     // Retry at the next tick: the timeout of a heavy step is long.
                     round.phase = BundlePhase::BackingOff;

@@ -14,15 +14,15 @@ use std::time::Duration;
 use super::heavy::{HEAVY_BYTES, processing_time_of_keys};
 use super::resolve::Promise;
 use super::tries::BundleTry;
-use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
-use crate::cluster::placement::Electors;
+use super::{BUNDLE_KEYS_MAX, Bundle, LEGACY_ROUND_KEYS_MAX, address};
+use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::base::Base;
-use crate::replication::register::contention::{OnLoss, StepTime};
+use crate::replication::register::contention::{OnConflict, StepTime};
 use crate::replication::register::message::Address;
 use crate::replication::register::record::{Record, Vote};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
-use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transacted, Transaction};
+use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The rounds over several keys of one proposer.
@@ -39,7 +39,7 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) step_time: StepTime,
     /// Overrides `keys_max_for`, so that model checks reach that limit with few keys.
     #[cfg(test)]
-    pub(super) width_max: Option<usize>,
+    pub(super) keys_max_override: Option<usize>,
 }
 
 #[cfg(test)]
@@ -75,12 +75,12 @@ impl Transactions {
     /// How many keys a round may prepare after it has found another bundle with `found_keys` keys.
     pub(super) fn keys_max_for(&self, job: &RoundJob, found_keys: usize) -> usize {
         #[cfg(test)]
-        if let Some(keys_max) = self.width_max {
+        if let Some(keys_max) = self.keys_max_override {
             return keys_max;
         }
         // Large transactions exist only from protocol level 4 on. Seeing one proves that no node is left that needs the lower limit.
         let is_found_bundle_large = found_keys > SMALL_KEYS_MAX;
-        if job.is_large || is_found_bundle_large { BUNDLE_KEYS_MAX } else { NARROW_KEYS_MAX }
+        if job.is_large || is_found_bundle_large { BUNDLE_KEYS_MAX } else { LEGACY_ROUND_KEYS_MAX }
     }
 
     /// Whether an answer of this round is still of use.
@@ -106,7 +106,7 @@ pub(super) struct RoundJob {
     /// The transaction has over 128 keys or 4 MiB.
     pub(super) is_large: bool,
     /// Whether a round that a rival outbids retries, or returns to its caller, which can forward the work to a home.
-    pub(super) on_conflict: OnLoss,
+    pub(super) on_conflict: OnConflict,
     /// Set if the job's purpose is to remove the write intents of the bundle with this ballot.
     ///
     /// Completing that bundle would remove them, but the majority that answers this round may not report it. So unless every key already
@@ -126,7 +126,7 @@ impl RoundJob {
             deadline,
             keys,
             is_large,
-            on_conflict: OnLoss::Retry,
+            on_conflict: OnConflict::Retry,
             clears_bundle: None,
             blocked_at: 0,
         }
@@ -173,7 +173,7 @@ pub(super) enum Purpose {
 pub(super) struct BundleRound {
     pub(super) job: RoundJob,
     /// The shard's replicas, and which sets of them are a quorum.
-    pub(super) electors: Arc<Electors>,
+    pub(super) replica_set: Arc<ReplicaSet>,
     /// The keys to prepare: those of the transaction, plus those of bundles that were found on them.
     pub(super) keys: Vec<Key>,
     pub(super) phase: BundlePhase,
@@ -183,7 +183,7 @@ pub(super) struct BundleRound {
     /// The last step failed because of a rival round, and not for missing answers or another refusal.
     pub(super) was_outbid: bool,
     /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
-    pub(super) asked: Arc<BTreeSet<usize>>,
+    pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// The replicas that refused the current step.
     pub(super) refused: BTreeSet<usize>,
     /// Set if too few replicas were reachable before the round had asked for any vote.
@@ -243,16 +243,16 @@ impl BundlePhase {
 
 impl BundleRound {
     /// A round that has not sent anything yet.
-    pub(super) fn new(job: RoundJob, electors: Arc<Electors>) -> Self {
+    pub(super) fn new(job: RoundJob, electors: Arc<ReplicaSet>) -> Self {
         Self {
             keys: job.keys.to_vec(),
             job,
-            electors,
+            replica_set: electors,
             phase: BundlePhase::BackingOff,
             tries: Vec::new(),
             retries: 0,
             was_outbid: false,
-            asked: Arc::default(),
+            can_answer: Arc::default(),
             refused: BTreeSet::new(),
             quorum_error: None,
             step_began: Duration::ZERO,
@@ -273,7 +273,7 @@ impl BundleRound {
     pub(super) fn required_replica(&self) -> Option<usize> {
         match self.job.purpose {
             Purpose::Settle { required_replica } => {
-                required_replica.filter(|voter| self.electors.replicas.contains(voter))
+                required_replica.filter(|voter| self.replica_set.replicas.contains(voter))
             }
             Purpose::Client(_) => None,
         }
@@ -300,7 +300,7 @@ impl BundleRound {
     }
 
     /// What handling the round's keys costs in each step, counted as bytes. No message of the round counts as less.
-    pub(super) fn key_cost(&self) -> usize {
+    pub(super) fn keys_as_bytes(&self) -> usize {
         self.keys.len() * KEY_COST_BYTES
     }
 
@@ -310,8 +310,8 @@ impl BundleRound {
 
     /// Whether the replicas that were asked, and have not refused, are still enough for the present step.
     pub(super) fn may_succeed(&self) -> bool {
-        let may_agree = |voter| self.asked.contains(&voter) && !self.refused.contains(&voter);
-        self.electors.quorums.is_met(may_agree)
+        let may_agree = |voter| self.can_answer.contains(&voter) && !self.refused.contains(&voter);
+        self.replica_set.quorums.is_met(may_agree)
     }
 
     /// Lets a round that is backing off end early, if another node has completed one of its tries as the bundle `settled`. Returns the
@@ -319,12 +319,12 @@ impl BundleRound {
     ///
     /// This applies only to `OnConflict::ReturnToCaller`, whose caller can forward further work to a home. For other jobs an early answer
     /// would start this node's next round at once, and that would outbid the other node.
-    pub(super) fn answer_if_own_try(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
+    pub(super) fn answer_if_own_try(&self, settled: &Bundle) -> Option<(OpId, TransactionOutcome)> {
         let Purpose::Client(id) = self.job.purpose else { return None };
-        if self.job.on_conflict != OnLoss::Return || !self.is_backing_off() {
+        if self.job.on_conflict != OnConflict::ReturnToCaller || !self.is_backing_off() {
             return None;
         }
         let own_try = self.tries.iter().find(|attempt| attempt.is_bundle(settled))?;
-        Some((id, own_try.transacted.clone()))
+        Some((id, own_try.outcome.clone()))
     }
 }

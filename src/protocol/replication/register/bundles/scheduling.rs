@@ -16,13 +16,13 @@ use super::{Bundle, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
-use crate::replication::register::contention::OnLoss;
+use crate::replication::register::contention::OnConflict;
 use crate::replication::register::message::Address;
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::round::{KeyQueue, Phase};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The most transactions that may wait for other transactions of this node on the same keys.
@@ -31,7 +31,7 @@ const WAITING_MAX: usize = 4_096;
 impl Proposer {
     /// Submits a client's transaction over keys of `shard`. The outcome is returned later, as an action.
     pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
-        self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
+        self.transact_with(now, shard, id, transaction, deadline, OnConflict::Retry);
     }
 
     /// Like `transact`. `on_conflict` says what becomes of the transaction if another node's round outbids it.
@@ -42,9 +42,9 @@ impl Proposer {
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
-        on_conflict: OnLoss,
+        on_conflict: OnConflict,
     ) {
-        if let Err(why) = self.find_quorum(&shard) {
+        if let Err(why) = self.check_quorum(&shard) {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
         if self.transactions.waiting.len() >= WAITING_MAX {
@@ -54,7 +54,7 @@ impl Proposer {
         // A large transaction always retries. Its slow first Prepare is often outbid, but makes the acceptors refuse other rounds on its
         // keys (a *claim*, see `claims.rs`), so that the second succeeds.
         let mut job = RoundJob::new(shard, transaction, Purpose::Client(id), deadline);
-        job.on_conflict = if job.is_large { OnLoss::Retry } else { on_conflict };
+        job.on_conflict = if job.is_large { OnConflict::Retry } else { on_conflict };
         self.transactions.waiting.push_back(job);
         self.begin_waiting(now);
     }
@@ -86,18 +86,18 @@ impl Proposer {
 
     fn begin_settling(&mut self, now: Now, job: RoundJob) {
         let is_free = job.addresses().all(|address| !self.transactions.is_busy(&address));
-        if is_free && self.find_quorum(&job.shard).is_ok() {
+        if is_free && self.check_quorum(&job.shard).is_ok() {
             self.begin_job(now, job);
         }
     }
 
     /// Whether a transaction or a settling round of this node has the key.
-    pub fn is_bundling(&self, shard: &ShardId, key: &Key) -> bool {
+    pub fn is_key_in_transaction(&self, shard: &ShardId, key: &Key) -> bool {
         self.transactions.is_busy(&address(shard, key))
     }
 
     /// Whether the round of this ballot has yet to hear what its keys hold.
-    pub fn awaits_votes(&self, ballot: Ballot) -> bool {
+    pub fn is_reading_or_preparing(&self, ballot: Ballot) -> bool {
         let phase = self.transactions.running.get(&ballot).map(|round| &round.phase);
         matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
     }
@@ -122,7 +122,7 @@ impl Proposer {
     /// Marks the job's keys as busy, and starts its round: with a Read for a client's read-only transaction, and otherwise with a Prepare.
     fn begin_job(&mut self, now: Now, job: RoundJob) {
         self.transactions.busy.extend(job.addresses());
-        let electors = self.config.electorate.on(&job.shard);
+        let electors = self.config.electorate.for_shard(&job.shard);
         let round = BundleRound::new(job, electors);
         match round.job.purpose {
             Purpose::Client(_) if round.job.transaction.is_read() => self.begin_bundle_read(now, round),
@@ -155,12 +155,12 @@ impl Proposer {
         // A round that is itself clearing a bundle backs off once first. If different majorities report two bundles, it would otherwise
         // alternate between them without a pause.
         let must_back_off_first = round.job.clears_bundle.is_some() && round.retries == 0;
-        let is_free = |key: &Key| round.job.has_key(key) || !self.is_bundling(&round.job.shard, key);
+        let is_free = |key: &Key| round.job.has_key(key) || !self.is_key_in_transaction(&round.job.shard, key);
         !has_sent_bundle && !must_back_off_first && bundle.keys().all(is_free)
     }
 
     /// Ends the round, and starts whatever waits for its keys. Its client, if it has one, gets the `decision`, if there is one.
-    pub(super) fn end_job(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
+    pub(super) fn end_job(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<TransactionOutcome>>) {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.job.purpose) {
             self.actions.push(Action::Transacted(id, decision));
         }

@@ -23,7 +23,7 @@ use crate::types::{Ballot, Key, ShardId, Value};
 impl Acceptor {
     /// The bundle with this id, if it is still unsettled here.
     #[must_use]
-    pub fn lying(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
+    pub fn unsettled_bundle(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
         self.bundles.by_id.get(&(shard.clone(), id)).map(|unsettled| &unsettled.bundle)
     }
 
@@ -39,7 +39,7 @@ impl Acceptor {
     /// A bundle's records are announced, or built on, only once it is settled. If the bundle is known to be chosen, a chosen record at or
     /// above its ballot is part of it or was built on it, and so is that proof.
     #[must_use]
-    pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
+    pub fn bundle_proven_settled_by(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         let unsettled = self.bundles.with_intent_on(address)?;
         (unsettled.is_known_chosen() && unsettled.bundle.ballot <= ballot).then_some(&unsettled.bundle)
     }
@@ -47,7 +47,7 @@ impl Acceptor {
     /// The unsettled bundles that a chosen bundle was built on, and so proves to be settled. Each is listed once, in ballot order.
     pub fn chosen_predecessors(&self, chosen: &Bundle) -> Vec<Bundle> {
         let proven_settled =
-            chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
+            chosen.keys().filter_map(|key| self.bundle_proven_settled_by(&address(&chosen.shard, key), chosen.ballot));
         let others: BTreeMap<_, _> =
             proven_settled.filter(|other| other.id != chosen.id).map(|other| (other.ballot, other)).collect();
         others.into_values().cloned().collect()

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use super::heavy::{processing_time, slowest_transfer, transfer_time};
 use super::round::{BundlePhase, BundleRound};
-use super::{BundleBody, BundleMessage, NARROW_KEYS_MAX};
+use super::{BundleBody, BundleMessage, LEGACY_ROUND_KEYS_MAX};
 use crate::clock::Now;
 use crate::replication::register::action::Action;
-use crate::replication::register::contention::{OnLoss, step_timeout_after, wait_after_refusal};
+use crate::replication::register::contention::{OnConflict, step_timeout_after, wait_after_refusal};
 use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
 use crate::types::Ballot;
 
 /// A round over more keys than this gives up the keys of other transactions when it backs off.
-const MANY_KEYS: usize = NARROW_KEYS_MAX;
+const MANY_KEYS: usize = LEGACY_ROUND_KEYS_MAX;
 
 /// The time allowed for transferring a step's bytes doubles with each timeout, this many times at most.
 const TRANSFER_DOUBLINGS_MAX: u32 = 6;
@@ -36,7 +36,7 @@ impl Proposer {
     /// Starts the timeout of a step whose request has this many bytes.
     pub(super) fn start_step_timer(&self, now: Now, round: &mut BundleRound, request_bytes: usize) {
         round.step_began = now.monotonic;
-        round.message_bytes = round.message_bytes.max(request_bytes).max(round.key_cost());
+        round.message_bytes = round.message_bytes.max(request_bytes).max(round.keys_as_bytes());
         self.set_bundle_step_deadline(now, round);
     }
 
@@ -105,13 +105,13 @@ impl Proposer {
         let (step_time, min_jitter) = (self.transactions.step_time, self.config.back_off);
         let (fixed, jitter_max) = match round.job.on_conflict {
             // The transaction goes back to its caller if it keeps being outbid. Nothing was sent out for votes yet, so wait only briefly.
-            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, min_jitter),
+            OnConflict::ReturnToCaller if round.tries.is_empty() => (Duration::ZERO, min_jitter),
             // A try was sent, so the transaction cannot be rejected until the try's outcome is known. The round that outbid this one will
             // complete the try or rule it out, so wait about as long as that round takes.
-            OnLoss::Return => (step_time.transaction_time(), step_time.transaction_time().max(min_jitter)),
-            OnLoss::Retry => (Duration::ZERO, step_time.back_off_max(min_jitter, round.retries)),
+            OnConflict::ReturnToCaller => (step_time.transaction_time(), step_time.transaction_time().max(min_jitter)),
+            OnConflict::Retry => (Duration::ZERO, step_time.back_off_max(min_jitter, round.retries)),
         };
-        let jitter_max = jitter_max + transfer_time(round.key_cost()) / KEY_BACK_OFF_DIVISOR;
+        let jitter_max = jitter_max + transfer_time(round.keys_as_bytes()) / KEY_BACK_OFF_DIVISOR;
         fixed + jitter_max.mul_f64(self.random_fraction())
     }
 

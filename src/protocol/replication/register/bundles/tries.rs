@@ -3,15 +3,15 @@
 //! A *try* is one evaluation of the transaction, sent out for votes as a *bundle* of records. A try that got too few votes may still be
 //! completed by another node, so a retry must find out what became of it. It looks at each key's *base*, the highest record that a majority
 //! reports, and at that record's *lineage*, the latest ballots that it was built on. The base either descends from the try, or has bypassed
-//! it, or its lineage is too short to tell (`Descent`).
+//! it, or its lineage is too short to tell (`Ancestry`).
 
 use std::collections::BTreeMap;
 
 use super::Bundle;
 use crate::replication::register::base::Base;
-use crate::replication::register::record::Descent;
+use crate::replication::register::record::Ancestry;
 use crate::replication::register::tries::TrySearch;
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::types::{Ballot, Key};
 
 /// One evaluation of a transaction that was sent out for votes.
@@ -20,7 +20,7 @@ pub(super) struct BundleTry {
     /// Every ballot under which it was sent. The first is the id of its bundle.
     pub(super) ballots: Vec<Ballot>,
     /// The result of the evaluation, which answers the client if this try takes effect.
-    pub(super) transacted: Transacted,
+    pub(super) outcome: TransactionOutcome,
     /// Whether it took effect, if a chosen record showed that while its lineage still reached back far enough.
     pub(super) took_effect: Option<bool>,
 }
@@ -38,7 +38,7 @@ impl BundleTry {
 
     /// Notes what a chosen record of one of the try's keys proves about it.
     pub(super) fn on_chosen(&mut self, chosen: &Base) {
-        if self.descent(chosen) == Descent::Descends {
+        if self.ancestry(chosen) == Ancestry::BuiltOn {
             self.took_effect = Some(true);
         } else if self.is_superseded_by(chosen) {
             self.took_effect.get_or_insert(false);
@@ -47,28 +47,28 @@ impl BundleTry {
 
     /// Whether the try can never take effect, because this chosen record is above it and was not built on it.
     fn is_superseded_by(&self, chosen: &Base) -> bool {
-        self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.descent(chosen) == Descent::Bypassed
+        self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.ancestry(chosen) == Ancestry::Bypassed
     }
 
     /// Whether the base of one of the try's keys was built on the try.
-    fn descent(&self, base: &Base) -> Descent {
+    fn ancestry(&self, base: &Base) -> Ancestry {
         // A base cannot have been built on a higher ballot.
         let mut earlier_ballots = self.ballots.iter().filter(|ballot| **ballot <= base.ballot);
-        let Some((upd, _)) = &base.record else {
+        let Some((upd, _)) = &base.version_and_op else {
             // The key is absent as of a GC floor. A try below that floor may have been deleted and collected since.
-            return if earlier_ballots.next().is_some() { Descent::Unknown } else { Descent::Bypassed };
+            return if earlier_ballots.next().is_some() { Ancestry::Unknown } else { Ancestry::Bypassed };
         };
         // The record's version is the try's id, so the try itself wrote this value.
         if self.ballots.first() == Some(upd) {
-            return Descent::Descends;
+            return Ancestry::BuiltOn;
         }
         // Otherwise search the lineage. One of the try's ballots there proves descent. The try is bypassed only if all its ballots are.
-        let mut result = Descent::Bypassed;
+        let mut result = Ancestry::Bypassed;
         for ballot in earlier_ballots {
-            match base.lineage.descent(base.ballot, *ballot) {
-                Descent::Descends => return Descent::Descends,
-                Descent::Unknown => result = Descent::Unknown,
-                Descent::Bypassed => {}
+            match base.lineage.ancestry(base.ballot, *ballot) {
+                Ancestry::BuiltOn => return Ancestry::BuiltOn,
+                Ancestry::Unknown => result = Ancestry::Unknown,
+                Ancestry::Bypassed => {}
             }
         }
         result
@@ -80,11 +80,11 @@ impl BundleTry {
 pub(super) fn search(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> TrySearch {
     let mut result = TrySearch::NoneInBase;
     for (index, attempt) in tries.iter().enumerate() {
-        let descents: Vec<_> = bases.values().map(|base| attempt.descent(base)).collect();
-        if descents.contains(&Descent::Descends) {
+        let descents: Vec<_> = bases.values().map(|base| attempt.ancestry(base)).collect();
+        if descents.contains(&Ancestry::BuiltOn) {
             return TrySearch::TookEffect(index);
         }
-        if descents.contains(&Descent::Bypassed) {
+        if descents.contains(&Ancestry::Bypassed) {
             continue;
         }
         // No lineage reaches back to the try, so use what an earlier chosen record showed, if anything.
@@ -98,12 +98,12 @@ pub(super) fn search(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> TrySea
 }
 
 /// The client's answer, if all bases are certainly chosen and one of them descends from a try.
-pub(super) fn proven_answer(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
+pub(super) fn proven_answer(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) -> Option<TransactionOutcome> {
     if !bases.values().all(|base| base.is_chosen) {
         return None;
     }
-    let took_effect = |attempt: &&BundleTry| bases.values().any(|base| attempt.descent(base) == Descent::Descends);
-    tries.iter().find(took_effect).map(|attempt| attempt.transacted.clone())
+    let took_effect = |attempt: &&BundleTry| bases.values().any(|base| attempt.ancestry(base) == Ancestry::BuiltOn);
+    tries.iter().find(took_effect).map(|attempt| attempt.outcome.clone())
 }
 
 /// Drops the tries that a chosen base rules out. This is done at once, before further writes push them out of the lineages.

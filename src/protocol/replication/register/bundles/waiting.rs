@@ -34,7 +34,10 @@ impl BlockedKeys {
             let address = address(&job.shard, key);
             busy.contains(&address)
                 || self.small_transaction_keys.contains(&address)
-                || self.large_transaction_keys.iter().any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
+                || self
+                    .large_transaction_keys
+                    .iter()
+                    .any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
         };
         let mut indices = (job.blocked_at..job.keys.len()).chain(0..job.blocked_at);
         let blocked_at = indices.find(|index| job.keys.get(*index).is_some_and(is_taken));

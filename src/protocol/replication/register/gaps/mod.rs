@@ -26,14 +26,14 @@ const LISTED_BUNDLES_MAX: usize = 4_096;
 
 /// A set of gaps: the bundles of which a copy may hold only a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Gap {
+pub struct GapSet {
     /// The ballots of those bundles.
     bundle_ballots: BTreeSet<Ballot>,
     /// Any bundle chosen so far may be affected, because a lineage did not reach back to the local row.
     has_unknown: bool,
 }
 
-impl Gap {
+impl GapSet {
     /// Gaps that may concern any bundle.
     pub fn unknown() -> Self {
         Self { bundle_ballots: BTreeSet::new(), has_unknown: true }
@@ -78,9 +78,9 @@ impl Gap {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct GapTracker {
     /// Gaps from before the last fetch began. Their bundles were chosen by then, so that fetch brings them.
-    before_fetch: Gap,
+    before_fetch: GapSet,
     /// Gaps that opened after the last fetch began.
-    after_fetch: Gap,
+    after_fetch: GapSet,
 }
 
 impl GapTracker {
@@ -93,7 +93,7 @@ impl GapTracker {
         self.before_fetch.has_unknown || self.after_fetch.has_unknown
     }
 
-    pub fn open(&mut self, gaps: Gap) {
+    pub fn open(&mut self, gaps: GapSet) {
         self.after_fetch.add(gaps);
     }
 
@@ -112,7 +112,7 @@ impl GapTracker {
 
     /// Notes that all rows of the fetch are in the copy. They may have left gaps of their own.
     pub fn end_fetch(&mut self) {
-        self.before_fetch = Gap::default();
+        self.before_fetch = GapSet::default();
     }
 }
 
@@ -149,8 +149,8 @@ impl Acceptor {
     /// 1. A record that was built on an absent key ends its lineage with the GC floor that some replica reported.
     /// 2. A replica sets a GC floor only once all replicas, this one included, have every row up to it.
     pub fn pending_floor_in_lineage(&self, shard: &ShardId, record: &Record) -> Option<Ballot> {
-        // Before a replica sets a floor, it refuses all ballots up to it. So `refused` has the floors that are about to be set.
-        let pending_floor = self.refused.get(shard).copied()?;
+        // Before a replica sets a floor, it refuses all ballots up to it. So `refused_upto_by_shard` has the floors that are about to be set.
+        let pending_floor = self.refused_upto_by_shard.get(shard).copied()?;
         (record.lineage.0.last() == Some(&pending_floor)).then_some(pending_floor)
     }
 

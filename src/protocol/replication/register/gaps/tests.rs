@@ -4,7 +4,7 @@
 //! Rule 17 says that a copy which holds only a part of a transaction has a *gap*, and so knows that it is inconsistent.
 //!
 //! - A record's *lineage* lists the latest ballots that it was built on. If it names a transaction that is newer than the local row, the
-//!   copy has skipped that transaction, and opens a gap (`Gap::left_by`). A lineage that does not reach the local row opens one too.
+//!   copy has skipped that transaction, and opens a gap (`GapSet::left_by`). A lineage that does not reach the local row opens one too.
 //! - A transaction's gap closes when all its records arrive together. Any gap closes at the end of a fetch that began after it opened.
 
 use std::collections::HashSet;
@@ -60,7 +60,7 @@ fn histories() -> impl Iterator<Item = Vec<Write>> {
             // A ballot shows whether its round is a bundle. `1 << 40` is an arbitrary, fixed wall-clock time.
             let ballot = clock.issue_for(if keys.len() == 1 { RoundKind::Single } else { RoundKind::Bundle }, 1 << 40);
             let record = |&key: &usize| {
-                latest[key] = (ballot, Lineage::on(latest[key].0, &latest[key].1));
+                latest[key] = (ballot, Lineage::built_on(latest[key].0, &latest[key].1));
                 (key, Record { ballot, upd: ballot, op: Op::Del, lineage: latest[key].1.clone() })
             };
             keys.iter().map(record).collect()
@@ -96,7 +96,7 @@ impl ShardCopyState {
                 Some(Fault::ShortLineageTrusted) => record.lineage.0 = [&*record.lineage.0, &[local]].concat().into(),
                 _ => {}
             }
-            copy.gaps.open(Gap::left_by(&record, &stored, complete_round.as_slice()));
+            copy.gaps.open(GapSet::left_by(&record, &stored, complete_round.as_slice()));
             copy.rows[*key] = local.max(record.ballot);
         }
         copy.gaps.close(complete_round.as_slice());

@@ -27,7 +27,7 @@ impl World {
             let has_slow_disk = self.scenario.slow_disks.contains(n);
             let node = self.node(n);
             let now = node.now();
-            if node.acceptor.has_entries() {
+            if node.acceptor.needs_flush() {
                 node.acceptor.extend_ceiling(now);
             }
             let (entries, lsn) = node.acceptor.take_entries();
@@ -125,7 +125,7 @@ impl World {
     fn run_effect(&mut self, n: usize, effect: Effect) {
         match effect {
             Effect::Send(to, message) => {
-                let checked = self.nodes[n].acceptor.check_leaving(&message);
+                let checked = self.nodes[n].acceptor.check_outgoing(&message);
                 self.oracle().check_internal(checked.is_ok(), || checked.unwrap_err().to_string());
                 self.send(n, to, message);
             }

@@ -14,12 +14,12 @@ use super::faults::Fault;
 use super::networks::{
     cut_0_1, cut_0_2, cut_1_2, node_0_misses_votes_of_2, only_links_0_2_and_1_3, only_links_0_3_and_1_2,
 };
-use super::scenario::{Scenario, cas, del, increment, local_put, put, put_if_absent, read};
 use super::safe_scenarios::{
     deletion_chosen_again, expiry_beside_a_put, file_lost_before_a_crash, file_lost_beside_a_crash,
     late_increment_after_gc, late_rows_after_gc, reads_of_an_expiring_value, two_increments, voter_replaced,
     with_one_gc,
 };
+use super::scenario::{Scenario, cas, del, increment, local_put, put, put_if_absent, read};
 
 /// The scenario in which `fault` must be caught, with that fault injected. Each comment tells how the fault does its harm.
 pub(super) fn exposing(fault: Fault, name: &'static str) -> Scenario {
@@ -95,11 +95,7 @@ pub(super) fn exposing(fault: Fault, name: &'static str) -> Scenario {
         // Node 0 counts its local write as a vote, whatever it has promised to node 1's increment.
         Fault::LocalWriteStoredAsVote => {
             let scenario = no_clients().client(0, [local_put("10")]).client(1, [increment()]).client(2, [read()]);
-            scenario
-                .node_1_clock_ahead()
-                .network(cut_1_2)
-                .may_time_out(&[2])
-                .budget(|budget| budget.round_timeouts = 1)
+            scenario.node_1_clock_ahead().network(cut_1_2).may_time_out(&[2]).budget(|budget| budget.round_timeouts = 1)
         }
         // Node 0's local write is proposed late, and overwrites node 1's newer increment.
         Fault::LocalWriteWithoutCondition => no_clients()
@@ -113,19 +109,25 @@ pub(super) fn exposing(fault: Fault, name: &'static str) -> Scenario {
         }
         // Nodes 0 and 2 are a majority of the old voters, and nodes 1 and 3 of the new ones. The first pair writes, the second reads.
         Fault::NoJointEpoch | Fault::NoComparison | Fault::CompareBeforeInstalling | Fault::CompareBeforeSettling => {
-            voter_replaced(name).compared_by_new_voters(&[1, 3]).compared_with_old_voters(&[1, 2]).network(only_links_0_2_and_1_3)
+            voter_replaced(name)
+                .compared_by_new_voters(&[1, 3])
+                .compared_with_old_voters(&[1, 2])
+                .network(only_links_0_2_and_1_3)
         }
         // Nodes 0 and 3 write as new voters, while nodes 1 and 2 read as old ones.
         Fault::ReadsOnTheOldMajority => no_clients()
             .client(3, [increment()])
             .client(2, [read()])
             .voters_change_to(&[0, 1, 3])
-            .compared_by_new_voters(&[0, 3]).compared_with_old_voters(&[0, 1])
+            .compared_by_new_voters(&[0, 3])
+            .compared_with_old_voters(&[0, 1])
             .network(only_links_0_3_and_1_2),
         // A tombstone is dropped while another replica still has the value.
-        Fault::TombstoneDroppedOnceChosen => {
-            with_one_gc(name).initial_value_on(&[0, 1, 2]).client(0, [del()]).client(2, [read()]).without_commit_messages()
-        }
+        Fault::TombstoneDroppedOnceChosen => with_one_gc(name)
+            .initial_value_on(&[0, 1, 2])
+            .client(0, [del()])
+            .client(2, [read()])
+            .without_commit_messages(),
         // The deleted value arrives late, after its tombstone was dropped, and no GC floor keeps it out.
         Fault::GcWithoutFloor => late_rows_after_gc(name),
         // An old increment's vote arrives after the tombstone was dropped, and outranks the absent row.

@@ -16,7 +16,9 @@ use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::acceptor::{Acceptor, KeyState};
 use crate::replication::register::proposer::Proposer;
-use crate::replication::register::round::{KeyQueue, Pending, Phase, Round, TryHistory, VoteTally, WaitingClients};
+use crate::replication::register::round::{
+    KeyQueue, PendingUpdate, Phase, Round, TryHistory, VoteTally, WaitingClients,
+};
 use crate::replication::register::{Address, Entry, Lsn};
 use crate::store::StoredRow;
 use crate::store::update::{Outcome, Row};
@@ -84,7 +86,11 @@ impl Hasher for Fingerprint {
 }
 
 /// Hashes a map in the order of its keys, with `hash_value` for the values.
-fn hash_map_sorted<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, mut hash_value: impl FnMut(&V, &mut Fingerprint)) {
+fn hash_map_sorted<V, S>(
+    map: &HashMap<Address, V, S>,
+    into: &mut Fingerprint,
+    mut hash_value: impl FnMut(&V, &mut Fingerprint),
+) {
     into.write_usize(map.len());
     // The model has one shard, so the key alone identifies an entry.
     let hash_key_and_value = |(address, value): (&Address, &V)| {
@@ -102,7 +108,11 @@ fn hash_map_sorted<V, S>(map: &HashMap<Address, V, S>, into: &mut Fingerprint, m
 }
 
 /// Hashes an acceptor and a proposer with their bundles, for a node whose disk syncs instantly: every journal position counts as durable.
-pub(in crate::replication::register) fn hash_acceptor_and_proposer(acceptor: &Acceptor, proposer: &Proposer, into: &mut Fingerprint) {
+pub(in crate::replication::register) fn hash_acceptor_and_proposer(
+    acceptor: &Acceptor,
+    proposer: &Proposer,
+    into: &mut Fingerprint,
+) {
     hash_acceptor(acceptor, Lsn(u64::MAX), into);
     acceptor.bundles.hash(into);
     hash_proposer(proposer, into);
@@ -110,7 +120,7 @@ pub(in crate::replication::register) fn hash_acceptor_and_proposer(acceptor: &Ac
 }
 
 /// Hashes what a restart would find in the journal.
-pub(in crate::replication::register) fn replay(disk: &Replay, into: &mut Fingerprint) {
+pub(in crate::replication::register) fn hash_replay(disk: &Replay, into: &mut Fingerprint) {
     disk.ceiling.hash(into);
     hash_map_sorted(&disk.pending, into, |record, into| record.hash(into));
     hash_map_sorted(&disk.chosen, into, |record, into| record.hash(into));
@@ -173,7 +183,9 @@ fn hash_entry(entry: &Entry, into: &mut Fingerprint) {
         Entry::Local(_, write) => (4_u8, write).hash(into),
         Entry::Refused(_, upto) => (5_u8, upto).hash(into),
         Entry::Dropped(_, ballot) => (6_u8, ballot).hash(into),
-        Entry::Bundled(_) | Entry::Noted(..) | Entry::Settled(..) => unreachable!("these are entries of bundles, which need several keys"),
+        Entry::Bundled(_) | Entry::Noted(..) | Entry::Settled(..) => {
+            unreachable!("these are entries of bundles, which need several keys")
+        }
     }
 }
 
@@ -182,8 +194,11 @@ fn hash_stored_row(row: &StoredRow, into: &mut Fingerprint) {
 }
 
 fn hash_acceptor(acceptor: &Acceptor, durable: Lsn, into: &mut Fingerprint) {
-    (acceptor.floor, acceptor.ceiling).hash(into);
-    acceptor.ceilings_appended.iter().for_each(|(ceiling, lsn)| (ceiling, entries_until_durable(*lsn, durable)).hash(into));
+    (acceptor.promise_floor, acceptor.ceiling).hash(into);
+    acceptor
+        .ceilings_appended
+        .iter()
+        .for_each(|(ceiling, lsn)| (ceiling, entries_until_durable(*lsn, durable)).hash(into));
     hash_map_sorted(&acceptor.keys, into, |KeyState { promised, pending }, into| {
         promised.hash(into);
         if let Some(pending) = pending {
@@ -192,7 +207,7 @@ fn hash_acceptor(acceptor: &Acceptor, durable: Lsn, into: &mut Fingerprint) {
     });
     // The cache of lineages has two generations, and only the newer one is hashed.
     hash_map_sorted(&acceptor.lineages.young, into, |lineage, into| lineage.hash(into));
-    hash_refused_ballot(&acceptor.refused, into);
+    hash_refused_ballot(&acceptor.refused_upto_by_shard, into);
 }
 
 /// Hashes the ballot up to which the acceptor refuses all rounds on the shard, if there is one.
@@ -217,7 +232,7 @@ fn hash_proposer(proposer: &Proposer, into: &mut Fingerprint) {
     });
 }
 
-fn hash_pending(pending: &Pending, into: &mut Fingerprint) {
+fn hash_pending(pending: &PendingUpdate, into: &mut Fingerprint) {
     (pending.id, pending.settles_vote_of).hash(into);
 }
 
@@ -259,7 +274,7 @@ fn hash_try_history(history: &TryHistory, into: &mut Fingerprint) {
     }
 }
 
-fn hash_outcomes(outcomes: &[(Pending, Outcome)], into: &mut Fingerprint) {
+fn hash_outcomes(outcomes: &[(PendingUpdate, Outcome)], into: &mut Fingerprint) {
     outcomes.len().hash(into);
     for (pending, outcome) in outcomes {
         hash_pending(pending, into);

@@ -16,7 +16,7 @@ use super::node::{Node, address, chosen_message};
 use super::steps::Step;
 use super::world::World;
 use crate::store::update::Op;
-use crate::store::{is_forgotten, is_missed};
+use crate::store::{should_fetch, was_collected_by_peer};
 use crate::types::Ballot;
 
 /// What the comparison looks at in a replica's row.
@@ -117,7 +117,7 @@ fn can_step(world: &World) -> bool {
 /// Whether `source` has a row that `node` has missed: one that is newer than its own row or, if it has none, than its floor.
 fn has_missed_row_of(node: &Node, source: &Node) -> bool {
     let own_version = node.row().map(|row| row.upd);
-    source.row().is_some_and(|theirs| is_missed(theirs.upd, own_version, node.gc_floor))
+    source.row().is_some_and(|theirs| should_fetch(theirs.upd, own_version, node.gc_floor))
 }
 
 fn can_adopt_floor_of(node: &Node, source: &Node) -> bool {
@@ -203,7 +203,7 @@ impl World {
         let their_version = self.nodes[from].row().map(|row| row.upd);
         let node = self.node(to);
         // If `from` lacks a row that is at or below its floor, that row was deleted, and its tombstone collected.
-        let was_deleted = node.row().is_some_and(|row| is_forgotten(row.ballot, their_version, floor));
+        let was_deleted = node.row().is_some_and(|row| was_collected_by_peer(row.ballot, their_version, floor));
         if was_deleted {
             node.stored.clear();
         }

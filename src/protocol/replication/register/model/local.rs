@@ -32,15 +32,15 @@ impl World {
         let now = node.now();
         let (row_ballot, row_version) = node.row().map_or((Ballot::ZERO, Ballot::ZERO), |row| (row.ballot, row.upd));
         // The new version must exceed the row's ballot, which is above the row's version if the row was chosen again.
-        let upd = node.proposer.issue(now, row_ballot).unwrap();
+        let upd = node.proposer.issue_local_version(now, row_ballot).unwrap();
         let write = LocalWrite { upd, op: Op::Put(value.clone()) };
         node.outbox.put(address(), write.clone(), row_version);
         if fault == Some(Fault::LocalWriteStoredAsVote) {
             tampering::store_as_vote(node, &write);
         }
-        // `note` journals the write. After the sync, the effect calls `acknowledge_local_write`.
+        // `journal_local_write` journals the write. After the sync, the effect calls `acknowledge_local_write`.
         let acknowledge = Effect::AcknowledgeLocalWrite(OpId(number as u64), upd);
-        let sealed = node.acceptor.note(now, &address(), write.clone(), acknowledge);
+        let sealed = node.acceptor.journal_local_write(now, &address(), write.clone(), acknowledge);
         self.oracle().on_local_write(n, write);
         self.run_when_durable(n, sealed);
     }
@@ -61,10 +61,10 @@ impl World {
         }
         let node = self.node(n);
         let now = node.now();
-        for (address, LocalWrite { upd, op }) in node.outbox.next(now.monotonic) {
+        for (address, LocalWrite { upd, op }) in node.outbox.due_writes(now.monotonic) {
             let Op::Put(value) = op else { continue };
             let id = outbox_op(upd);
-            node.outbox.propose(&address, id);
+            node.outbox.on_proposed(&address, id);
             let condition = match fault {
                 Some(Fault::LocalWriteWithoutCondition) => Condition::Always,
                 _ => Condition::Below(upd),
@@ -80,7 +80,7 @@ impl World {
         // A version includes the slot of the node that issued it.
         let writer = usize::from(upd.slot().number());
         // A delayed retry is due at once, because time in the model passes only in large steps.
-        self.node(writer).outbox.decided(std::time::Duration::ZERO, id, decision);
+        self.node(writer).outbox.on_decided(std::time::Duration::ZERO, id, decision);
         true
     }
 

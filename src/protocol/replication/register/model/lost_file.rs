@@ -4,11 +4,11 @@
 //! a quorum has done so and the rows are on disk, `Step::ResumeVoting` lets it vote again. Each `Fault` here leaves out one of these
 //! conditions on purpose, and the model check must then find a violation.
 
-use super::voter_change;
 use super::faults::Fault;
 use super::node::{address, chosen_message};
 use super::node_set::NodeSet;
 use super::steps::Step;
+use super::voter_change;
 use super::world::World;
 use crate::types::Ballot;
 
@@ -57,7 +57,7 @@ impl World {
         // The journal has forgotten what was in the file.
         node.disk.chosen.clear();
         if !keeps_voting {
-            node.acceptor.lose(&address().shard);
+            node.acceptor.mark_file_lost(&address().shard);
             self.lost_files[n] = Some(LostFile { max_voted_ballot, senders: NodeSet::NONE });
         }
     }
@@ -66,7 +66,7 @@ impl World {
     pub(super) fn restart_shard_restore(&mut self, n: usize) {
         if let Some(lost) = &mut self.lost_files[n] {
             lost.senders = NodeSet::NONE;
-            self.node(n).acceptor.lose(&address().shard);
+            self.node(n).acceptor.mark_file_lost(&address().shard);
         }
     }
 
@@ -93,7 +93,7 @@ impl World {
     /// `Step::ResumeVoting`: node `n` votes again. Its acceptor is given the highest ballot at which it may have voted before.
     pub(super) fn vote_again(&mut self, n: usize) {
         if let Some(lost) = self.lost_files[n].take() {
-            self.node(n).acceptor.regain(&address().shard, lost.max_voted_ballot);
+            self.node(n).acceptor.mark_file_restored(&address().shard, lost.max_voted_ballot);
         }
     }
 }

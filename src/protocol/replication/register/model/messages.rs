@@ -5,11 +5,11 @@
 
 use std::rc::Rc;
 
-use super::voter_change::{self, JOINT_EPOCH, OLD_EPOCH};
 use super::faults::Fault;
 use super::fingerprint::Fingerprint;
 use super::node::{Effect, address, chosen_message};
 use super::tampering;
+use super::voter_change::{self, JOINT_EPOCH, OLD_EPOCH};
 use super::world::World;
 use crate::replication::register::{Body, Learned, Message, Record};
 use crate::types::Ballot;
@@ -121,7 +121,9 @@ impl World {
         let answers_read = matches!(message.body, Body::Held { .. });
         if answers_read && node.installed.epoch == JOINT_EPOCH && scenario.fault == Some(Fault::ReadsOnTheOldMajority) {
             let old_quorums = voter_change::quorums(&scenario, OLD_EPOCH);
-            voter_change::with_quorums(&mut node.proposer, old_quorums, |proposer| proposer.on_message(now, from, message));
+            voter_change::with_quorums(&mut node.proposer, old_quorums, |proposer| {
+                proposer.on_message(now, from, message)
+            });
         } else {
             tampering::pass_answer(scenario.fault, &mut node.proposer, now, from, message);
         }

@@ -21,7 +21,6 @@
 //! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further scenarios, the large ones too. `MODEL_FAULT`
 //! selects the faults whose name contains its value.
 
-mod voter_change;
 mod dead_messages;
 mod driver;
 mod fault_scenarios;
@@ -37,12 +36,13 @@ mod node;
 mod node_set;
 mod oracle;
 mod restart;
+mod safe_scenarios;
 mod scenario;
 mod search;
 mod steps;
 mod tampering;
+mod voter_change;
 mod world;
-mod safe_scenarios;
 
 use faults::Fault;
 use scenario::Scenario;
@@ -158,7 +158,11 @@ fn large_worlds_hold() {
         std::env::var("MODEL_STATES_MAX").map_or(20_000_000, |text| text.parse().expect("MODEL_STATES_MAX"));
     let name = std::env::var("MODEL_WORLD").unwrap_or_default();
     println!("| world | states | deepest | seconds | looked at |\n|---|---|---|---|---|");
-    for scenario in safe_scenarios::large().into_iter().chain(safe_scenarios::small()).filter(|scenario| scenario.name.contains(&name)) {
+    for scenario in safe_scenarios::large()
+        .into_iter()
+        .chain(safe_scenarios::small())
+        .filter(|scenario| scenario.name.contains(&name))
+    {
         must_hold(&explore(scenario, Order::DepthFirst, states_max));
     }
 }

@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use super::voter_change::{self, InstalledEpoch, OLD_EPOCH};
 use super::faults::Fault;
 use super::fingerprint;
 use super::scenario::{Scenario, VALUE_BYTES_MAX};
+use super::voter_change::{self, InstalledEpoch, OLD_EPOCH};
 use crate::clock::{HybridClock, Now};
-use crate::cluster::horizon::{Horizon, Known};
+use crate::cluster::horizon::{Horizon, VoterCeiling};
 use crate::cluster::membership::Quorums;
 use crate::replication::Decision;
 use crate::replication::journal::Replay;
@@ -176,10 +176,15 @@ pub(super) fn new_acceptor_and_proposer(
 /// The horizon that follows from the voters' initial ceilings. All voters count as reachable, with correct clocks.
 fn initial_horizon(scenario: &Scenario) -> Ballot {
     let (is_reachable, has_wrong_clock) = (true, false);
-    let voter = |slot| Known { slot, ceiling: scenario.initial_ceiling(slot), in_reach: is_reachable, is_off: has_wrong_clock };
-    let voters: Vec<Known> = (0..scenario.voters).map(voter).collect();
+    let voter = |slot| VoterCeiling {
+        slot,
+        ceiling: scenario.initial_ceiling(slot),
+        in_reach: is_reachable,
+        is_off: has_wrong_clock,
+    };
+    let voters: Vec<VoterCeiling> = (0..scenario.voters).map(voter).collect();
     let quorums = Quorums::majority_of(0..scenario.voters);
-    Horizon::default().look(Duration::ZERO, &voters, |is_included| quorums.is_met(is_included))
+    Horizon::default().update(Duration::ZERO, &voters, |is_included| quorums.is_met(is_included))
 }
 
 /// The record that was chosen before the scenario begins, in scenarios that have one.

@@ -1,9 +1,9 @@
 //! The model of a crash and restart: what survives of a node, and how it is recovered.
 
-use super::voter_change;
 use super::node::{START_NANOS, new_acceptor_and_proposer};
 use super::scenario::AHEAD_OF_TIME;
 use super::tampering;
+use super::voter_change;
 use super::world::World;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::tests::row_of;

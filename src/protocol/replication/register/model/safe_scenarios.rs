@@ -128,7 +128,8 @@ pub(super) fn small() -> Vec<Scenario> {
             .without_commit_messages(),
         expiry_beside_a_put("an expired value deleted beside a put"),
         voter_replaced("a voter replaced, an increment, a read")
-            .compared_by_new_voters(&[1, 3]).compared_with_old_voters(&[1, 2])
+            .compared_by_new_voters(&[1, 3])
+            .compared_with_old_voters(&[1, 2])
             .network(node_3_reaches_only_1),
         late_rows_after_gc("a tombstone collected, rows that come late"),
         with_one_gc("a put beside a garbage collection")
@@ -136,7 +137,8 @@ pub(super) fn small() -> Vec<Scenario> {
             .client(2, [read()])
             .network(cut_0_2),
         late_rows_after_gc("a tombstone collected, its floor adopted").adopting_gc_floors(),
-        with_one_gc("a tombstone collected, slow disks, a crash").initial_value_on(&[0, 1, 2])
+        with_one_gc("a tombstone collected, slow disks, a crash")
+            .initial_value_on(&[0, 1, 2])
             .client(0, [del()])
             .slow_disks(&[1])
             .may_crash(&[1])
@@ -238,12 +240,14 @@ pub(super) fn large() -> Vec<Scenario> {
             .client(1, [read()])
             .without_commit_messages(),
         voter_replaced("a voter replaced, an increment, a read, an open vote settled")
-            .compared_by_new_voters(&[1, 3]).compared_with_old_voters(&[0, 2])
+            .compared_by_new_voters(&[1, 3])
+            .compared_with_old_voters(&[0, 2])
             .network(cut_0_1_and_2_3)
             .budget(|budget| budget.settles = 1),
         late_increment_after_gc("a tombstone collected, an increment that comes late"),
         deletion_chosen_again("a tombstone collected that was chosen again"),
-        with_one_gc("a tombstone collected, put and read meanwhile, a floor adopted").initial_value_on(&[0, 1, 2])
+        with_one_gc("a tombstone collected, put and read meanwhile, a floor adopted")
+            .initial_value_on(&[0, 1, 2])
             .client(0, [del(), put_if_absent("a")])
             .client(2, [read()])
             .adopting_gc_floors(),
@@ -254,14 +258,16 @@ pub(super) fn large() -> Vec<Scenario> {
             .client(0, [increment()])
             .client(3, [read()])
             .voters_change_to(&[0, 1, 2, 3])
-            .compared_by_new_voters(&[0, 1, 3]).compared_with_old_voters(&[0, 1])
+            .compared_by_new_voters(&[0, 1, 3])
+            .compared_with_old_voters(&[0, 1])
             .without_commit_messages()
             .network(node_3_reaches_only_1),
         Scenario::new("a voter removed, an increment, a read")
             .client(2, [increment()])
             .client(0, [read()])
             .voters_change_to(&[0, 1])
-            .compared_by_new_voters(&[0, 1]).compared_with_old_voters(&[0, 1])
+            .compared_by_new_voters(&[0, 1])
+            .compared_with_old_voters(&[0, 1])
             .without_commit_messages(),
     ]
 }
@@ -321,7 +327,8 @@ pub(super) fn late_rows_after_gc(name: &'static str) -> Scenario {
 
 /// The increment was requested before the deletion, and its vote arrives after the tombstone was collected.
 pub(super) fn late_increment_after_gc(name: &'static str) -> Scenario {
-    with_one_gc(name).initial_value_on(&[0, 1, 2])
+    with_one_gc(name)
+        .initial_value_on(&[0, 1, 2])
         .client(0, [increment()])
         .client(1, [del()])
         .delays_self_messages(&[0])
@@ -333,7 +340,8 @@ pub(super) fn late_increment_after_gc(name: &'static str) -> Scenario {
 
 /// Node 1 settles its vote for node 0's deletion. So the deletion is chosen again, with its old version but a ballot above the GC floor.
 pub(super) fn deletion_chosen_again(name: &'static str) -> Scenario {
-    with_one_gc(name).initial_value_on(&[0, 1, 2])
+    with_one_gc(name)
+        .initial_value_on(&[0, 1, 2])
         .client(0, [del(), put_if_absent("a"), read()])
         .node_1_clock_ahead()
         .without_direct_rounds()

@@ -7,10 +7,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::voter_change::{self, NEW_EPOCH};
 use super::faults::Fault;
 use super::gc::{GcPhase, pairs};
 use super::node::{address, chosen_message};
+use super::voter_change::{self, NEW_EPOCH};
 use super::world::{CLIENT_TIMEOUT, SETTLING_OP, World};
 use super::{fingerprint, tampering};
 use crate::replication::register::OpId;
@@ -117,7 +117,7 @@ impl World {
             votes.any(|vote| !vote.chosen)
         };
         let is_idle = |n: usize| !self.nodes[n].proposer.is_busy();
-        let is_too_far_ahead = |n: usize| self.nodes[n].proposer.overshoot(self.nodes[n].now()).is_some();
+        let is_too_far_ahead = |n: usize| self.nodes[n].proposer.excess_skew(self.nodes[n].now()).is_some();
         let by_itself = (0..self.nodes.len()).filter(|&n| has_open_vote(n) && is_idle(n) && !is_too_far_ahead(n));
         steps.extend(by_itself.map(Step::Settle));
         let by_another = pairs(self).filter(|&(helper, n)| has_open_vote(n) && is_too_far_ahead(n) && is_idle(helper));
@@ -133,7 +133,8 @@ impl World {
         }
         let outdated = (0..self.nodes.len()).filter(|n| self.nodes[*n].installed.epoch < self.latest_epoch);
         steps.extend(outdated.map(Step::InstallEpoch));
-        let ready = voter_change::comparing_pairs(&self.scenario).filter(|(new, old)| voter_change::can_compare(self, *new, *old));
+        let ready = voter_change::comparing_pairs(&self.scenario)
+            .filter(|(new, old)| voter_change::can_compare(self, *new, *old));
         steps.extend(ready.map(|(new, old)| Step::CompareRows(new, old)));
     }
 
@@ -271,7 +272,7 @@ impl World {
         let update = self.scenario.clients[client].script[position].clone();
         let number = self.scenario.first_update_number(client) + position;
         // Only a local write brings its own version.
-        let is_local_write = update.kept_version().is_some();
+        let is_local_write = update.local_write_version().is_some();
         if is_local_write {
             // To other clients, it is an unconditional write that takes effect at some time from now on, or never.
             self.oracle().on_call(number, n, Rc::new(Update::always(update.change.clone())));

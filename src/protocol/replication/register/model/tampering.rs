@@ -176,11 +176,11 @@ pub(super) fn restored(fault: Option<Fault>, restored: Restored) -> Restored {
 
 /// Drops all of an acceptor's promises, as it drops the older ones when it has too many. That should raise its promise floor.
 pub(super) fn evict_promises(fault: Option<Fault>, acceptor: &mut Acceptor) {
-    let floor = acceptor.floor;
+    let floor = acceptor.promise_floor;
     let latest = acceptor.keys.values().map(|state| state.promised).max();
     acceptor.forget_promises(latest.unwrap_or_default());
     if fault == Some(Fault::PromisesEvictedWithoutFloor) {
-        acceptor.floor = floor;
+        acceptor.promise_floor = floor;
     }
 }
 

@@ -14,7 +14,7 @@ use super::node_set::NodeSet;
 use super::scenario::Scenario;
 use super::world::World;
 use crate::cluster::membership::Quorums;
-use crate::cluster::placement::Electors;
+use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::tests::Voters;
 use crate::types::Ballot;
@@ -62,7 +62,7 @@ impl World {
 /// Calls `work` while the proposer's round, if it has one, counts its answers by these quorums instead of its own.
 /// `Fault::ReadsOnTheOldMajority` uses it to let the old voters alone decide a read in the joint epoch.
 pub(super) fn with_quorums(proposer: &mut Proposer, quorums: Quorums, work: impl FnOnce(&mut Proposer)) {
-    let original = swap_quorums(proposer, Arc::new(Electors::from(quorums)));
+    let original = swap_quorums(proposer, Arc::new(ReplicaSet::from(quorums)));
     work(proposer);
     if let Some(original) = original {
         swap_quorums(proposer, original);
@@ -71,9 +71,9 @@ pub(super) fn with_quorums(proposer: &mut Proposer, quorums: Quorums, work: impl
 
 /// Replaces the `electors` of the proposer's round, which hold its quorums. Returns the previous ones, or `None` if no round is running.
 /// The model has one key, so there is at most one round.
-fn swap_quorums(proposer: &mut Proposer, electors: Arc<Electors>) -> Option<Arc<Electors>> {
+fn swap_quorums(proposer: &mut Proposer, electors: Arc<ReplicaSet>) -> Option<Arc<ReplicaSet>> {
     let round = proposer.keys.values_mut().find_map(|queue| queue.round.as_mut())?;
-    Some(std::mem::replace(&mut round.electors, electors))
+    Some(std::mem::replace(&mut round.replica_set, electors))
 }
 
 /// The old and the new voters of an epoch. They differ only in the joint one.

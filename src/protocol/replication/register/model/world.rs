@@ -7,7 +7,6 @@ use std::hash::Hash;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::voter_change::{self, OLD_EPOCH};
 use super::fingerprint::Fingerprint;
 use super::gc::GcPhase;
 use super::lost_file::LostFile;
@@ -16,6 +15,7 @@ use super::node::{Node, initial_record};
 use super::node_set::NodeSet;
 use super::oracle::Oracle;
 use super::scenario::{Budget, Scenario};
+use super::voter_change::{self, OLD_EPOCH};
 use crate::replication::register::OpId;
 
 /// So long that no number of round timeouts adds up to it.
@@ -61,7 +61,11 @@ impl World {
         let checks_internal = scenario.fault.is_none();
         let mut oracle = Oracle::new(checks_internal);
         if scenario.initial_holders != NodeSet::NONE {
-            oracle.begin_with(initial_record(scenario), voter_change::quorums(scenario, OLD_EPOCH), scenario.initial_holders);
+            oracle.begin_with(
+                initial_record(scenario),
+                voter_change::quorums(scenario, OLD_EPOCH),
+                scenario.initial_holders,
+            );
         }
         Self {
             nodes: nodes.collect(),

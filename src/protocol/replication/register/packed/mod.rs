@@ -168,7 +168,7 @@ impl<'a> PackedReader<'a> {
 
     pub(in crate::replication) fn messages(&mut self, count_max: usize) -> Option<Vec<Message>> {
         let count = self.list().filter(|count| *count <= count_max)?;
-        let mut messages = Vec::with_capacity(count.min(messagepack::BELIEVED_ENTRIES_MAX));
+        let mut messages = Vec::with_capacity(count.min(messagepack::PREALLOCATED_ENTRIES_MAX));
         for _ in 0..count {
             messages.push(Message { address: self.skip(PAIR)?.address()?, body: self.body()? });
         }
@@ -228,7 +228,11 @@ impl<'a> PackedReader<'a> {
             self.value()?.expiring(Some(self.via_serde()?))
         } else if self.skip(&[FIXMAP + 1]).is_some() {
             let kind = self.via_serde()?;
-            self.skip(&[FIXARRAY + 3])?.value()?.of_kind(kind).expiring(self.via_serde()?).caused_by(self.via_serde()?)
+            self.skip(&[FIXARRAY + 3])?
+                .value()?
+                .with_type(kind)
+                .expiring(self.via_serde()?)
+                .with_keyspace_events(self.via_serde()?)
         } else {
             self.value()?
         }))

@@ -8,7 +8,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::replication::register::Vote;
-use crate::types::{Causes, Expiry, ValueType};
+use crate::types::{Expiry, KeyspaceEvents, ValueType};
 
 fn ballot() -> impl Strategy<Value = Ballot> + Clone {
     let edges = [i64::MIN, -1, 0, 127, 128, i64::from(u32::MAX), i64::from(u32::MAX) + 1, i64::MAX];
@@ -30,7 +30,10 @@ fn record() -> impl Strategy<Value = Record> {
     let kind = select(vec![ValueType::String, ValueType::String, ValueType::Hash, ValueType::SortedSet]);
     let value = (length, kind, prop::option::of(ballot()), 0_u64..1 << 53).prop_map(|(length, kind, end, causes)| {
         let expires = end.map(|Ballot(nanos)| Expiry(nanos));
-        Value::from(vec![7; length]).of_kind(kind).expiring(expires).caused_by(Causes::from(causes))
+        Value::from(vec![7; length])
+            .with_type(kind)
+            .expiring(expires)
+            .with_keyspace_events(KeyspaceEvents::from(causes))
     });
     (ballot(), ballot(), prop::option::weighted(0.9, value), vec(ballot(), 0..=LINEAGE_MAX)).prop_map(
         |(ballot, upd, value, lineage)| Record {
@@ -78,7 +81,7 @@ fn packed(messages: &[Message]) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(32), failure_persistence: None, ..ProptestConfig::default() })]
 
-    // Messages are compared as bytes, because `==` on values ignores their `Causes` (the keyspace events that travel with a record). The
+    // Messages are compared as bytes, because `==` on values ignores their `KeyspaceEvents` (the keyspace events that travel with a record). The
     // reader's argument, 17, is the most messages that it accepts.
     #[test]
     fn messages_have_the_bytes_of_serde_and_are_read_back(messages in vec(message(), 0..18)) {

@@ -45,7 +45,7 @@ impl Writer {
 
     /// Completes a round that has sent a Prepare: a majority promises and then accepts, and the record is stored.
     fn finish(&mut self, ms: u64) {
-        let ballot = self.proposer.clock.latest();
+        let ballot = self.proposer.clock.highest_ballot();
         self.answer(ms, &Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
         let Body::Accept { record, .. } = self.take_request() else { panic!("a vote is asked for") };
         self.accept(ms, record);

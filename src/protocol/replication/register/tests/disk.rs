@@ -58,6 +58,6 @@ impl<T> Disk<T> {
 
     /// Hashes everything that a restart would find.
     pub(in crate::replication::register) fn hash_state(&self, into: &mut Fingerprint) {
-        fingerprint::replay(&self.synced, into);
+        fingerprint::hash_replay(&self.synced, into);
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn row_of(Record { ballot, upd, op, .. }: Record) -> StoredRow {
 }
 
 /// The value of a counter, which is zero without a row.
-pub(super) fn number(row: Option<&Row>) -> i64 {
+pub(super) fn counter_value(row: Option<&Row>) -> i64 {
     row.map_or(0, |row| std::str::from_utf8(row.value.as_bytes()).unwrap().parse().unwrap())
 }
 

@@ -15,7 +15,12 @@ const THIRD: Ballot = Ballot(12288);
 /// A record that writes a value at this ballot, and builds on some earlier record.
 fn record(ballot: Ballot) -> Record {
     let earlier = Ballot(5);
-    Record { ballot, upd: ballot, op: Op::Put(Value::from("v")), lineage: Lineage::on(earlier, &Lineage::default()) }
+    Record {
+        ballot,
+        upd: ballot,
+        op: Op::Put(Value::from("v")),
+        lineage: Lineage::built_on(earlier, &Lineage::default()),
+    }
 }
 
 /// The acceptor's vote for the record of this ballot. Only nodes of release 0.1.0 set `granted`, which concerns a further ballot.
@@ -73,17 +78,17 @@ fn no_message_is_sent_that_a_crash_would_take_back() {
     let requests =
         [message(Body::Prepare { ballot, holds: None }), message(Body::Accept { record: record(FIRST), next: None })];
     for message in requests.iter().chain([&accepted]) {
-        let broken = acceptor.check_leaving(message).unwrap_err();
+        let broken = acceptor.check_outgoing(message).unwrap_err();
         assert_eq!(broken, BrokenRule::AboveCeiling { ballot, ceiling: Ballot::ZERO });
     }
     let durable = sync(&mut acceptor);
-    assert_eq!(acceptor.check_leaving(&message(promised.open(durable).unwrap())), Ok(()));
-    assert!(requests.iter().all(|message| acceptor.check_leaving(message).is_ok()));
+    assert_eq!(acceptor.check_outgoing(&message(promised.open(durable).unwrap())), Ok(()));
+    assert!(requests.iter().all(|message| acceptor.check_outgoing(message).is_ok()));
 
     let sealed = acceptor.on_accept(NOW, &address(), record(FIRST), &Stored::default()).unwrap();
-    assert_eq!(acceptor.check_leaving(&accepted), Err(BrokenRule::NotDurable { address: address(), ballot }));
+    assert_eq!(acceptor.check_outgoing(&accepted), Err(BrokenRule::NotDurable { address: address(), ballot }));
     let durable = sync(&mut acceptor);
-    assert_eq!(acceptor.check_leaving(&message(sealed.open(durable).unwrap())), Ok(()));
+    assert_eq!(acceptor.check_outgoing(&message(sealed.open(durable).unwrap())), Ok(()));
 }
 
 /// Regression: of two ceilings appended in a row only the second was remembered, so the first did not count once it was
@@ -94,10 +99,14 @@ fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
     let two_seconds_ahead = NOW.wall + Duration::from_secs(2).as_nanos() as i64;
     let promised = acceptor.on_prepare(NOW, &address(), FIRST, None, &Stored::default()).unwrap();
     let first_sync = write_journal(&mut acceptor);
-    let higher_promised = acceptor.on_prepare(NOW, &address(), Ballot(two_seconds_ahead), None, &Stored::default()).unwrap();
+    let higher_promised =
+        acceptor.on_prepare(NOW, &address(), Ballot(two_seconds_ahead), None, &Stored::default()).unwrap();
     acceptor.on_durable(first_sync);
     assert!(acceptor.ceiling() >= FIRST && acceptor.ceiling() < Ballot(two_seconds_ahead));
-    assert_eq!(acceptor.check_leaving(&Message { address: address(), body: promised.open(first_sync).unwrap() }), Ok(()));
+    assert_eq!(
+        acceptor.check_outgoing(&Message { address: address(), body: promised.open(first_sync).unwrap() }),
+        Ok(())
+    );
     assert!(higher_promised.open(first_sync).is_err());
 }
 
@@ -127,9 +136,9 @@ fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     let _ = acceptor.on_accept(NOW, &address(), record(FIRST), &Stored::default()).unwrap();
     let _ = acceptor.take_entries();
     // The closure says whether this node still replicates the shard. The call returns the votes that it dropped.
-    assert!(acceptor.let_go(|_| true).is_empty());
-    assert_eq!(acceptor.let_go(|_| false), [(address(), FIRST)]);
-    assert_eq!((acceptor.pending(), acceptor.pending_bytes(), acceptor.kept_entries()), (0, 0, Vec::new()));
+    assert!(acceptor.drop_votes_of_former_shards(|_| true).is_empty());
+    assert_eq!(acceptor.drop_votes_of_former_shards(|_| false), [(address(), FIRST)]);
+    assert_eq!((acceptor.pending_count(), acceptor.pending_bytes(), acceptor.entries_to_rewrite()), (0, 0, Vec::new()));
     let (entries, lsn) = acceptor.take_entries();
     assert_eq!(entries, [Entry::Dropped(address(), FIRST)]);
     let durable = Durable::synced(lsn);
@@ -140,6 +149,6 @@ fn a_former_replica_drops_its_open_votes_and_keeps_chosen_records() {
     // A record that is known to be chosen stays until it is applied.
     let _ = acceptor.on_accept(NOW, &address(), record(THIRD), &Stored::default()).unwrap();
     let _ = acceptor.on_commit(&address(), THIRD, &Stored::default());
-    assert!(acceptor.let_go(|_| false).is_empty());
-    assert_eq!(acceptor.pending(), 1);
+    assert!(acceptor.drop_votes_of_former_shards(|_| false).is_empty());
+    assert_eq!(acceptor.pending_count(), 1);
 }

@@ -52,7 +52,7 @@ fn a_round_that_could_not_begin_is_begun_again() {
     // If the start is reported as failed, both waiting requests are rejected, and the next one asks for a round again.
     let why = Rejection::Busy("no file".to_owned());
     proposer.propose(address(), OpId(3), Update::read(), at(90).monotonic);
-    proposer.not_begun(&address(), &why);
+    proposer.on_start_failed(&address(), &why);
     let refused = |id| Action::Decide(OpId(id), Decision::Reject(why.clone()));
     assert_eq!(proposer.take_actions(), [refused(2), refused(3)]);
     proposer.propose(address(), OpId(4), Update::read(), at(90).monotonic);
@@ -181,7 +181,13 @@ fn a_write_fails_for_clock_skew_only_after_several_tries() {
 /// `promising_replicas` promise, and the others are silent. Returns the decisions of the first 200 ms.
 fn decisions_while_outbid(promising_replicas: &[usize]) -> Vec<Decision> {
     let (mut acceptor, mut proposer) = new_node();
-    proposer.propose_with(address(), OpId(1), Update::put("v".into()), Duration::from_secs(9), OnLoss::Return);
+    proposer.propose_with(
+        address(),
+        OpId(1),
+        Update::put("v".into()),
+        Duration::from_secs(9),
+        OnConflict::ReturnToCaller,
+    );
     let no_local_write = Ballot::ZERO;
     proposer.start(at(0), &address(), &mut acceptor, &Stored::default(), no_local_write);
     let mut decisions = Vec::new();

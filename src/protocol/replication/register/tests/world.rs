@@ -186,7 +186,7 @@ impl World {
     fn record_answer(&mut self, id: OpId, decision: Decision) {
         if let Decision::Accept(outcome) = &decision {
             assert!(
-                number(outcome.before.as_ref()) >= self.acknowledged_at_request[&id],
+                counter_value(outcome.before.as_ref()) >= self.acknowledged_at_request[&id],
                 "{id:?} saw less than was acknowledged before it"
             );
             if outcome.verdict == Verdict::Written {
@@ -309,6 +309,6 @@ impl World {
         let id = self.propose(n, Update::read());
         self.run_until_idle();
         let Some(Decision::Accept(outcome)) = self.decided.get(&id) else { panic!("{:?}", self.decided.get(&id)) };
-        number(outcome.after.as_ref())
+        counter_value(outcome.after.as_ref())
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::clock::Now;
-use crate::cluster::memory::PeerMemory;
+use crate::cluster::memory::PeerDiskRecords;
 use crate::replication::journal::{JournalError, JournalWriter, Submission, mark};
 use crate::replication::register::{Acceptor, Entry};
 use crate::store;
@@ -82,7 +82,7 @@ pub(in crate::replication::quorum) struct Appender {
 impl Appender {
     pub(in crate::replication::quorum) fn new(writer: JournalWriter) -> Self {
         Self {
-            has_expiry_marker: writer.was_marked,
+            has_expiry_marker: writer.had_expiry_marker,
             needs_expiry_marker: false,
             writer,
             in_flight: false,
@@ -111,8 +111,10 @@ impl Appender {
 
     /// Updates `refuses_deletions`. If `compact_early`, compacts even if there are few old segments.
     pub(super) fn on_slow_tick(&mut self, now: Now, compact_early: bool) -> Option<ShardSyncRequest> {
-        self.refuses_deletions =
-            self.full_reason_and_since.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + DELETIONS_REFUSED_AFTER);
+        self.refuses_deletions = self
+            .full_reason_and_since
+            .as_ref()
+            .is_some_and(|(_, since)| now.monotonic >= *since + DELETIONS_REFUSED_AFTER);
         let is_due = compact_early && now.monotonic >= self.compacted_at + LOW_SPACE_COMPACTION_INTERVAL;
         if is_due { self.compact(self.has_entries_since_rotation) } else { None }
     }
@@ -141,7 +143,7 @@ impl Appender {
     /// forward. If the time is known, the ceiling advances with the batch.
     pub(super) fn append(&mut self, acceptor: &mut Acceptor, kept: Vec<Entry>, now: Option<Now>) {
         let rotate = self.compaction == Compaction::Due;
-        if self.in_flight || !(acceptor.has_entries() || rotate) {
+        if self.in_flight || !(acceptor.needs_flush() || rotate) {
             return;
         }
         if let Some(now) = now {
@@ -158,7 +160,7 @@ impl Appender {
         if rotate {
             self.compaction = Compaction::Running;
             entries.push(Entry::Ceiling(acceptor.ceiling()));
-            entries.extend(acceptor.kept_entries());
+            entries.extend(acceptor.entries_to_rewrite());
             entries.extend(kept);
         }
         self.in_flight = self.writer.submit(Submission::Append { entries, lsn, rotate });
@@ -173,7 +175,12 @@ impl Appender {
     }
 
     /// Handles a durable batch. `rotated_at` is its number if it began a compaction's new segment.
-    pub(super) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<ShardSyncRequest> {
+    pub(super) fn on_durable(
+        &mut self,
+        now: Now,
+        rotated_at: Option<u64>,
+        closed_segments: usize,
+    ) -> Option<ShardSyncRequest> {
         self.in_flight = false;
         if let Some(first_kept_batch) = rotated_at {
             return Some(ShardSyncRequest { first_kept_batch });
@@ -228,7 +235,7 @@ impl Appender {
     }
 
     /// Saves the peer-disk record, if one is given. Returns the number of the latest save, unless that is durable already.
-    pub(super) fn save_peer_disks(&mut self, record: Option<PeerMemory>) -> Option<u64> {
+    pub(super) fn save_peer_disks(&mut self, record: Option<PeerDiskRecords>) -> Option<u64> {
         if let Some(record) = record
             && self.writer.submit(Submission::Remember(record))
         {
@@ -279,7 +286,9 @@ mod tests {
         let now = Now { wall: 0, monotonic: Duration::ZERO };
         assert_eq!(appender.on_durable(now, None, COMPACT_AT_SEGMENTS), None);
         appender.append(&mut acceptor, vec![own], Some(now));
-        let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else { panic!("expected a durable batch that began a segment") };
+        let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else {
+            panic!("expected a durable batch that began a segment")
+        };
         appender.on_shard_files_synced(now, at, Ok(()));
         drop(appender);
         let (journal, recovered) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();

@@ -14,7 +14,7 @@
 
 use super::Files;
 use crate::clock::Now;
-use crate::replication::journal::SEGMENT_BYTES_MIN;
+use crate::replication::journal::SEGMENT_BYTES_FALLBACK;
 use crate::store::update::Op;
 use crate::store::{DISK_FULL_MESSAGE, FreeSpace};
 use crate::types::ShardId;
@@ -31,7 +31,7 @@ impl Files {
         let compact_early = match store.free_space() {
             FreeSpace::Plenty => false,
             FreeSpace::Tight | FreeSpace::Short => true,
-            FreeSpace::Exhausted => store.apply_backlog() == 0 && store.free_bytes() >= 2 * SEGMENT_BYTES_MIN,
+            FreeSpace::Exhausted => store.apply_backlog() == 0 && store.free_bytes() >= 2 * SEGMENT_BYTES_FALLBACK,
         };
         if let Some(first_kept_batch) = self.journal.on_slow_tick(now, compact_early) {
             // Sync the shard files, so that the journal's segments before this batch can be dropped.

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use super::Files;
 use super::appender::ShardSyncRequest;
 use crate::clock::Now;
-use crate::cluster::memory::PeerMemory;
+use crate::cluster::memory::PeerDiskRecords;
 use crate::replication::journal::{JournalError, Submission};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Acceptor, Address, Entry, Lineage, Record};
@@ -52,7 +52,12 @@ impl Files {
 
     /// Handles a batch that has become durable. `rotated_at` is its number if it began a new segment. `closed_segments` counts the old
     /// segments. If it is time to sync the shard files, returns the argument for [`Files::sync_shard_files`].
-    pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<ShardSyncRequest> {
+    pub(crate) fn on_durable(
+        &mut self,
+        now: Now,
+        rotated_at: Option<u64>,
+        closed_segments: usize,
+    ) -> Option<ShardSyncRequest> {
         self.journal.on_durable(now, rotated_at, closed_segments)
     }
 
@@ -100,7 +105,7 @@ impl Files {
     /// Saves the *peer-disk record*, this node's record of its peers' disks, if one is given. Returns the number of the latest save, unless
     /// that is durable already. A newly connected peer's votes count only after that save: otherwise a restart could hide that the peer's
     /// disk was replaced.
-    pub(crate) fn save_peer_disks(&mut self, record: Option<PeerMemory>) -> Option<u64> {
+    pub(crate) fn save_peer_disks(&mut self, record: Option<PeerDiskRecords>) -> Option<u64> {
         self.journal.save_peer_disks(record)
     }
 

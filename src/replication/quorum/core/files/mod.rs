@@ -67,7 +67,7 @@ impl Files {
             has_dropped_records: false,
             unsettled: KeyMap::default(),
             lost: BTreeMap::new(),
-            lost_watch: handles.lost.clone(),
+            lost_watch: handles.lost_shards.clone(),
             lost_gauge: metrics::gauge!(telemetry::LOST_SHARDS),
             readiness_changed: false,
         }
@@ -80,18 +80,20 @@ impl Files {
 
     /// The key's committed row and its shard's GC floor. `None` if the shard's file would have to be opened first.
     pub(crate) fn stored(&self, address: &Address) -> Result<Option<Stored>, store::Error> {
-        self.store.known(&address.shard, &address.key)
+        self.store.committed_row_without_opening(&address.shard, &address.key)
     }
 
     /// The key's row, if it can be read without waiting for a closed or slow file.
     pub(crate) fn row_without_waiting(&self, address: &Address) -> Option<StoredRow> {
-        let has_to_wait = self.store.has_to_wait(&address.shard, || vec![address.key.clone()]);
+        let has_to_wait = self.store.would_block(&address.shard, || vec![address.key.clone()]);
         if has_to_wait { None } else { self.stored(address).ok()??.row }
     }
 
     /// The bytes of the key's row, if they are known without opening a file.
     pub(crate) fn row_bytes(&self, shard: &ShardId, key: &Key) -> Option<usize> {
-        self.store.value_bytes(shard, key).or_else(|| Some(self.store.known(shard, key).ok()??.row?.op.weight()))
+        self.store
+            .value_size(shard, key)
+            .or_else(|| Some(self.store.committed_row_without_opening(shard, key).ok()??.row?.op.value_bytes()))
     }
 
     /// Whether the keys' rows together are too large for one transaction. Replicas check this because the proposer may have no copy of the
@@ -130,18 +132,18 @@ impl Files {
 
     /// Makes a local write visible to this node's clients.
     pub(crate) fn show_local_write(&mut self, address: &Address, write: &LocalWrite) {
-        self.store.show(&address.shard, &address.key, &write.op, write.upd);
+        self.store.add_local_write(&address.shard, &address.key, &write.op, write.upd);
     }
 
     /// Lets reads of the key go on in spite of [`Files::hold_reads`], because a local write is newer than the undecided vote.
     pub(crate) fn release_reads_for_local_write(&mut self, address: &Address) {
-        self.store.settle(&address.shard, &address.key);
+        self.store.mark_settled(&address.shard, &address.key);
     }
 
     /// Hides the key's local write of version `upd`. It has lost to a newer write for which this node has no row, such as a deletion that
     /// was garbage-collected.
     pub(crate) fn hide_local_write(&mut self, address: &Address, upd: Ballot) {
-        self.store.hide(&address.shard, &address.key, upd);
+        self.store.remove_local_write(&address.shard, &address.key, upd);
     }
 
     /// The flag that marks the store's copy of the shard as inconsistent: it may hold only part of a transaction.
@@ -152,7 +154,7 @@ impl Files {
     /// Makes local reads of these keys wait, because their last votes were undecided at the restart.
     pub(crate) fn hold_reads(&mut self, undecided: Vec<(Address, Ballot)>) {
         for (address, ballot) in undecided {
-            self.store.unsettle(&address.shard, &address.key);
+            self.store.mark_unsettled(&address.shard, &address.key);
             self.unsettled.insert(address, ballot);
         }
     }
@@ -162,7 +164,7 @@ impl Files {
         if self.unsettled.get(address).is_some_and(|undecided| *undecided <= ballot) {
             self.unsettled.remove(address);
             self.readiness_changed |= self.unsettled.is_empty();
-            self.store.settle(&address.shard, &address.key);
+            self.store.mark_settled(&address.shard, &address.key);
         }
     }
 
@@ -172,7 +174,7 @@ impl Files {
 
     /// Whether this error is transient, so that the file may be usable again later.
     pub(crate) fn is_transient(&self, error: &store::Error) -> bool {
-        self.store.is_passing(error)
+        self.store.is_transient(error)
     }
 
     pub(crate) fn has_lost_any_shard(&self) -> bool {
@@ -182,7 +184,7 @@ impl Files {
     /// Records that the shard's file is lost. This node may have voted in the shard up to the ballot `highest_vote`.
     pub(crate) fn mark_lost(&mut self, shard: &ShardId, highest_vote: Ballot) {
         // Local reads of the shard fail from now on, until `mark_restored`.
-        self.store.lacks(shard);
+        self.store.begin_restoring(shard);
         self.lost.insert(shard.clone(), highest_vote);
     }
 
@@ -201,7 +203,7 @@ impl Files {
     /// Records that the rows of a lost file are back.
     pub(crate) fn mark_restored(&mut self, shard: &ShardId) {
         self.lost.remove(shard);
-        self.store.has_all_again(shard);
+        self.store.end_restoring(shard);
         self.publish_lost_shards();
     }
 }

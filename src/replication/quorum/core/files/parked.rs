@@ -6,9 +6,9 @@ use super::Files;
 use crate::replication::Decision;
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{
-    Address, Body, Bundle, BundleBody, BundleMessage, Message, NARROW_KEYS_MAX, OpId, Record,
+    Address, Body, Bundle, BundleBody, BundleMessage, LEGACY_ROUND_KEYS_MAX, Message, OpId, Record,
 };
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::store::{self, Rejection};
 use crate::types::{Key, ShardId};
@@ -32,7 +32,7 @@ pub(crate) enum Task {
     /// A message to this node's acceptor about several keys; the address is that of the first.
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
     /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.
-    CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, Transacted)> },
+    CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)> },
     /// A local write: journalled and answered here, and proposed later.
     LocalWrite { address: Address, op: Op, id: OpId },
 }
@@ -63,7 +63,7 @@ impl Task {
     /// find the rows in memory.
     fn begins_large_round(&self) -> bool {
         let Self::Bundle { message, .. } = self else { return false };
-        matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > NARROW_KEYS_MAX)
+        matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > LEGACY_ROUND_KEYS_MAX)
     }
 
     /// Whether the task carries a chosen record. Such a task should not be dropped, because the record is announced only once.
@@ -87,7 +87,7 @@ pub(super) struct Parked {
 impl Files {
     /// Whether reading the task's rows here would hold the driver up.
     pub(crate) fn would_block(&self, task: &Task) -> bool {
-        task.begins_large_round() || self.store.has_to_wait(&task.address().shard, || task.keys())
+        task.begins_large_round() || self.store.would_block(&task.address().shard, || task.keys())
     }
 
     pub(crate) fn parked_tasks(&self) -> usize {
@@ -102,7 +102,7 @@ impl Files {
             return Some((task, why));
         }
         if task.begins_large_round() {
-            self.store.expect_many_rows();
+            self.store.enlarge_row_cache();
         }
         self.wait_for_file(task, Duration::ZERO);
         None
@@ -142,7 +142,7 @@ impl Files {
             tokio::time::sleep(delay).await;
             let result = store.read_ahead(&shard, keys).await;
             // The send fails only during shutdown.
-            let _ = inputs.send(Input::ReadAhead { shard, result }).await;
+            let _ = inputs.send(Input::ReadAheadDone { shard, result }).await;
         });
     }
 

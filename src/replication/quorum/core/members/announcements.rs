@@ -57,11 +57,11 @@ impl Members {
     /// Announces a record that this node's proposer got chosen to the peers that hold the shard.
     pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
         let commit = || Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } };
-        let for_subscribers = || match record.op.weight() {
+        let for_subscribers = || match record.op.value_bytes() {
             ..=PUSHED_BYTES_MAX => Message { address: address.clone(), body: Body::Chosen { record: record.clone() } },
             _ => commit(),
         };
-        self.send_to_relay(now, &address.shard, || AnyMessage::OfKey(for_subscribers()));
+        self.send_to_relay(now, &address.shard, || AnyMessage::SingleKey(for_subscribers()));
         let replicas = &rounds.replica_set(&address.shard).replicas;
         for to in self.announcement_targets(&address.shard, rounds) {
             if replicas.contains(&to) {
@@ -97,7 +97,7 @@ impl Members {
     /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
     pub(crate) fn send_bundle_to_relay(&mut self, now: Now, bundle: &Bundle) {
         if !is_chunked(bundle) {
-            self.send_to_relay(now, &bundle.shard, || AnyMessage::OfBundle(chosen_message(bundle)));
+            self.send_to_relay(now, &bundle.shard, || AnyMessage::Bundle(chosen_message(bundle)));
         }
     }
 
@@ -116,7 +116,7 @@ impl Members {
         let replicas = self.other_voters().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
         let Some(best) = replicas.filter_map(|(slot, _)| rank(slot)).max() else { return };
         // Usually all observers choose the same relay, so their writes share its batches and keep their order.
-        let relay = self.shard_home(shard, |member| rank(member.replica()) == Some(best));
+        let relay = self.shard_home(shard, |member| rank(member.slot_index()) == Some(best));
         if let Some(peer) = relay.and_then(|relay| self.peers.get_mut(&relay)) {
             peer.queue.push_for_relay(message());
         }
@@ -190,7 +190,7 @@ impl Members {
 
 /// Whether the bundle is so large that it is sent in chunks.
 fn is_chunked(bundle: &Bundle) -> bool {
-    bundle.cost() >= CHUNKED_BYTES_MIN
+    bundle.processing_cost() >= CHUNKED_BYTES_MIN
 }
 
 fn chosen_message(bundle: &Bundle) -> BundleMessage {

@@ -177,7 +177,7 @@ impl BatchQueue {
             self.discard(&message);
             return self.dropped.increment(1);
         }
-        self.queued_bytes += message.weight();
+        self.queued_bytes += message.estimated_bytes();
         let index_in_batch = self.messages.len();
         self.patches.offer(index_in_batch, patched);
         self.messages.push(message);
@@ -194,7 +194,7 @@ impl BatchQueue {
         header: BatchHeader,
         transport: &Arc<dyn Transport>,
     ) {
-        let bytes = message.weight();
+        let bytes = message.transfer_cost();
         if bytes >= CHUNKED_BYTES_MIN {
             let chunk_sender =
                 self.chunk_sender.get_or_insert_with(|| ChunkSender::start(self.peer.clone(), Arc::clone(transport)));
@@ -207,7 +207,7 @@ impl BatchQueue {
             self.flush(header, &**transport);
         }
         // A blocked queue takes no votes or vote requests, and chosen bundles only if it was not full.
-        let is_part_of_vote = message.is_of_epoch();
+        let is_part_of_vote = message.requires_same_epoch();
         if self.is_blocked && (is_part_of_vote || was_full) {
             if !is_part_of_vote {
                 self.report_missed_commits();
@@ -238,7 +238,7 @@ impl BatchQueue {
     /// has voted for the records, and learns their outcome by itself.
     pub(super) fn report_missed_commits(&mut self) {
         if self.is_for_observer {
-            self.patches.note_missed();
+            self.patches.require_row_comparison();
         }
     }
 
@@ -256,8 +256,8 @@ impl BatchQueue {
         let mut batch = header.batch(Vec::new());
         for message in self.for_relay.iter().cloned() {
             match message {
-                AnyMessage::OfKey(message) => batch.messages.push(message),
-                AnyMessage::OfBundle(message) => batch.bundles.push(message),
+                AnyMessage::SingleKey(message) => batch.messages.push(message),
+                AnyMessage::Bundle(message) => batch.bundles.push(message),
             }
         }
         // If the send fails, they are sent after the next batch.
@@ -288,9 +288,9 @@ impl BatchQueue {
 
     /// Drops the queued votes and vote requests when the epoch changes, since they are valid only in the old one.
     pub(super) fn drop_votes(&mut self) {
-        self.patches.drop_votes();
-        self.bundles.retain(|message| !message.is_of_epoch());
-        self.messages.retain(|message| !message.body.is_of_epoch());
+        self.patches.on_new_epoch();
+        self.bundles.retain(|message| !message.requires_same_epoch());
+        self.messages.retain(|message| !message.body.requires_same_epoch());
     }
 
     pub(super) fn take_dropped_forwards(&mut self) -> Vec<u64> {
@@ -368,8 +368,8 @@ impl BatchQueue {
         self.dropped.increment(dropped as u64);
         tracing::debug!(peer = %self.peer, dropped, reason, "messages dropped");
         self.bundles = unsent.bundles;
-        self.bundles.retain(|message| !message.is_of_epoch());
-        self.queued_bytes = self.bundles.iter().map(BundleMessage::weight).sum();
+        self.bundles.retain(|message| !message.requires_same_epoch());
+        self.queued_bytes = self.bundles.iter().map(BundleMessage::transfer_cost).sum();
         self.is_blocked = true;
     }
 }
@@ -458,8 +458,11 @@ mod tests {
             queue.push_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, None, HEADER, &transport);
             queue.unblock();
         }
-        let kept: usize = queue.bundles.iter().map(BundleMessage::weight).sum();
-        assert!((1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept), "the kept bundles must fit into a message, but have {kept} bytes");
+        let kept: usize = queue.bundles.iter().map(BundleMessage::transfer_cost).sum();
+        assert!(
+            (1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept),
+            "the kept bundles must fit into a message, but have {kept} bytes"
+        );
     }
 
     #[tokio::test]

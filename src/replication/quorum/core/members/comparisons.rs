@@ -21,7 +21,7 @@ use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::membership::Member;
 use crate::replication::quorum::catch_up::rows::catch_up;
-use crate::replication::repair::Seen;
+use crate::replication::repair::RootVerdict;
 use crate::store::digest::Root;
 use crate::types::NodeId;
 
@@ -147,14 +147,16 @@ impl Members {
 
     /// For local reads: whether this node has caught up with a majority of every shard's replicas, since it last gained shards.
     fn is_caught_up_on_every_shard(&self) -> bool {
-        self.membership().placement().is_enough(|slot| self.caught_up_with(slot) == CaughtUp::Yes)
+        self.membership()
+            .current_placement()
+            .has_majority_of_every_shard(|slot| self.caught_up_with(slot) == CaughtUp::Yes)
     }
 
     /// For readiness: why this node has not caught up with a majority of the voters yet, if it has not.
     pub(crate) fn why_not_caught_up(&self) -> Option<String> {
         let quorums = self.membership().quorums();
         // If shards are not on every voter, a change may give all voters new shards at once. They must not all stop being ready.
-        let is_fully_replicated = self.membership().is_everywhere();
+        let is_fully_replicated = self.membership().is_fully_replicated();
         let is_caught_up_with = |slot| match self.caught_up_with(slot) {
             CaughtUp::Yes => true,
             CaughtUp::OnFormerShards => !is_fully_replicated,
@@ -163,7 +165,7 @@ impl Members {
         if quorums.is_met(is_caught_up_with) {
             return None;
         }
-        let tally = quorums.tell(is_caught_up_with);
+        let tally = quorums.describe_voters(is_caught_up_with);
         Some(format!("comparing rows with the other replicas: {tally}"))
     }
 
@@ -174,8 +176,9 @@ impl Members {
         }
         // A majority of the voters need not include a majority of each shard's replicas.
         let is_compared = |slot| self.caught_up_with(slot) != CaughtUp::No;
-        let is_reachable_but_uncompared = |voter: &Member| self.peer_can_vote(voter.replica()) && !is_compared(voter.replica());
-        let has_majority_of_every_shard = self.membership().is_enough(is_compared);
+        let is_reachable_but_uncompared =
+            |voter: &Member| self.peer_can_vote(voter.slot_index()) && !is_compared(voter.slot_index());
+        let has_majority_of_every_shard = self.membership().has_majority_of_every_shard(is_compared);
         !has_majority_of_every_shard && self.membership().voters().any(is_reachable_but_uncompared)
     }
 
@@ -206,10 +209,10 @@ impl Members {
     ) {
         // The peers that hold every shard, if this node does too.
         let peers_with_all_shards: Vec<NodeId> = {
-            let shard_holders = self.handles.holders();
+            let shard_holders = self.handles.shard_holders();
             self.other_voters()
                 .map(|(_, peer)| peer.node.clone())
-                .filter(|node| shard_holders.both_hold_all_shards(node))
+                .filter(|node| shard_holders.both_replicate_all_shards(node))
                 .collect()
         };
         for node in peers_with_all_shards {
@@ -239,14 +242,14 @@ impl Members {
             peer.recompare.restart_overdue_timer();
         }
         // Digests differ briefly after every write, so the verdict also depends on the earlier checks.
-        let verdict = peer.recompare.look(now.monotonic, peer.is_in_sync, mine, theirs);
+        let verdict = peer.recompare.check_roots(now.monotonic, peer.is_in_sync, mine, theirs);
         match verdict {
-            Seen::Same => {
+            RootVerdict::Same => {
                 self.readiness_changed |= !peer.is_in_sync;
                 peer.is_in_sync = true;
             }
-            Seen::Unsure => {}
-            Seen::Compare => self.start_comparison(slot, node.clone(), files),
+            RootVerdict::Unsure => {}
+            RootVerdict::Compare => self.start_comparison(slot, node.clone(), files),
         }
     }
 }

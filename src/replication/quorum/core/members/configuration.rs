@@ -85,7 +85,7 @@ impl Configuration {
 
     /// Buffers a batch of a later epoch, unless the buffer is full.
     fn buffer_early_batch(&mut self, node: NodeId, batch: Batch) {
-        let batch_bytes = |batch: &Batch| batch.messages.iter().map(Message::weight).sum::<usize>();
+        let batch_bytes = |batch: &Batch| batch.messages.iter().map(Message::estimated_bytes).sum::<usize>();
         let bytes: usize = self.early.iter().map(|(_, early)| batch_bytes(early)).sum();
         if self.early.len() < EARLY_BATCHES_MAX && bytes + batch_bytes(&batch) <= EARLY_BYTES_MAX {
             self.early.push((node, batch));
@@ -154,8 +154,8 @@ impl Members {
         if epoch != former.epoch() {
             // Drop the queued votes and vote requests of the old epoch, both those for peers and those for this node itself.
             self.peers.values_mut().for_each(|peer| peer.queue.drop_votes());
-            self.messages_to_self.retain(|message| !message.body.is_of_epoch());
-            self.bundles_to_self.retain(|message| !message.is_of_epoch());
+            self.messages_to_self.retain(|message| !message.body.requires_same_epoch());
+            self.bundles_to_self.retain(|message| !message.requires_same_epoch());
             // A joint epoch has to wait for the votes that are undecided now.
             rounds.remember_pre_joint_votes(self.membership());
             tracing::info!(epoch, voters = ?self.membership().voter_names(), joint = self.membership().is_joint(), "configuration installed");
@@ -177,8 +177,8 @@ impl Members {
         for member in membership.members().iter().filter(|member| member.node != me) {
             let is_members_disk = |disk: &StorageId| membership.slot_of(&member.node, *disk) == Some(member.slot);
             let connected_disk = self.connected.get(&member.node).copied().filter(is_members_disk);
-            let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
-            let is_observer = !membership.is_voter(member.replica());
+            let peer = self.peers.entry(member.slot_index()).or_insert_with(|| PeerState::new(member.node.clone()));
+            let is_observer = !membership.is_voter(member.slot_index());
             // All observers' send queues share one memory limit, so each needs to know their number.
             peer.set_role(is_observer, observer_count, &self.handles.handshake);
             match connected_disk {
@@ -210,7 +210,7 @@ impl Members {
         let former_slot = self.me;
         self.find_own_slot(rounds);
         if is_new_epoch {
-            rounds.set_electorate(now, self.membership());
+            rounds.set_voters(now, self.membership());
             // Drop this node's votes on shards that it no longer replicates.
             rounds.drop_unreplicated_votes(self.me, self.membership(), files);
         }
@@ -240,9 +240,9 @@ impl Members {
         let is_new_voter = had_new_disk || !former.is_voter(me);
         // A change of voters has two steps, the joint epoch and the final one. Each of the two configurations is asked whether its change
         // may give this node shards.
-        let may_have_gained = is_new_voter || former.may_gain(me) || self.membership().may_gain(me);
+        let may_have_gained = is_new_voter || former.may_gain_shards(me) || self.membership().may_gain_shards(me);
         // A node that has missed a step of a change cannot know what it gained in that step.
-        let has_skipped_epoch = !self.membership().follows_on(former);
+        let has_skipped_epoch = !self.membership().is_same_or_next_step(former);
         if !may_have_gained && !has_skipped_epoch {
             return None;
         }
@@ -287,14 +287,14 @@ impl Members {
     pub(crate) fn on_other_epoch(&mut self, now: Now, from: usize, mut batch: Batch) -> Option<Batch> {
         let node = self.peers.get(&from)?.node.clone();
         self.reconcile_epoch(now, &node, batch.epoch);
-        let votes: Vec<Message> = batch.messages.extract_if(.., |message| message.body.is_of_epoch()).collect();
+        let votes: Vec<Message> = batch.messages.extract_if(.., |message| message.body.requires_same_epoch()).collect();
         let is_early = batch.epoch > self.membership().epoch();
         if is_early && !votes.is_empty() {
             let early = Batch { messages: votes, bundles: Vec::new(), ..batch };
             self.configuration.buffer_early_batch(node, early);
         }
         // Multi-key votes are not buffered. Their proposer retries.
-        batch.bundles.retain(|message| !message.is_of_epoch());
+        batch.bundles.retain(|message| !message.requires_same_epoch());
         Some(batch)
     }
 
@@ -330,7 +330,7 @@ impl Members {
         else {
             return;
         };
-        let (ballot, row_bytes) = (row.ballot, row.op.weight());
+        let (ballot, row_bytes) = (row.ballot, row.op.value_bytes());
         let nodes_max = UNAFFECTED_BYTES_MAX.div_ceil(row_bytes.max(1));
         let Configuration { last_sent, unsent, unsent_ballot, .. } = &mut self.configuration;
         // Refill the queue once it is empty, if the configuration has changed since it was last filled.

@@ -51,7 +51,7 @@ impl Members {
         let lacks_only_space = self.peers.values().any(|peer| is_full(&peer))
             && !shard.is_system()
             && !self.has_quorum_with_space(shard, rounds, files)
-            && rounds.proposer().find_quorum(shard).is_ok();
+            && rounds.proposer().check_quorum(shard).is_ok();
         if !lacks_only_space {
             return None;
         }

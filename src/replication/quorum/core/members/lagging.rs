@@ -5,7 +5,7 @@
 //! protocol it is just a peer on a slower link. If a prompt peer stalls, the lagging one decides those rounds and takes its place.
 
 use super::{Members, Rounds};
-use crate::cluster::placement::Electors;
+use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::{Body, Message};
 
 impl Members {
@@ -18,7 +18,7 @@ impl Members {
         });
         let Some((address, ballot)) = oldest else { return };
         let is_other = |slot| slot != from && self.is_prompt(slot);
-        let is_lagging = !rounds.proposer().is_asking(address, ballot)
+        let is_lagging = !rounds.proposer().is_round_active(address, ballot)
             && rounds.replica_set(&address.shard).quorums.is_met(is_other);
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.queue.is_lagging = is_lagging;
@@ -26,7 +26,7 @@ impl Members {
     }
 
     /// Makes sure that a round among these replicas does not have to wait for a lagging peer.
-    pub(crate) fn ensure_prompt_majority(&mut self, replica_set: &Electors) {
+    pub(crate) fn ensure_prompt_majority(&mut self, replica_set: &ReplicaSet) {
         if !replica_set.quorums.is_met(|slot| self.is_prompt(slot)) {
             let replicas = self.peers.iter_mut().filter(|(slot, _)| replica_set.replicas.contains(slot));
             replicas.for_each(|(_, peer)| peer.queue.is_lagging = false);

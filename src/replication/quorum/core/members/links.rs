@@ -15,7 +15,7 @@ use super::peer::{LinkCause, LinkState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::hello::{Hello, VERSION_WITH_PATCHES};
-use crate::cluster::memory::Standing;
+use crate::cluster::memory::VoteEligibility;
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, NodeId, StorageId};
 
@@ -34,7 +34,14 @@ impl Members {
         self.on_clock_reading(node, hello_bytes, rounds);
         let now = self.now(rounds);
         self.exchange_configuration(now, node, &hello);
-        self.link_peer(now, node, hello.storage_id, LinkCause::NewConnection { peer_wall_time: hello.wall }, rounds, files);
+        self.link_peer(
+            now,
+            node,
+            hello.storage_id,
+            LinkCause::NewConnection { peer_wall_time: hello.wall },
+            rounds,
+            files,
+        );
         // The hello that the peer got may have had no clock reading.
         self.announce_time_to([node]);
         self.resume_calls_of(node, rounds, files);
@@ -103,7 +110,7 @@ impl Members {
     ) {
         let pending_save_number = files.save_peer_disks(self.handles.handshake.take_memory_to_save());
         let Some(slot) = self.slot_of(node) else { return };
-        let disk_check = self.handles.handshake.standing(node);
+        let disk_check = self.handles.handshake.vote_eligibility(node);
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
@@ -123,12 +130,12 @@ impl Members {
         peer.reset_comparison();
         peer.link = match (disk_check, pending_save_number) {
             // The disk's position or ceiling is lower than the peer-disk record says.
-            (Standing::Forgot { reason }, _) => {
+            (VoteEligibility::Forgot { reason }, _) => {
                 tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has lost promises");
                 LinkState::LostPromises
             }
-            (Standing::Good, Some(save_number)) => LinkState::AwaitingSave(save_number),
-            (Standing::Good, None) => LinkState::Up,
+            (VoteEligibility::Good, Some(save_number)) => LinkState::AwaitingSave(save_number),
+            (VoteEligibility::Good, None) => LinkState::Up,
         };
         tracing::debug!(peer = %node, "peer found");
         if peer.link != LinkState::LostPromises {
@@ -147,7 +154,7 @@ impl Members {
         self.versions.remove(node);
         self.configuration.forget_sent(node);
         self.handles.handshake.on_disconnected(node);
-        self.handles.reassembly.forget(node);
+        self.handles.reassembly.discard_unfinished(node);
         self.time.on_peer_down(node);
         let slot = slot?;
         self.record_peer_votes();
@@ -228,7 +235,7 @@ impl Members {
         files.record_displaced(why);
         self.find_own_slot(rounds);
         // Without its slot, this node is no longer a replica of every shard.
-        self.handles.copies.set_replicates_all(&self.handles.holders());
+        self.handles.copies.update_replicates_all(&self.handles.shard_holders());
         self.update_reachable(rounds);
     }
 

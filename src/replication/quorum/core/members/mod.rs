@@ -30,9 +30,9 @@ use super::files::Files;
 use super::rounds::Rounds;
 use crate::clock::Now;
 use crate::cluster::membership::{Member, Membership};
-use crate::cluster::memory::PeerMemory;
+use crate::cluster::memory::PeerDiskRecords;
 use crate::replication::quorum::handles::Handles;
-use crate::replication::quorum::{Installed, QuorumConfig};
+use crate::replication::quorum::{InstalledMembership, QuorumConfig};
 use crate::replication::register::{BundleMessage, Message};
 use crate::telemetry;
 use crate::types::{NodeId, Slot, StorageId};
@@ -61,7 +61,7 @@ pub(super) struct Members {
     /// The epoch since which this node is caught up, according to the node header.
     caught_up_epoch: Option<u64>,
     /// The record of the peers' disks that the periodic save wrote last (`links.rs`), and when the next save is due.
-    saved_peer_disks: Option<PeerMemory>,
+    saved_peer_disks: Option<PeerDiskRecords>,
     peer_disks_save_due: Duration,
     time: Time,
     peers_live: Gauge,
@@ -72,18 +72,18 @@ pub(super) struct Members {
 }
 
 impl Members {
-    pub(crate) fn new(config: QuorumConfig, installed: Installed, time: Time, handles: Handles) -> Self {
-        let Installed { membership, row } = installed;
+    pub(crate) fn new(config: QuorumConfig, installed: InstalledMembership, time: Time, handles: Handles) -> Self {
+        let InstalledMembership { membership, row } = installed;
         let others = membership.members().iter().filter(|member| member.node != config.node);
         let new_peer = |member: &Member| {
             let mut peer = PeerState::new(member.node.clone());
-            peer.set_role(!membership.is_voter(member.replica()), membership.observer_count(), &handles.handshake);
+            peer.set_role(!membership.is_voter(member.slot_index()), membership.observer_count(), &handles.handshake);
             peer
         };
         Self {
             me: handles.own_slot(),
             fenced: None,
-            peers: others.map(|member| (member.replica(), new_peer(member))).collect(),
+            peers: others.map(|member| (member.slot_index(), new_peer(member))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
             versions: BTreeMap::new(),

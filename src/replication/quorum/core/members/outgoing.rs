@@ -61,7 +61,7 @@ impl Members {
     }
 
     pub(crate) fn supports_patches(&self, member: usize) -> bool {
-        self.peers.get(&member).is_some_and(|peer| peer.queue.patches.takes_patches())
+        self.peers.get(&member).is_some_and(|peer| peer.queue.patches.accepts_patches())
     }
 
     /// Reports to the member which of its patches could not be expanded here.
@@ -77,8 +77,8 @@ impl Members {
         peer.queue.patches_resent.increment(numbers.len() as u64);
         for message in peer.queue.patches.on_unrestored(numbers) {
             match message {
-                AnyMessage::OfKey(message) => self.send(now, member, message),
-                AnyMessage::OfBundle(message) => self.send_bundle(now, member, message),
+                AnyMessage::SingleKey(message) => self.send(now, member, message),
+                AnyMessage::Bundle(message) => self.send_bundle(now, member, message),
             }
         }
     }
@@ -163,8 +163,8 @@ mod tests {
     /// into larger batches.
     #[test]
     fn only_writes_that_may_wake_a_blocked_client_are_urgent() {
-        let [list, hash] = [ValueType::List, ValueType::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
-        let expired = Op::Put(Value::from("v").of_kind(ValueType::List).expiring(Some(Expiry(1))));
+        let [list, hash] = [ValueType::List, ValueType::Hash].map(|kind| Op::Put(Value::from("v").with_type(kind)));
+        let expired = Op::Put(Value::from("v").with_type(ValueType::List).expiring(Some(Expiry(1))));
         let own = Ballot(1 << 40);
         let foreign = (1..).map(|less| Ballot(own.0 - less)).find(|other| other.slot() != own.slot()).unwrap();
         let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });

@@ -11,7 +11,7 @@ use tokio::task::AbortHandle;
 use super::batch_queue::BatchQueue;
 use super::peer_clock::PeerClock;
 use crate::replication::quorum::handshake::NodeHandshake;
-use crate::replication::repair::Doubt;
+use crate::replication::repair::ComparisonScheduler;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId, StorageId};
 
@@ -49,7 +49,7 @@ pub(super) struct PeerState {
     /// The last comparison found the same rows on both nodes.
     pub(super) is_in_sync: bool,
     /// Decides when to compare rows again, from how the two nodes' root digests (hashes of all rows) have differed since the last time.
-    pub(super) recompare: Doubt,
+    pub(super) recompare: ComparisonScheduler,
 }
 
 /// Whether this node has fetched all rows that a peer had, since the peer last connected.
@@ -102,7 +102,7 @@ impl PeerState {
             comparison: None,
             caught_up: CaughtUp::No,
             is_in_sync: false,
-            recompare: Doubt::default(),
+            recompare: ComparisonScheduler::default(),
             node,
         }
     }
@@ -164,6 +164,6 @@ impl PeerState {
     pub(super) fn reset_comparison(&mut self) {
         self.caught_up = CaughtUp::No;
         self.is_in_sync = false;
-        self.recompare = Doubt::default();
+        self.recompare = ComparisonScheduler::default();
     }
 }

@@ -48,8 +48,10 @@ impl PeerClock {
     }
 
     fn set_skew(&mut self, wall_time_skew: i64, peer_correction: i64) {
-        self.skew = Some(PeerSkew { wall_time_skew, system_clock_skew: wall_time_skew.saturating_sub(peer_correction) });
-        self.skew_gauge.set(Duration::from_nanos(wall_time_skew.unsigned_abs()).as_secs_f64() * wall_time_skew.signum() as f64);
+        self.skew =
+            Some(PeerSkew { wall_time_skew, system_clock_skew: wall_time_skew.saturating_sub(peer_correction) });
+        self.skew_gauge
+            .set(Duration::from_nanos(wall_time_skew.unsigned_abs()).as_secs_f64() * wall_time_skew.signum() as f64);
     }
 
     /// How far the peer's wall time is ahead of this node's.

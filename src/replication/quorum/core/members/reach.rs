@@ -14,7 +14,7 @@ use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::cluster::hello::VERSION_WITH_PROMISES_BELOW_FLOOR;
 use crate::cluster::membership::{Member, NO_EPOCH};
-use crate::replication::quorum::input::{Replicas, Voters};
+use crate::replication::quorum::input::{AvailableVoters, Replicas};
 use crate::replication::quorum::status::PeerStatus;
 use crate::replication::register::Address;
 use crate::store::Rejection;
@@ -40,7 +40,7 @@ impl Members {
 
     /// The other voters, in reach or not.
     pub(super) fn other_voters(&self) -> impl Iterator<Item = (usize, &PeerState)> {
-        self.membership().voters().filter_map(|voter| Some((voter.replica(), self.peers.get(&voter.replica())?)))
+        self.membership().voters().filter_map(|voter| Some((voter.slot_index(), self.peers.get(&voter.slot_index())?)))
     }
 
     /// Whether this slot is a peer that can vote now.
@@ -68,10 +68,10 @@ impl Members {
     }
 
     /// The voters that are available for a majority now.
-    pub(crate) fn voters(&self) -> Voters {
+    pub(crate) fn voters(&self) -> AvailableVoters {
         let peers = self.peers.iter().filter(|(slot, peer)| peer.can_vote() && self.membership().is_voter(**slot));
         let peers = peers.map(|(slot, peer)| (*slot, peer.node.clone())).collect();
-        Voters { me: self.active_slot(), peers, membership: self.membership().clone() }
+        AvailableVoters { me: self.active_slot(), peers, membership: self.membership().clone() }
     }
 
     /// All other replicas of a shard, if this node is the shard's home and all of them are reachable. Garbage collection needs that to
@@ -95,24 +95,24 @@ impl Members {
     /// Whether this node is the shard's home: the one replica that does work which any of them could do. It is only a hint.
     pub(super) fn is_shard_home(&self, shard: &ShardId, is_eligible: impl Fn(&PeerState) -> bool) -> bool {
         // A member without an entry in `peers`, such as this node itself, counts as eligible.
-        let home = self.shard_home(shard, |member| self.peers.get(&member.replica()).is_none_or(&is_eligible));
+        let home = self.shard_home(shard, |member| self.peers.get(&member.slot_index()).is_none_or(&is_eligible));
         home.is_some() && home == self.me
     }
 
     /// The slot of the shard's home among the replicas that pass `is_eligible`.
     pub(super) fn shard_home(&self, shard: &ShardId, is_eligible: impl Fn(&Member) -> bool) -> Option<usize> {
-        self.membership().home(shard, &Key::parse(SHARD_HOME_KEY).ok()?, is_eligible).map(Member::replica)
+        self.membership().home(shard, &Key::parse(SHARD_HOME_KEY).ok()?, is_eligible).map(Member::slot_index)
     }
 
     /// The slot of the key's home, unless that is this node. `self_is_eligible` says whether this node is a candidate itself.
     pub(crate) fn home_unless_self(&self, address: &Address, self_is_eligible: bool) -> Option<usize> {
         // If the home is unreachable or leaving, all nodes use the next best. Proposing locally would make them
         // collide.
-        let is_eligible = |member: &Member| match self.peers.get(&member.replica()) {
+        let is_eligible = |member: &Member| match self.peers.get(&member.slot_index()) {
             Some(peer) => peer.can_vote() && !peer.is_leaving,
-            None => self.me == Some(member.replica()) && self_is_eligible,
+            None => self.me == Some(member.slot_index()) && self_is_eligible,
         };
-        let home = self.membership().home(&address.shard, &address.key, is_eligible)?.replica();
+        let home = self.membership().home(&address.shard, &address.key, is_eligible)?.slot_index();
         Some(home).filter(|home| self.me != Some(*home))
     }
 
@@ -141,7 +141,7 @@ impl Members {
         if quorums.is_met(is_reachable) {
             return None;
         }
-        let tally = quorums.tell(is_reachable);
+        let tally = quorums.describe_voters(is_reachable);
         let mut why = format!("in reach: {tally}");
         let without_disk = self.membership().voters().filter(|voter| self.has_lost_its_disk(voter));
         let names: Vec<&str> = without_disk.map(|voter| voter.node.as_str()).collect();
@@ -156,8 +156,8 @@ impl Members {
 
     /// Whether the voter is connected with a disk that has lost promises, or with another disk (rule 12 of docs/protocol.md).
     fn has_lost_its_disk(&self, voter: &Member) -> bool {
-        let is_voters_disk = |disk: &StorageId| voter.is(&voter.node, *disk);
-        self.peers.get(&voter.replica()).is_some_and(|peer| peer.link == LinkState::LostPromises)
+        let is_voters_disk = |disk: &StorageId| voter.is_node_on_disk(&voter.node, *disk);
+        self.peers.get(&voter.slot_index()).is_some_and(|peer| peer.link == LinkState::LostPromises)
             || self.connected.get(&voter.node).is_some_and(|disk| !is_voters_disk(disk))
     }
 
@@ -167,7 +167,8 @@ impl Members {
         let membership = self.membership();
         let has_answered = |peer: &PeerState| peer.answered_at.is_some_and(|at| at >= since);
         let is_responsive = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(has_answered);
-        let every_shard_has_responsive_majority = membership.placement().is_enough(is_responsive);
+        let every_shard_has_responsive_majority =
+            membership.current_placement().has_majority_of_every_shard(is_responsive);
         if every_shard_has_responsive_majority {
             let why = "the replicas have more work than they can do in time; nothing was written, try again";
             return Rejection::Busy(why.to_owned());
@@ -212,7 +213,7 @@ impl Members {
     pub(crate) fn why_not_replaced(&self) -> Option<String> {
         let me = self.me?;
         let voter_with_old_disk =
-            self.membership().voters().find(|voter| voter.node == self.config.node && voter.replica() != me)?;
+            self.membership().voters().find(|voter| voter.node == self.config.node && voter.slot_index() != me)?;
         // The message says that the vote still belongs to the old disk, and that the voters are moving it to the new one.
         let disk = voter_with_old_disk.storage_id.map_or_else(String::new, |disk| format!(" ({disk})"));
         Some(format!(

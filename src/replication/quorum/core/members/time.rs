@@ -24,9 +24,9 @@ use super::wall_time::CorrectedWallClock;
 use super::{Members, Rounds};
 use crate::clock::{Clock, ClockOffset, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
-use crate::cluster::horizon::{Horizon, Known};
+use crate::cluster::horizon::{Horizon, VoterCeiling};
 use crate::cluster::membership::{Member, majority};
-use crate::cluster::timekeeping::{Reading, TimeEvidence, Timekeeper};
+use crate::cluster::timekeeping::{ClockReading, PeerClocks, Timekeeper};
 use crate::messagepack;
 use crate::replication::wire;
 use crate::telemetry;
@@ -43,11 +43,11 @@ pub(in crate::replication::quorum) struct Time {
     timekeeper: Timekeeper,
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
-    readings: BTreeMap<NodeId, (Reading, Duration)>,
+    readings: BTreeMap<NodeId, (ClockReading, Duration)>,
     /// The connected nodes of older versions, which use the plain wall time.
     older_nodes: BTreeSet<NodeId>,
     /// The reading that was last sent to peers, and when.
-    last_sent: Option<(Reading, Duration)>,
+    last_sent: Option<(ClockReading, Duration)>,
     /// When a reading was last sent to all peers, observers included.
     last_broadcast: Duration,
     /// The clock offset, for the task that saves it.
@@ -112,7 +112,7 @@ impl Members {
 
     /// Takes the reading, if any, that is appended to `message`: a peer's hello (its first message), or an empty batch.
     pub(crate) fn on_clock_reading(&mut self, node: &NodeId, message: &[u8], rounds: &mut Rounds) {
-        let Some(reading) = messagepack::decode_second::<Reading>(message) else { return };
+        let Some(reading) = messagepack::decode_second::<ClockReading>(message) else { return };
         // Read the clock after the message has arrived. With an earlier timestamp, the sender would seem ahead.
         let previous = self.time.readings.insert(node.clone(), (reading, self.time.wall_clock.now().monotonic));
         if previous.is_none_or(|(previous, _)| has_changed(previous, reading)) {
@@ -122,7 +122,7 @@ impl Members {
 
     /// Notifies the timekeeper that the wall time has jumped, and recomputes the time.
     pub(super) fn on_wall_time_shifted(&mut self, shift_nanos: i64, rounds: &mut Rounds) {
-        self.time.timekeeper.on_date_set(shift_nanos);
+        self.time.timekeeper.on_date_jump(shift_nanos);
         self.update_time(rounds);
     }
 
@@ -137,7 +137,7 @@ impl Members {
 
         // The time is in doubt until the peers agree on it. Nodes of older versions use the plain wall time, so with them there is nothing
         // to agree on.
-        let is_in_doubt = !reading.is_agreed && !evidence.has_older_node;
+        let is_in_doubt = !reading.is_synchronized && !evidence.has_older_node;
         self.handles.clock.set(cluster_time, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
         if self.time.is_too_far_ahead != is_too_far_ahead {
@@ -154,18 +154,20 @@ impl Members {
     /// Sets the lower bound of the time by which the store expires values. Normally that is the highest ballot that this node has issued or
     /// seen. If the peers refuse this node's ballots as too far ahead, it is `highest_ballot_of_voters` instead.
     fn set_expiry_time(&self, cluster_time: Now, highest_ballot_of_voters: Ballot, rounds: &Rounds) {
-        let own_ballots_are_refused = rounds.proposer().overshoot(cluster_time).is_some();
-        let highest_ballot = if own_ballots_are_refused { highest_ballot_of_voters } else { rounds.proposer().reached() };
+        let own_ballots_are_refused = rounds.proposer().excess_skew(cluster_time).is_some();
+        let highest_ballot =
+            if own_ballots_are_refused { highest_ballot_of_voters } else { rounds.proposer().latest_ballot_time() };
         // The store's clock shows the cluster's time already, so nothing is added to it.
         let added_nanos = 0;
-        self.handles.store.set_time(added_nanos, highest_ballot);
+        self.handles.store.adjust_expiry_clock(added_nanos, highest_ballot);
     }
 
     /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
-    fn announce_time_if_due(&mut self, cluster_time: Now, reading: Reading) {
+    fn announce_time_if_due(&mut self, cluster_time: Now, reading: ClockReading) {
         let is_new = self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading));
         let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| cluster_time.monotonic >= sent_at + ANNOUNCE_EVERY);
-        let is_due_for_observers = is_due && cluster_time.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
+        let is_due_for_observers =
+            is_due && cluster_time.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
         if is_new || is_due_for_observers {
             self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
@@ -175,15 +177,15 @@ impl Members {
     }
 
     /// Collects the timekeeper's input: the peers' recent readings, advanced to `wall_time`, and the horizon.
-    fn time_evidence(&self, wall_time: Now, horizon: Ballot) -> TimeEvidence {
+    fn time_evidence(&self, wall_time: Now, horizon: Ballot) -> PeerClocks {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
-        let mut evidence = TimeEvidence {
+        let mut evidence = PeerClocks {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voters().count()),
             // A ceiling is `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots, so subtract that.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
             has_older_node: !self.time.older_nodes.is_empty(),
-            ..TimeEvidence::default()
+            ..PeerClocks::default()
         };
         for (node, (reading, at)) in &self.time.readings {
             let age = wall_time.monotonic.saturating_sub(*at);
@@ -223,22 +225,25 @@ impl Members {
     fn update_horizon(&mut self, wall_time: Now, rounds: &mut Rounds) -> Ballot {
         let max_skew = nanos(self.config.max_skew);
         let describe_voter = |member: &Member| {
-            let slot = member.replica();
+            let slot = member.slot_index();
             let peer = self.peers.get(&slot);
             let peer_ceiling = || self.handles.handshake.peer_ceiling(&member.node, member.storage_id);
             let is_me = self.me == Some(slot);
             let skew_nanos = peer.and_then(|peer| peer.clock.skew());
             let is_clock_skewed = skew_nanos.is_some_and(|nanos| nanos.saturating_abs() > max_skew);
-            Known {
+            VoterCeiling {
                 slot,
                 ceiling: if is_me { rounds.acceptor().ceiling() } else { peer_ceiling() },
                 in_reach: is_me || peer.is_some_and(PeerState::can_vote),
                 is_off: is_clock_skewed,
             }
         };
-        let voters: Vec<Known> = self.membership().voters().map(describe_voter).collect();
+        let voters: Vec<VoterCeiling> = self.membership().voters().map(describe_voter).collect();
         let membership = &self.configuration.membership;
-        let horizon = self.time.horizon.look(wall_time.monotonic, &voters, |has_slot| membership.is_enough(has_slot));
+        let horizon = self
+            .time
+            .horizon
+            .update(wall_time.monotonic, &voters, |has_slot| membership.has_majority_of_every_shard(has_slot));
         rounds.set_horizon(horizon);
         horizon
     }
@@ -246,7 +251,11 @@ impl Members {
     /// Publishes the clock offset, and how far new ballots are ahead of the wall time. `voters_ahead_nanos` is how far the voters' ballots
     /// are.
     fn publish_clock_offset(&mut self, clock_offset: ClockOffset, voters_ahead_nanos: i64) {
-        if self.time.clock_offset.send_if_modified(|published| std::mem::replace(published, clock_offset) != clock_offset) {
+        if self
+            .time
+            .clock_offset
+            .send_if_modified(|published| std::mem::replace(published, clock_offset) != clock_offset)
+        {
             tracing::warn!(
                 lead_seconds = clock_offset.seconds(),
                 "clocks were set; the cluster's time runs on steadily"
@@ -262,6 +271,6 @@ impl Members {
 }
 
 /// Whether two readings of a node differ in more than the time that has passed.
-fn has_changed(previous: Reading, current: Reading) -> bool {
-    (previous.clock_offset, previous.is_agreed) != (current.clock_offset, current.is_agreed)
+fn has_changed(previous: ClockReading, current: ClockReading) -> bool {
+    (previous.clock_offset, previous.is_synchronized) != (current.clock_offset, current.is_synchronized)
 }

@@ -119,7 +119,10 @@ impl Members {
             );
         } else if is_correction_obsolete(&peer_skews, current_correction, max_skew) {
             // There is no such majority, but more voters agree with the system clock than with the corrected one.
-            self.drop_correction("more peers agree with this machine's clock than with its correction, which is dropped", rounds);
+            self.drop_correction(
+                "more peers agree with this machine's clock than with its correction, which is dropped",
+                rounds,
+            );
         }
     }
 

@@ -12,11 +12,11 @@ use super::clients::{CLIENTS_MAX, ReplyTo};
 use super::homes::ForwardIf;
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::register::{Address, OpId, REFUSED_AS_AHEAD, check_transaction_size};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::Writes;
 use crate::types::{Key, ShardId};
 
@@ -26,7 +26,7 @@ impl Requests {
     pub(crate) fn propose(
         &mut self,
         now: Now,
-        (proposal, on_conflict): (Proposal, OnLoss),
+        (proposal, on_conflict): (Proposal, OnConflict),
         reply: oneshot::Sender<Decision>,
         members: &mut Members,
         rounds: &mut Rounds,
@@ -41,7 +41,7 @@ impl Requests {
         let address = Address { shard, key };
         // If the peers refuse this node's ballots as ahead of their clocks, any update is forwarded, since the home's ballots may pass.
         // Contention is a reason only for writes that are retried after a conflict.
-        let forward_if = if update.is_read() || on_conflict == OnLoss::Return {
+        let forward_if = if update.is_read() || on_conflict == OnConflict::ReturnToCaller {
             ForwardIf::BallotsAhead
         } else {
             ForwardIf::BallotsAheadOrContended
@@ -60,9 +60,9 @@ impl Requests {
         &mut self,
         now: Now,
         shard: ShardId,
-        (transaction, on_conflict): (Transaction, OnLoss),
+        (transaction, on_conflict): (Transaction, OnConflict),
         timeout: Option<Duration>,
-        reply: oneshot::Sender<Decision<Transacted>>,
+        reply: oneshot::Sender<Decision<TransactionOutcome>>,
         rounds: &mut Rounds,
     ) {
         let timeout = timeout.unwrap_or(self.propose_timeout);

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use crate::replication::Decision;
 use crate::replication::register::{Address, OpId};
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Update;
 use crate::types::KeyMap;
 
@@ -22,7 +22,7 @@ pub(super) enum ReplyTo {
     /// A client of this node.
     Local(oneshot::Sender<Decision>),
     /// A client of this node with a multi-key transaction.
-    LocalTransaction(oneshot::Sender<Decision<Transacted>>),
+    LocalTransaction(oneshot::Sender<Decision<TransactionOutcome>>),
     /// Another replica, which forwarded the update to this node. `number` is that replica's own id for the update.
     Peer {
         peer: usize,

@@ -117,7 +117,7 @@ impl Requests {
         members: &Members,
         rounds: &Rounds,
     ) -> Option<usize> {
-        let ahead_by = rounds.proposer().overshoot(now);
+        let ahead_by = rounds.proposer().excess_skew(now);
         let is_ahead = ahead_by.is_some();
         let is_contended =
             forward_if == ForwardIf::BallotsAheadOrContended && self.contended.is_marked(now.monotonic, address);
@@ -227,7 +227,7 @@ impl Requests {
 /// If `update` is a peer's request to settle one of its votes, returns the ballot of that vote.
 fn vote_to_settle(update: &Update) -> Option<Ballot> {
     // Only such a request names the lowest ballot that its answer may come from.
-    let min_ballot = update.least();
+    let min_ballot = update.min_chosen_ballot();
     (min_ballot > Ballot::ZERO).then_some(min_ballot)
 }
 

@@ -30,7 +30,7 @@ use crate::replication::Decision;
 use crate::replication::outbox::Outbox;
 use crate::replication::quorum::QuorumConfig;
 use crate::replication::register::{Address, OpId};
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::types::{Ballot, KeyMap};
 
 /// Decisions whose record is chosen, at this ballot, and not visible here yet.
@@ -136,7 +136,7 @@ impl Requests {
     }
 
     /// Sends a transaction's client the decision, which carries the outcome for each key.
-    pub(crate) fn reply_to_transaction(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
+    pub(crate) fn reply_to_transaction(&mut self, now: Now, id: OpId, decision: Decision<TransactionOutcome>) {
         let Some(Requester { reply: ReplyTo::LocalTransaction(reply), started, is_read, .. }) = self.clients.remove(id)
         else {
             return;

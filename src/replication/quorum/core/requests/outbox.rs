@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use super::clients::ReplyTo;
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::replication::outbox::{Outbox, Overtaken};
+use crate::replication::outbox::{Outbox, SupersededWrite};
 use crate::replication::quorum::core::effect::{Effect, JournalledWrite};
 use crate::replication::quorum::core::files::Task;
 use crate::replication::quorum::status::OutboxStatus;
@@ -43,11 +43,10 @@ impl Requests {
     ) -> Option<Task> {
         let Proposal { shard, key, update, timeout } = proposal;
         let address = Address { shard, key };
-        let checked =
-            match self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files) {
-                Some(rejection) => Err(rejection),
-                None => self.unconditional_op(&address, &update),
-            };
+        let checked = match self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files) {
+            Some(rejection) => Err(rejection),
+            None => self.unconditional_op(&address, &update),
+        };
         match checked {
             Ok(op) => {
                 let timeout = timeout.unwrap_or(self.propose_timeout);
@@ -68,7 +67,7 @@ impl Requests {
         let Some(op) = update.blind() else {
             return Err(Rejection::Refused("a condition on what is there needs a quorum".to_owned()));
         };
-        self.outbox.check_room(address, op.weight())?;
+        self.outbox.check_room(address, op.value_bytes())?;
         Ok(op)
     }
 
@@ -84,7 +83,7 @@ impl Requests {
         rounds: &mut Rounds,
     ) -> Result<Sealed<Effect>, Rejection> {
         // Check again: other writes may have filled the outbox while the shard file was being opened.
-        self.outbox.check_room(address, op.weight())?;
+        self.outbox.check_room(address, op.value_bytes())?;
         let (stored_ballot, stored_row) = (stored.ballot(), stored.row.as_ref());
         let upd = rounds.issue_ballot_above(now, stored_ballot).map_err(|ahead| {
             Rejection::Refused(format!("this node's clock is too far behind the version that is there: {ahead}"))
@@ -149,11 +148,11 @@ impl Requests {
         if !self.can_propose_outbox(members, rounds, files) || rounds.is_overloaded(files) {
             return;
         }
-        let due_writes = self.outbox.next(now.monotonic);
+        let due_writes = self.outbox.due_writes(now.monotonic);
         for (address, write) in due_writes {
             let id = self.next_op_id();
             // Mark the write as in flight under `id`. Each path below ends in a decision for that ID.
-            self.outbox.propose(&address, id);
+            self.outbox.on_proposed(&address, id);
             // The round needs a ballot above the write's version. Issuing one, though it is not used, advances the ballot clock that far.
             let is_version_too_far_ahead = rounds.issue_ballot_above(now, write.upd).is_err();
             if is_version_too_far_ahead {
@@ -189,16 +188,16 @@ impl Requests {
         if self.outbox.is_empty() || members.fence_reason().is_some() || files.is_journal_full() {
             return false;
         }
-        let has_quorum = |address: &Address| rounds.proposer().find_quorum(&address.shard).is_ok();
+        let has_quorum = |address: &Address| rounds.proposer().check_quorum(&address.shard).is_ok();
         // If all shards have the same replicas, one check is enough.
-        let is_fully_replicated = members.membership().is_everywhere();
+        let is_fully_replicated = members.membership().is_fully_replicated();
         let addresses_to_check = if is_fully_replicated { 1 } else { usize::MAX };
         self.outbox.addresses().take(addresses_to_check).any(has_quorum)
     }
 
     /// Handles the decision on a proposal from the outbox. A write that a newer one has overtaken is hidden from local reads.
     pub(super) fn on_outbox_write_decided(&mut self, now: Now, id: OpId, decision: &Decision, files: &mut Files) {
-        if let Some(Overtaken { address, upd }) = self.outbox.decided(now.monotonic, id, decision) {
+        if let Some(SupersededWrite { address, upd }) = self.outbox.on_decided(now.monotonic, id, decision) {
             files.hide_local_write(&address, upd);
         }
     }

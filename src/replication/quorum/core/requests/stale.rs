@@ -59,7 +59,9 @@ impl Requests {
         members: &mut Members,
         rounds: &Rounds,
     ) -> bool {
-        let Some(peer) = self.forward_target(now, address, ForwardIf::BallotsAhead, members, rounds) else { return false };
+        let Some(peer) = self.forward_target(now, address, ForwardIf::BallotsAhead, members, rounds) else {
+            return false;
+        };
         let id = self.next_op_id();
         // This read completes only once a ballot at least as high as the vote's is chosen, which settles the vote.
         let request = self.mark_forwarded(peer, address.clone(), id, Update::read_above(ballot), SETTLE_TIMEOUT);

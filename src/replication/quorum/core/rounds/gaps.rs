@@ -28,7 +28,7 @@ use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::RepairProgress;
-use crate::replication::register::{Bundle, Commit, Entry, Gap, GapTracker, Lsn, Record, Sealed};
+use crate::replication::register::{Bundle, Commit, Entry, GapSet, GapTracker, Lsn, Record, Sealed};
 use crate::store::{InconsistencyFlag, Stored};
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -81,7 +81,7 @@ impl InconsistentCopies {
 
 impl InconsistentCopy {
     /// Adds a gap and schedules the fetch: at once for an unknown gap, else after the missing bundles have had time to arrive.
-    fn open(&mut self, now: Now, gap: Gap) {
+    fn open(&mut self, now: Now, gap: GapSet) {
         let (was_inconsistent, had_unknown) = (self.gaps.is_inconsistent(), self.gaps.has_unknown());
         self.gaps.open(gap);
         if self.gaps.has_unknown() && !had_unknown {
@@ -131,17 +131,12 @@ impl Rounds {
         // A sealed value can be read only inside `map`, so the closure passes out what it has found.
         let mut shard_with_gap = None;
         let effect = commit.map(|commit| {
-            if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
+            if GapSet::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
                 return Effect::Commit(commit);
             }
             let shard = commit.address.shard.clone();
             shard_with_gap = Some(shard.clone());
-            Effect::CommitGroup(Group {
-                shard,
-                commits: vec![commit],
-                bundle_ballots: Vec::new(),
-                may_leave_gap: true,
-            })
+            Effect::CommitGroup(Group { shard, commits: vec![commit], bundle_ballots: Vec::new(), may_leave_gap: true })
         });
         match shard_with_gap {
             Some(shard) => effect.not_before(self.expect_gap(&shard, files)),
@@ -165,7 +160,8 @@ impl Rounds {
         let bundle_ballots: Vec<Ballot> = later_vote.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut records_and_rows = bundle.records.iter().zip(stored);
         let may_leave_gap = self.tracks_gaps(&shard)
-            && records_and_rows.any(|((_, record), stored)| !Gap::left_by(record, stored, &bundle_ballots).is_empty());
+            && records_and_rows
+                .any(|((_, record), stored)| !GapSet::left_by(record, stored, &bundle_ballots).is_empty());
         // The acceptor returns the commits, sealed, or `None` if none of the records is new here.
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
@@ -173,13 +169,12 @@ impl Rounds {
             // that now waits for the journal.
             None if self.inconsistent.by_shard.contains_key(&shard) => {
                 let no_commits = Vec::new();
-                self.acceptor.after_all(no_commits)
+                self.acceptor.seal_until_all_durable(no_commits)
             }
             None => return None,
         };
         let mark_lsn = may_leave_gap.then(|| self.expect_gap(&shard, files));
-        let group =
-            commits.map(|commits| Effect::CommitGroup(Group { shard, commits, bundle_ballots, may_leave_gap }));
+        let group = commits.map(|commits| Effect::CommitGroup(Group { shard, commits, bundle_ballots, may_leave_gap }));
         Some(match mark_lsn {
             Some(mark_lsn) => group.not_before(mark_lsn),
             None => group,
@@ -208,7 +203,7 @@ impl Rounds {
 
     /// Marks a copy that the previous process left inconsistent.
     pub(crate) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId, files: &Files) {
-        self.mark_inconsistent(shard, files).open(now, Gap::unknown());
+        self.mark_inconsistent(shard, files).open(now, GapSet::unknown());
     }
 
     /// The group is about to become visible: records the gaps that it leaves. `me` is this node's slot.
@@ -219,7 +214,7 @@ impl Rounds {
         for Commit { address, record } in &group.commits {
             let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
             stored.floor = self.coming_gc_floor(&group.shard, record, me).unwrap_or(stored.floor);
-            let gap = Gap::left_by(record, &stored, &group.bundle_ballots);
+            let gap = GapSet::left_by(record, &stored, &group.bundle_ballots);
             self.mark_inconsistent(&group.shard, files).open(now, gap);
         }
     }

@@ -125,7 +125,7 @@ impl Rounds {
             if self.acceptor.is_superseded(&address, row.ballot)
                 && let Ok(Some(Stored { row: Some(newer), .. })) = files.stored(&address)
             {
-                let (old_bytes, new_bytes) = (row.op.weight(), newer.op.weight());
+                let (old_bytes, new_bytes) = (row.op.value_bytes(), newer.op.value_bytes());
                 if new_bytes <= old_bytes + spare_bytes {
                     spare_bytes = old_bytes + spare_bytes - new_bytes;
                     row = newer;

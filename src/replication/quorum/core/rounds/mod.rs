@@ -22,7 +22,7 @@ use self::open::Waiters;
 use super::effect::Effect;
 use super::files::Files;
 use crate::clock::Now;
-use crate::cluster::placement::Electors;
+use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, Proposer, Sealed, SealedQueue};
 use crate::telemetry;
 use crate::types::{Ballot, KeyMap, ShardId};
@@ -91,7 +91,7 @@ impl Rounds {
     }
 
     /// The slots of the shard's replicas, and which of them form a quorum.
-    pub(crate) fn replica_set(&self, shard: &ShardId) -> Arc<Electors> {
+    pub(crate) fn replica_set(&self, shard: &ShardId) -> Arc<ReplicaSet> {
         self.proposer.electors(shard)
     }
 
@@ -112,7 +112,7 @@ impl Rounds {
     /// Whether too many votes are undecided. Only rounds reduce their number, so such a node still takes part in rounds
     /// that complete one.
     fn has_too_many_votes(&self, files: &Files) -> bool {
-        self.acceptor.pending() >= UNDECIDED_VOTES_MAX
+        self.acceptor.pending_count() >= UNDECIDED_VOTES_MAX
             || self.acceptor.pending_bytes() >= files.memory_bounds().undecided
     }
 
@@ -135,7 +135,7 @@ impl Rounds {
 
     /// Seals an effect until all that is on its way to the journal now is durable, and so visible.
     pub(crate) fn seal_after_pending(&mut self, effect: Effect) -> Sealed<Effect> {
-        self.acceptor.after_all(effect)
+        self.acceptor.seal_until_all_durable(effect)
     }
 
     /// Called when a round has found a chosen record that is not visible here yet. If a read-only transaction ran that round, its answer
@@ -194,7 +194,7 @@ impl Rounds {
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
         // Entries that no effect waits for are written lazily. Have them written now.
-        self.acceptor.hasten();
+        self.acceptor.request_flush();
         self.acceptor.on_slow_tick(now);
     }
 
@@ -203,7 +203,7 @@ impl Rounds {
         self.metrics.prepared.absolute(counts.prepared);
         self.metrics.direct.absolute(counts.direct);
         self.metrics.refused.absolute(counts.refused);
-        self.metrics.pending.set(self.acceptor.pending() as f64);
+        self.metrics.pending.set(self.acceptor.pending_count() as f64);
     }
 
     /// Ends the fetches for inconsistent copies, and hands the journal its last entries.

@@ -69,7 +69,7 @@ impl Rounds {
 
     /// Up to `limit` votes that have been undecided since before the time `before`.
     pub(crate) fn stale_votes(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
-        self.acceptor.stale(before, limit)
+        self.acceptor.stale_votes(before, limit)
     }
 
     /// Records that the key is settled up to this ballot. Notifies the tasks that waited only for that, and releases local reads.
@@ -110,7 +110,7 @@ impl Rounds {
     pub(crate) fn drop_unreplicated_votes(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
         let Some(me) = me else { return };
         let is_kept = |shard: &ShardId| membership.is_replica(shard, me);
-        let dropped = self.acceptor.let_go(is_kept);
+        let dropped = self.acceptor.drop_votes_of_former_shards(is_kept);
         for (address, ballot) in dropped {
             self.mark_pre_joint_vote_settled(&address, ballot);
             self.mark_settled(&address, ballot, files);

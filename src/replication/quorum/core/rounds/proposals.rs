@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::Rounds;
 use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
-use crate::cluster::placement::Electorate;
-use crate::replication::register::OnLoss;
+use crate::cluster::placement::ReplicaLookup;
+use crate::replication::register::OnConflict;
 use crate::replication::register::{Action, Address, Bundle, BundleMessage, Message, OpId};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, ShardId, Slot};
@@ -29,7 +29,7 @@ impl Rounds {
         self.proposer.propose(address, id, update, deadline);
     }
 
-    /// Like `propose`, which retries until the deadline. Here `on_loss` says whether an update that loses to other nodes is retried or
+    /// Like `propose`, which retries until the deadline. Here `on_conflict` says whether an update that loses to other nodes is retried or
     /// returned.
     pub(crate) fn propose_with(
         &mut self,
@@ -37,9 +37,9 @@ impl Rounds {
         id: OpId,
         update: Update,
         deadline: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) {
-        self.proposer.propose_with(address, id, update, deadline, on_loss);
+        self.proposer.propose_with(address, id, update, deadline, on_conflict);
     }
 
     pub(crate) fn transact(
@@ -49,9 +49,9 @@ impl Rounds {
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
-        on_loss: OnLoss,
+        on_conflict: OnConflict,
     ) {
-        self.proposer.transact_with(now, shard, id, transaction, deadline, on_loss);
+        self.proposer.transact_with(now, shard, id, transaction, deadline, on_conflict);
     }
 
     /// Settles this node's open vote on a key (rule 7 of docs/protocol.md).
@@ -81,7 +81,7 @@ impl Rounds {
     /// file is lost are left out.
     pub(crate) fn stale_bundles(&self, now: Now, before: Duration) -> Vec<(ShardId, Vec<Key>)> {
         let has_active_round = |shard: &ShardId, key: &Key| {
-            self.proposer.is_bundling(shard, key)
+            self.proposer.is_key_in_transaction(shard, key)
                 || self.claims.active_on(now.monotonic, shard, std::slice::from_ref(key)).next().is_some()
         };
         let mut stale = self.acceptor.stale_bundles_without_round(before, BUNDLES_AT_ONCE, has_active_round);
@@ -103,12 +103,12 @@ impl Rounds {
 
     /// Rejects the updates that wait for the key's next round.
     pub(crate) fn reject_waiting_updates(&mut self, address: &Address, why: &Rejection) {
-        self.proposer.not_begun(address, why);
+        self.proposer.on_start_failed(address, why);
     }
 
     /// Issues a new ballot higher than `above`. Fails if that is too far ahead of the clock.
     pub(crate) fn issue_ballot_above(&mut self, now: Now, above: Ballot) -> Result<Ballot, TooFarAhead> {
-        self.proposer.issue(now, above)
+        self.proposer.issue_local_version(now, above)
     }
 
     /// Takes note of another proposer's ballot, so that this node issues no ballot with an earlier time.
@@ -125,7 +125,7 @@ impl Rounds {
     }
 
     /// Another node has settled the bundle. Returns the local transaction that this completes, if any.
-    pub(crate) fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, Transacted)> {
+    pub(crate) fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, TransactionOutcome)> {
         self.proposer.on_settled_elsewhere(now, bundle)
     }
 
@@ -142,7 +142,7 @@ impl Rounds {
     }
 
     /// Rounds in flight begin anew, among the replicas of this configuration.
-    pub(crate) fn set_electorate(&mut self, now: Now, membership: &Membership) {
-        self.proposer.set_electorate(now, Electorate::of(membership));
+    pub(crate) fn set_voters(&mut self, now: Now, membership: &Membership) {
+        self.proposer.set_electorate(now, ReplicaLookup::of(membership));
     }
 }

@@ -79,7 +79,7 @@ impl Rounds {
         keys: Vec<Key>,
         stored: &[Stored],
     ) -> Result<Sealed<BundleMessage>, BrokenRule> {
-        let (ballot, request_bytes) = (message.ballot(), message.weight());
+        let (ballot, request_bytes) = (message.ballot(), message.transfer_cost());
         let BundleMessage { shard, body } = message;
         let is_prepare = matches!(body, BundleBody::Prepare { .. });
         let answer = match body {
@@ -96,7 +96,7 @@ impl Rounds {
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
             if (is_prepare && is_promised_or_outbid) || self.claims.is_held_by(ballot) {
                 // The more bytes a round has to move, the longer its claim lasts.
-                let round_bytes = (request_bytes + message.weight()).max(keys.len() * KEY_COST_BYTES);
+                let round_bytes = (request_bytes + message.transfer_cost()).max(keys.len() * KEY_COST_BYTES);
                 // This does nothing unless the ballot is of the kind that claims its keys.
                 self.claims.on_step(now.monotonic, &message.shard, keys, ballot, round_bytes);
             }
@@ -106,21 +106,21 @@ impl Rounds {
 
     /// The bundle with this id, if this node has voted for it and has not committed it yet.
     pub(crate) fn unsettled_bundle(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
-        self.acceptor.lying(shard, id)
+        self.acceptor.unsettled_bundle(shard, id)
     }
 
     /// The unsettled bundle on this key, if it is known to be chosen and its ballot is at most `ballot`.
     pub(crate) fn chosen_bundle_upto(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
-        self.acceptor.known_beneath(address, ballot)
+        self.acceptor.bundle_proven_settled_by(address, ballot)
     }
 
     /// Checks that a message may be sent: that all it promises or reports is on disk.
     pub(crate) fn check_outgoing(&self, message: &Message) -> Result<(), BrokenRule> {
-        self.acceptor.check_leaving(message)
+        self.acceptor.check_outgoing(message)
     }
 
     pub(crate) fn check_outgoing_bundle(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
-        self.acceptor.check_bundle_leaving(message)
+        self.acceptor.check_outgoing_bundle(message)
     }
 
     /// Whether another round's claim on one of these keys keeps this ballot out.
@@ -154,7 +154,7 @@ impl Rounds {
         address: &Address,
         journalled: JournalledWrite,
     ) -> Sealed<Effect> {
-        self.acceptor.note(now, address, journalled.write.clone(), Effect::LocalWrite(journalled))
+        self.acceptor.journal_local_write(now, address, journalled.write.clone(), Effect::LocalWrite(journalled))
     }
 
     /// Raises the promise floor to another node's `ceiling`, and signals `done` once that is durable.
@@ -169,7 +169,7 @@ impl Rounds {
         done: oneshot::Sender<()>,
     ) -> Option<Sealed<Effect>> {
         let lead_nanos = i64::try_from(ceiling_lead.as_nanos()).unwrap_or(i64::MAX);
-        let is_from_wrong_clock = self.acceptor.is_ahead(Ballot(ceiling.0.saturating_sub(lead_nanos)), now);
+        let is_from_wrong_clock = self.acceptor.is_too_far_ahead(Ballot(ceiling.0.saturating_sub(lead_nanos)), now);
         (!is_from_wrong_clock).then(|| self.acceptor.raise_floor(ceiling, now, Effect::Notify(done)))
     }
 
@@ -192,7 +192,7 @@ impl Rounds {
         let lost_before = self.acceptor.lost().len();
         // There are two limits on the number of shards: the acceptor's on those in which it refuses ballots, and `LOST_SHARDS_MAX`.
         let too_many = || format!("the files of more than {lost_before} shards cannot be used");
-        let highest_vote = self.acceptor.lose(shard).ok_or_else(too_many)?;
+        let highest_vote = self.acceptor.mark_file_lost(shard).ok_or_else(too_many)?;
         if lost_before >= LOST_SHARDS_MAX {
             return Err(too_many());
         }
@@ -210,7 +210,7 @@ impl Rounds {
     /// Resumes voting on a shard whose lost file has been restored.
     pub(crate) fn resume_voting_on_shard(&mut self, shard: &ShardId, files: &mut Files) {
         if let Some(highest_vote) = files.highest_lost_vote(shard) {
-            self.acceptor.regain(shard, highest_vote);
+            self.acceptor.mark_file_restored(shard, highest_vote);
             files.mark_restored(shard);
         }
     }

@@ -4,7 +4,7 @@
 //! `b.obtain_vote` leaves an undecided vote on the real node. `b.behavior` records what the real node has requested of `b`.
 
 use super::*;
-use crate::replication::wire::Collection as GcRound;
+use crate::replication::wire::GcRound;
 
 /// A GC floor just below this time. It must not be the ballot of any round, and `overwritten` makes such a number.
 fn gc_floor(time: i64) -> Ballot {
@@ -101,14 +101,15 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
 async fn tombstones_are_not_collected_while_a_replica_differs() {
     // The home of the key "tombstones" coordinates a shard's garbage collection. Find a shard where that is the real node.
     // It has a tombstone there that b and c lack.
-    let is_coordinated_here =
-        |candidate: &ShardId| epoch_one().home(candidate, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
+    let is_coordinated_here = |candidate: &ShardId| {
+        epoch_one().home(candidate, &key("tombstones"), |_| true).is_some_and(|home| home.slot_index() == 0)
+    };
     let coordinated =
         (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_coordinated_here).unwrap();
     let deleted = Record { op: Op::Del, ..record(old_ballot(1), "") };
     let deleted = Entry::Chosen(Address { shard: coordinated, key: key("k") }, deleted);
     let opts = NodeOptions { grace: Duration::from_millis(200), ..NodeOptions::default() };
-    let real = RealNode::start_as(epoch_one(), vec![deleted], PeerMemory::default(), opts).await;
+    let real = RealNode::start_as(epoch_one(), vec![deleted], PeerDiskRecords::default(), opts).await;
     let b = ScriptedPeer::join(&real, B).await;
     let _c = ScriptedPeer::join(&real, C).await;
     // The node keeps asking b for its digest, which differs from its own. So it must never tell b to drop tombstones.

@@ -53,7 +53,9 @@ async fn a_scrub_without_a_majority_is_not_done() {
         let mut status = real.node.replicator.scrub_status();
         let before = *status.borrow_and_update();
         real.node.replicator.scrub(Some(shard())).unwrap();
-        let is_over = |current: &ScrubStatus| !current.running && (current.failed, current.bytes) != (before.failed, before.bytes);
+        let is_over = |current: &ScrubStatus| {
+            !current.running && (current.failed, current.bytes) != (before.failed, before.bytes)
+        };
         let after = *tokio::time::timeout(TEST_TIMEOUT, status.wait_for(is_over)).await.unwrap().unwrap();
         after.failed == before.failed
     };
@@ -84,10 +86,10 @@ async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() 
     b.behavior.is_slow.store(false, Ordering::SeqCst);
     let mut membership = real.node.replicator.membership();
     wait_until("c is asked again and again", async || {
-        c.behavior.count_requests(is_shard_listing) > 3 || membership.borrow().is_written()
+        c.behavior.count_requests(is_shard_listing) > 3 || membership.borrow().is_stored()
     })
     .await;
-    assert!(!membership.borrow().is_written(), "no configuration may be stored before c has answered");
+    assert!(!membership.borrow().is_stored(), "no configuration may be stored before c has answered");
     c.behavior.fails_calls.store(false, Ordering::SeqCst);
-    tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(Membership::is_written)).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, membership.wait_for(Membership::is_stored)).await.unwrap().unwrap();
 }

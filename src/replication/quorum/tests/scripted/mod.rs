@@ -26,7 +26,7 @@ use super::paused::PausedDisk;
 use super::*;
 use crate::cluster::change::VoterChange;
 use crate::cluster::hello::{Hello, Versions};
-use crate::cluster::memory::{PeerMemory, Remembered};
+use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
 use crate::replication::wire::{Answer, Refused, Request};
@@ -48,7 +48,8 @@ const CONFIGURATION_BALLOT: Ballot = Ballot(1 << 12);
 
 /// The configuration of epoch 1, with the disks of `a`, `b` and `c`.
 fn epoch_one() -> Membership {
-    let disk = |member: &NodeId| NAMES.iter().position(|name| *name == member.as_str()).map(|n| StorageId(n as u64 + 1));
+    let disk =
+        |member: &NodeId| NAMES.iter().position(|name| *name == member.as_str()).map(|n| StorageId(n as u64 + 1));
     Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
 }
 
@@ -83,7 +84,12 @@ struct RealNode {
 
 impl RealNode {
     /// Starts on a new disk whose journal holds `membership` and `entries`. `peers` is what the node remembers of its peers' disks.
-    async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, opts: NodeOptions<'_>) -> Self {
+    async fn start_as(
+        membership: Membership,
+        entries: Vec<Entry>,
+        peers: PeerDiskRecords,
+        opts: NodeOptions<'_>,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = JournalConfig { segment_bytes: 64 * 1024, ..JournalConfig::at(dir.path()) };
         let (mut journal, _) = Journal::open(config, REAL_NODE_DISK.0).unwrap();
@@ -104,7 +110,7 @@ impl RealNode {
     }
 
     async fn start(membership: Membership, entries: Vec<Entry>) -> Self {
-        Self::start_as(membership, entries, PeerMemory::default(), NodeOptions::default()).await
+        Self::start_as(membership, entries, PeerDiskRecords::default(), NodeOptions::default()).await
     }
 
     /// Starts in the configuration `epoch_one()`, on a disk whose operations the test can delay.
@@ -112,7 +118,7 @@ impl RealNode {
         let disk = PausedDisk::default();
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
         let opts = NodeOptions { disk: Some(&shared), ..NodeOptions::default() };
-        (Self::start_as(epoch_one(), entries, PeerMemory::default(), opts).await, disk)
+        (Self::start_as(epoch_one(), entries, PeerDiskRecords::default(), opts).await, disk)
     }
 }
 
@@ -128,7 +134,7 @@ struct PeerScript {
     /// It delays its answers to calls at first.
     is_slow: bool,
     /// What its hello says that it last saw of the real node's disk.
-    remembers: Option<Remembered>,
+    remembers: Option<LastSeenDisk>,
     /// Its rows, which are all in the tests' usual shard, `shard()`.
     rows: Vec<(Key, Record)>,
     /// The GC floor of that shard.
@@ -256,7 +262,7 @@ impl ScriptedPeer {
             slot: Some(slot),
             epoch,
             voters: real.membership.old_voter_names(),
-            replication_factor: real.membership.placement().replication_factor,
+            replication_factor: real.membership.current_placement().replication_factor,
             wall: 0,
             storage_id: StorageId(n as u64 + 1),
             run: PROCESS_ID,

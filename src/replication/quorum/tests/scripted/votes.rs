@@ -11,7 +11,7 @@
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::cluster::memory::Figures;
+use crate::cluster::memory::DiskReport;
 use crate::replication::journal::Recovered;
 use crate::replication::register::{Refusal, Vote};
 use crate::store;
@@ -33,7 +33,7 @@ fn reopen_journal(dir: &Path) -> (Journal, Recovered) {
 async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     let real = RealNode::start(joint_epoch_two(), Vec::new()).await;
     // b claims to have seen a far higher ballot on a's disk than that disk has now.
-    let inflated = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
+    let inflated = LastSeenDisk { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
     let mut b =
         ScriptedPeer::join_as(&real, B, PeerScript { remembers: Some(inflated), ..PeerScript::default() }).await;
     real.node.wait_fenced().await;
@@ -58,9 +58,9 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
 /// Regression: two of three votes counted as a majority, although one of the two came from a disk that had lost its promises.
 #[tokio::test(start_paused = true)]
 async fn votes_of_a_disk_that_forgot_do_not_count() {
-    let mut peers = PeerMemory::default();
+    let mut peers = PeerDiskRecords::default();
     // The node remembers ceiling and position 9 of c. A scripted peer's hello reports 1 for both, so c has lost data.
-    let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
+    let seen = DiskReport { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
     let _ = peers.observe(&node("c"), &seen);
     let real = RealNode::start_as(epoch_one(), Vec::new(), peers, NodeOptions::default()).await;
     let _silent = ScriptedPeer::join(&real, B).await;
@@ -174,7 +174,7 @@ async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
     drop(slow_open);
     assert_eq!(b.next_answer().await.0, key("after"));
     // `before` is not answered late either: well after the delay in opening the file, the next answer is for a new request.
-    tokio::time::sleep(2 * paused::HELD_FOR).await;
+    tokio::time::sleep(2 * paused::DELAY).await;
     send_prepare_for(&b, "last");
     assert_eq!(b.next_answer().await.0, key("last"));
 }
@@ -294,8 +294,8 @@ async fn a_node_leaves_once_its_clients_are_answered() {
     // Poll the write once, so that it is proposed. b receives its request, but never votes.
     let mut decision = write.as_mut().now_or_never();
     b.receive("the request for k", |message| (message.address == address_of("k")).then_some(())).await;
-    real.node.replicator.retire().await;
-    // By the time `retire` returns, the write must have its decision. Without votes, that cannot be an acceptance.
+    real.node.replicator.drain().await;
+    // By the time `drain` returns, the write must have its decision. Without votes, that cannot be an acceptance.
     decision = decision.or_else(|| write.now_or_never());
     assert!(
         !matches!(decision.expect("the write must have its decision"), Decision::Accept(_)),

@@ -10,7 +10,7 @@ impl ScriptedPeer {
     /// Sends the message as this peer's first patch, which has number 0. `base` is an earlier record of the message's key.
     fn send_as_patch(&self, message: Message, base: &Record) {
         let bases = Vec::from_iter(PatchBase::new(&message.address.key, base.upd, &base.op));
-        let patched = Patcher::default().patch(|| AnyMessage::OfKey(message.clone()), &bases).map(Arc::new);
+        let patched = Patcher::default().patch(|| AnyMessage::SingleKey(message.clone()), &bases).map(Arc::new);
         let mut link = PatchLink::default();
         link.set_peer_supports_patches(true);
         let index_in_batch = 0;

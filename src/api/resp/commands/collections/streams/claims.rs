@@ -6,9 +6,10 @@
 //! - A `StreamEdit` collects changes to a stream, which are then applied and saved together.
 
 use super::super::arguments::refuse;
-use super::super::typed::{CommandContext, QuotaGrowth, RunResult, check_reply_size, edit, query, repeatable};
+use super::super::typed::{CommandContext, QuotaGrowth, RunResult, check_reply_size, command_fn, edit_request, query};
 use super::common::{
-    ELEMENTS_PER_PENDING_ENTRY, ReadingConsumer, clamp_to_usize, id_range, named_group, parse_id, parse_ids, range_start, write_entry, write_id,
+    ELEMENTS_PER_PENDING_ENTRY, ReadingConsumer, clamp_to_usize, group_of_command, id_range, parse_id, parse_ids,
+    range_start, write_entry, write_id,
 };
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::commands::spec::{O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
@@ -17,13 +18,13 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::workspace::Workspace;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
-use crate::types::Causes;
+use crate::types::KeyspaceEvents;
 
 /// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
 /// arguments and `l` the size limits.
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, QuotaGrowth::Nothing, xack))
+    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit_request(a, l, QuotaGrowth::Nothing, xack))
         .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
     Spec::new("xpending", -3, "readonly", ONE_KEY, xpending)
         .about("stream", "5.0.0", O_REPLY_LENGTH, "The pending entries of a group"),
@@ -46,7 +47,7 @@ fn xack(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply
         context.workspace.charge_pending_entries(ids.len(), group.len())?;
         acknowledged = ids.into_iter().filter(|id| changes.remove_pending(group, *id)).count();
         // Redis has no keyspace notification for `XACK`.
-        context.workspace.save_edit(context.key, changes, Causes::UNANNOUNCED)?;
+        context.workspace.save_edit(context.key, changes, KeyspaceEvents::NO_EVENT)?;
     }
     reply.count(acknowledged);
     Ok(())
@@ -67,7 +68,7 @@ fn xpending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (count, ids) = (clamp_to_usize(integer(args.at(first + 2))?), id_range(args.at(first), args.at(first + 1))?);
     query(args, limits, move |stream: &Stream, args, workspace, reply| {
         let (group, consumer, now) =
-            (named_group(stream, args)?.name, args.from(first + 3).next(), workspace.now_unix_millis());
+            (group_of_command(stream, args)?.name, args.from(first + 3).next(), workspace.now_unix_millis());
         let mut listed = Vec::new();
         for index in stream.pending_in(&group, consumer, &ids) {
             if listed.len() == count {
@@ -93,8 +94,13 @@ fn xpending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// How many entries are pending, the first and the last, and how many each consumer has.
-fn write_pending_summary(stream: &Stream, args: Args<'_>, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> RunResult {
-    let group = named_group(stream, args)?.name;
+fn write_pending_summary(
+    stream: &Stream,
+    args: Args<'_>,
+    workspace: &mut Workspace<'_>,
+    reply: &mut Reply<'_>,
+) -> RunResult {
+    let group = group_of_command(stream, args)?.name;
     let (indexes, consumers) = (stream.pending(&group, None), stream.consumers(&group));
     workspace.charge_pending_entries(consumers.len(), 0)?;
     reply.array(4);
@@ -137,7 +143,7 @@ fn claim_request(
 ) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let keys = vec![key.clone()];
-    let run = repeatable(args, move |args, workspace, reply| {
+    let run = command_fn(args, move |args, workspace, reply| {
         let stream = workspace.open_and_charge(&key)?;
         take_over(&stream, &mut CommandContext { args, workspace, key: &key }, reply)
     });
@@ -222,7 +228,7 @@ impl<'a> Claim<'a> {
     ) -> RunResult<Vec<StreamId>> {
         let event = self.reader.keyspace_event();
         self.reader.record(&self.group, !self.claimed.is_empty(), &mut self.edit);
-        if let Some(changed_stream) = context.workspace.apply_delivery(self.stream, self.edit) {
+        if let Some(changed_stream) = context.workspace.apply_delivery_if_changed(self.stream, self.edit) {
             context.save(&changed_stream, event)?;
         }
         write_prefix(reply);
@@ -242,7 +248,7 @@ impl<'a> Claim<'a> {
 /// `XCLAIM key group consumer min-idle id... [options]`
 fn xclaim(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
     let (args, now) = (context.args, context.workspace.now_unix_millis());
-    let group = named_group(stream, args)?;
+    let group = group_of_command(stream, args)?;
     let idle_min = integer_or_error(args.at(4), "Invalid min-idle-time argument for XCLAIM")?.max(0);
     let ids: Vec<_> = args.from(5).map_while(|word| parse_id(word).ok()).collect();
     let (mut option_reader, mut last_id) = (OptionReader::new(args, 5 + ids.len()), StreamId::ZERO);
@@ -294,7 +300,7 @@ fn xautoclaim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     claim_request(args, limits, move |stream, context, reply| {
-        let group = named_group(stream, context.args)?;
+        let group = group_of_command(stream, context.args)?;
         let mut indexes = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
         let scan_max = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(indexes.len());
         context.workspace.charge_pending_entries(count.min(scan_max), group.name.len() + context.args.at(3).len())?;

@@ -10,7 +10,7 @@
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
 use super::super::arguments::refuse;
-use super::super::typed::{HELD_ELEMENT_BYTES, RunResult};
+use super::super::typed::{ELEMENT_MEMORY_BYTES, RunResult};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Refusal, excerpt};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
@@ -19,7 +19,7 @@ use crate::collections::Collection as _;
 use crate::collections::stream::{
     ConsumerGroup, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
 };
-use crate::types::{Causes, Key};
+use crate::types::{Key, KeyspaceEvents};
 
 /// The longest id that Redis parses.
 const ID_BYTES_MAX: usize = 127;
@@ -38,7 +38,7 @@ pub(super) fn parse_id_with_default(word: &[u8], sequence: u64) -> Result<Stream
 }
 
 /// Parses an id, `-` (the lowest id) or `+` (the highest). A sequence number that is left out defaults to `sequence`.
-pub(super) fn id_or_end(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
+pub(super) fn parse_range_bound(word: &[u8], sequence: u64) -> Result<StreamId, Refusal> {
     match word {
         b"-" => Ok(StreamId::ZERO),
         b"+" => Ok(StreamId::MAX),
@@ -52,14 +52,14 @@ pub(super) fn parse_ids(args: Args<'_>, from: usize) -> Result<Vec<StreamId>, Re
 
 /// The first id of a range. An id after `(` is exclusive.
 pub(super) fn range_start(word: &[u8]) -> Result<StreamId, Refusal> {
-    let Some(excluded) = word.strip_prefix(b"(") else { return id_or_end(word, 0) };
+    let Some(excluded) = word.strip_prefix(b"(") else { return parse_range_bound(word, 0) };
     parse_id(excluded)?.next().map_or_else(|| refuse("invalid start ID for the interval"), Ok)
 }
 
 /// Parses both ends of a range. An id after `(` is exclusive. An end without a sequence number includes its whole millisecond.
 pub(super) fn id_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<StreamId>, Refusal> {
     let start = range_start(start)?;
-    let Some(excluded) = end.strip_prefix(b"(") else { return Ok(start..=id_or_end(end, u64::MAX)?) };
+    let Some(excluded) = end.strip_prefix(b"(") else { return Ok(start..=parse_range_bound(end, u64::MAX)?) };
     parse_id_with_default(excluded, u64::MAX)?
         .previous()
         .map_or_else(|| refuse("invalid end ID for the interval"), |end| Ok(start..=end))
@@ -82,7 +82,7 @@ pub(super) fn subcommand_syntax(args: Args<'_>) -> Refusal {
 }
 
 /// The group of a command of the form `COMMAND key group ...`.
-pub(super) fn named_group(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
+pub(super) fn group_of_command(stream: &Stream, args: Args<'_>) -> Result<ConsumerGroup, Refusal> {
     stream.group(args.at(2)).ok_or_else(|| no_group(args.at(1), args.at(2), ""))
 }
 
@@ -127,7 +127,7 @@ impl ReadingConsumer {
 
     /// The keyspace event of the consumer's command. Redis has one only if the command creates the consumer.
     pub(super) fn keyspace_event(&self) -> &'static str {
-        if self.is_new { "xgroup-createconsumer" } else { Causes::UNANNOUNCED }
+        if self.is_new { "xgroup-createconsumer" } else { KeyspaceEvents::NO_EVENT }
     }
 
     /// Records in `edit` that the consumer was seen now, and if it `has_received_entries`, that it was active now.
@@ -146,7 +146,7 @@ impl Workspace<'_> {
 
     /// Saves an edit, unless it changes nothing.
     pub(super) fn save_edit(&mut self, key: &Key, edit: StreamEdit<'_>, event: &str) -> RunResult {
-        let Some(changed_stream) = edit.changed() else { return Ok(()) };
+        let Some(changed_stream) = edit.finish_if_changed() else { return Ok(()) };
         self.save(key, &changed_stream, event)
     }
 
@@ -154,10 +154,10 @@ impl Workspace<'_> {
     ///
     /// An org at its quota must still be able to drain its streams. So the command is marked as one that frees data, which may exceed the
     /// quota by a margin, although it may add a consumer and pending entries.
-    pub(super) fn apply_delivery(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
+    pub(super) fn apply_delivery_if_changed(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
         let edit_bytes = edit.bytes();
-        let after = edit.changed()?;
-        self.buffer.set_only_removes_or_moves(true);
+        let after = edit.finish_if_changed()?;
+        self.buffer.set_removing_or_moving(true);
         let (cells_before, cells_after) = (before.len(), after.len());
         // New cells are bookkeeping for a new consumer or new pending entries. Their bytes count against that margin.
         if cells_after > cells_before {
@@ -170,7 +170,7 @@ impl Workspace<'_> {
     /// consumer's names, which every pending entry stores.
     pub(super) fn charge_pending_entries(&self, count: usize, name_bytes: usize) -> RunResult {
         self.reserve_element_memory(
-            count.saturating_mul(ELEMENTS_PER_PENDING_ENTRY * (HELD_ELEMENT_BYTES + name_bytes)),
+            count.saturating_mul(ELEMENTS_PER_PENDING_ENTRY * (ELEMENT_MEMORY_BYTES + name_bytes)),
         )?;
         self.charge_elements(count.saturating_mul(ELEMENTS_PER_PENDING_ENTRY))
     }

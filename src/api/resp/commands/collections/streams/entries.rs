@@ -4,7 +4,7 @@
 //! given to `save` names the keyspace event.
 
 use super::super::arguments::{or_unlimited, refuse};
-use super::super::typed::{QuotaGrowth, ReadCost, edit, length, read};
+use super::super::typed::{QuotaGrowth, ReadCost, edit_request, length, read};
 use super::common::{clamp_to_usize, id_range, parse_id, parse_ids, take_first, write_entries, write_id};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, wrong_arity};
@@ -175,7 +175,7 @@ impl TrimOptions {
 /// The most of the `count` oldest entries that can be removed without splitting a node.
 fn round_down_to_whole_nodes(stream: &Stream, count: usize) -> usize {
     // The mean is taken over all that the stream stores, which includes its header and the records of its groups.
-    let (stored_bytes, stored_records) = (stream.form().weight(), stream.len());
+    let (stored_bytes, stored_records) = (stream.form().approximate_bytes(), stream.len());
     let entry_bytes = (stored_bytes / stored_records.max(1)).saturating_sub(ID_EXTRA_BYTES);
     let node_entries = (NODE_BYTES_MAX / entry_bytes.max(1)).clamp(1, NODE_ENTRIES_MAX);
     // Nodes are counted from the first entry ever added, so the oldest node may have lost some entries already.
@@ -207,14 +207,14 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if matches!(requested, RequestedId::Exact(StreamId::ZERO)) {
         return refuse("The ID specified in XADD must be greater than 0-0");
     }
-    edit(args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
         if !exists(stream) && !may_create {
             reply.nil();
             return Ok(());
         }
         let fields_and_values = context.args.from(first_field);
         let id = requested.after(stream.header().last_id, context.workspace.now_unix_millis())?;
-        context.workspace.check_element(fields_and_values.clone().map(<[u8]>::len).sum())?;
+        context.workspace.check_element_size(fields_and_values.clone().map(<[u8]>::len).sum())?;
         let mut edit = stream.edit();
         edit.set_entry(id, fields_and_values);
         edit.header.entries_added = edit.header.entries_added.saturating_add(1);
@@ -237,7 +237,7 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     trimming.check(true)?;
-    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
         let trimmed = trimming.apply(stream);
         if let Some((after, _)) = &trimmed {
             context.save(after, "xtrim")?;
@@ -268,7 +268,7 @@ fn range(args: Args<'_>, limits: Limits<'_>, is_reverse: bool) -> Result<Request
 }
 
 fn delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    edit(args, limits, QuotaGrowth::Nothing, |stream: &Stream, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, |stream: &Stream, context, reply| {
         let mut deleted = 0;
         if exists(stream) {
             let mut edit = stream.edit();
@@ -298,7 +298,7 @@ fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         }
     }
-    edit(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
+    edit_request(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
         let mut edit = stream.edit();
         if !exists(stream) {
             return refuse("no such key");

@@ -4,8 +4,10 @@
 //! The id `$` means the stream's last id. The string passed to `save` or `save_edit` names the keyspace event.
 
 use super::super::arguments::refuse;
-use super::super::typed::{CommandContext, QuotaGrowth, RunResult, edit_at};
-use super::common::{ReadingConsumer, checked_name, group_of_subcommand, id_or_end, parse_id, subcommand_syntax};
+use super::super::typed::{CommandContext, QuotaGrowth, RunResult, edit_request_at};
+use super::common::{
+    ReadingConsumer, checked_name, group_of_subcommand, parse_id, parse_range_bound, subcommand_syntax,
+};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
 use crate::api::resp::commands::spec::{NO_KEY, O_1, O_LOG, SECOND_KEY, Spec};
@@ -43,15 +45,9 @@ fn change(
     adds: QuotaGrowth,
     run: impl Fn(&Stream, &mut CommandContext<'_, '_>, &mut Reply<'_>) -> RunResult + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
-    edit_at(
-        2,
-        args,
-        limits,
-        adds,
-        move |stream: &Stream, context, reply| {
-            if stream.is_empty() { refuse(NO_STREAM) } else { run(stream, context, reply) }
-        },
-    )
+    edit_request_at(2, args, limits, adds, move |stream: &Stream, context, reply| {
+        if stream.is_empty() { refuse(NO_STREAM) } else { run(stream, context, reply) }
+    })
 }
 
 /// Parses the options. Returns the value of `ENTRIESREAD` (`None` if absent or -1), and whether `MKSTREAM` was given.
@@ -76,7 +72,7 @@ fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Re
 /// `XGROUP CREATE key group id [MKSTREAM] [ENTRIESREAD n]`: at most 8 arguments.
 fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (entries_read, may_create) = options_of(args, true)?;
-    edit_at(2, args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
+    edit_request_at(2, args, limits, QuotaGrowth::Arguments, move |stream: &Stream, context, reply| {
         let args = context.args;
         if stream.is_empty() && !may_create {
             return refuse(NO_STREAM);
@@ -103,7 +99,8 @@ fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         if args.len() > 7 {
             return Err(subcommand_syntax(args).into());
         }
-        let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { id_or_end(args.at(4), 0)? };
+        let last_delivered_id =
+            if args.at(4) == b"$" { stream.header().last_id } else { parse_range_bound(args.at(4), 0)? };
         let mut edit = stream.edit();
         edit.set_group(ConsumerGroup { last_delivered_id, entries_read, ..group });
         context.save(&edit.finish(), "xgroup-setid")?;

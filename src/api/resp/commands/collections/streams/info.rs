@@ -4,7 +4,7 @@
 //! entry was delivered to a consumer and is not acknowledged yet.
 
 use super::super::arguments::{or_unlimited, refuse};
-use super::super::typed::{RunResult, check_reply_size, repeatable};
+use super::super::typed::{RunResult, check_reply_size, command_fn};
 use super::common::{group_of_subcommand, subcommand_syntax, take_first, write_entries, write_entry, write_id};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
@@ -41,7 +41,7 @@ type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> RunResu
 fn describe(args: Args<'_>, limits: Limits<'_>, answer: Describe) -> Result<Request, Refusal> {
     let key = limits.key(args.at(2))?;
     let keys = [key.clone()];
-    let run = repeatable(args, move |args, workspace, reply| {
+    let run = command_fn(args, move |args, workspace, reply| {
         let stream: Stream = workspace.open(&key)?;
         if stream.is_empty() { refuse("no such key") } else { answer(&stream, args, workspace, reply) }
     });

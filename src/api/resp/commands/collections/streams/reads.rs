@@ -21,7 +21,7 @@ use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{NO_KEY, O_REPLY_LENGTH, Spec};
 use crate::api::resp::inline::OwnedArgs;
-use crate::api::resp::key_encoding::bytes_of;
+use crate::api::resp::key_encoding::decode_key;
 use crate::api::resp::keyspace::several_shards_error;
 use crate::api::resp::operation::{MultiKeyOp, WAITED_KEYS_MAX};
 use crate::api::resp::parse::parse_i64;
@@ -129,13 +129,15 @@ impl StreamRead {
     ) -> Request {
         let (keys, block) = (self.keys.clone(), self.block);
         let program = move |workspace: &mut Workspace<'_>, reply: &mut Reply<'_>| -> Result<bool, Stop> {
-            workspace.budget.pay(argument_steps(&self.args_copy))?;
+            workspace.budget.charge(argument_steps(&self.args_copy))?;
             // An error reply counts as a result, so that a blocking command ends with it instead of waiting.
             run(&self, workspace, reply).or_else(|error| error.write_reply(reply).map(|()| true))
         };
         match block {
             // Reading a stream moves nothing to another key, and removes nothing that would have to be put back.
-            Some(timeout) => Request::blocking(Wait { keys, awaited, target: None, put_back: None, timeout }, program),
+            Some(timeout) => {
+                Request::blocking(Wait { keys, awaited, destination: None, give_back_command: None, timeout }, program)
+            }
             None if awaited.is_read() => {
                 MultiKeyOp::Query(keys, Box::new(move |workspace, reply| program(workspace, reply).map(drop))).into()
             }
@@ -160,7 +162,7 @@ fn write_reply(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) ->
     reply.map_of_pairs(found.len());
     for (key, stream, found) in found {
         reply.begin_map_pair();
-        reply.bulk(&bytes_of(key));
+        reply.bulk(&decode_key(key));
         match found {
             FoundEntries::New(indexes) => {
                 let is_reverse = false;
@@ -220,10 +222,10 @@ fn xread(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             let indexes = take_first(stream.entries_after(*after), read.count);
             if !indexes.is_empty() {
                 // Charge for the entries that are returned.
-                let stream_bytes = stream.form().weight();
+                let stream_bytes = stream.form().approximate_bytes();
                 let mean_entry_bytes = stream_bytes / stream.len();
                 let bytes = mean_entry_bytes.saturating_mul(indexes.len());
-                workspace.budget.pay(indexes.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
+                workspace.budget.charge(indexes.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
                 found.push((key, stream, FoundEntries::New(indexes)));
             }
         }
@@ -244,7 +246,9 @@ fn xreadgroup(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let (mut streams, mut requested) = (BTreeMap::new(), Vec::new());
         for (key, id_arg) in read.streams() {
             let stream: Stream = workspace.open_and_charge(key)?;
-            stream.group(&group_name).ok_or_else(|| no_group(&bytes_of(key), &group_name, " in XREADGROUP with GROUP option"))?;
+            stream
+                .group(&group_name)
+                .ok_or_else(|| no_group(&decode_key(key), &group_name, " in XREADGROUP with GROUP option"))?;
             requested.push((key, parse_history_id(id_arg)?));
             streams.insert(key, (stream, None));
         }
@@ -266,7 +270,7 @@ fn xreadgroup(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             if let Some(delivered) = delivered {
                 found.push((key, stream.clone(), delivered));
             }
-            if let Some(changed_stream) = workspace.apply_delivery(stream, edit) {
+            if let Some(changed_stream) = workspace.apply_delivery_if_changed(stream, edit) {
                 *stream = changed_stream;
                 event.get_or_insert(new_event);
             }

@@ -16,9 +16,9 @@ use std::collections::HashMap;
 use super::world::{Answer, Fault, VOTERS, World, key};
 use super::{TEST_TIMEOUT, adds_if_absent, adds_to};
 use crate::replication::register::OpId;
-use crate::replication::register::tests::{nodes, number};
+use crate::replication::register::tests::{counter_value, nodes};
 use crate::store::StoredRow;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Op, Outcome, Update, Verdict};
 use crate::types::{Ballot, Value};
 
@@ -128,7 +128,10 @@ impl Bank {
             (key(COUNTER), Change::Add(1)),
         ];
         if self.is_extended() {
-            then.insert(0, (key(NOTE_KEY), Change::Put(Value::from(self.transfers.requested.to_string().into_bytes()))));
+            then.insert(
+                0,
+                (key(NOTE_KEY), Change::Put(Value::from(self.transfers.requested.to_string().into_bytes()))),
+            );
         }
         self.transact(n, RequestKind::Transfer, Transaction { then, ..Transaction::default() });
     }
@@ -158,7 +161,11 @@ impl Bank {
 
     /// Increments `ORDERED_KEYS[key_index]`.
     pub(super) fn increment_ordered_key(&mut self, n: usize, key_index: usize) {
-        self.transact(n, if key_index == 0 { RequestKind::FirstOrderedKey } else { RequestKind::Other }, adds_to(&[ORDERED_KEYS[key_index]]));
+        self.transact(
+            n,
+            if key_index == 0 { RequestKind::FirstOrderedKey } else { RequestKind::Other },
+            adds_to(&[ORDERED_KEYS[key_index]]),
+        );
     }
 
     /// Reads all keys of the workload in one read-only transaction.
@@ -235,18 +242,21 @@ impl Bank {
     }
 
     /// Checks a snapshot of all keys that a client got. In each outcome, `before` is the row that was read.
-    fn check_snapshot(&mut self, acknowledged_before: Acknowledged, snapshot: &Transacted) {
+    fn check_snapshot(&mut self, acknowledged_before: Acknowledged, snapshot: &TransactionOutcome) {
         let (accounts, others) = snapshot.outcomes.split_at(ACCOUNTS.len());
         let [counter, first_ordered, second_ordered, extended @ ..] = others else {
             panic!("keys are missing: {snapshot:?}")
         };
         check_counter(acknowledged_before, counter);
-        let value = |outcome: &Outcome| number(outcome.before.as_ref());
+        let value = |outcome: &Outcome| counter_value(outcome.before.as_ref());
         // Transfers do not change the sum of the accounts, so it counts the deposits.
         let (sum, possible) =
             (accounts.iter().map(value).sum::<i64>(), acknowledged_before.deposits..=self.deposits.requested);
         assert!(possible.contains(&sum), "the accounts add up to {sum}, expected {possible:?}: {snapshot:?}");
-        assert!(value(first_ordered) >= value(second_ordered), "the second ordered key is ahead of the first: {snapshot:?}");
+        assert!(
+            value(first_ordered) >= value(second_ordered),
+            "the second ordered key is ahead of the first: {snapshot:?}"
+        );
         let [exclusive_x, exclusive_y, note] = extended else { return };
         assert!(
             exclusive_x.before.is_none() || exclusive_y.before.is_none(),
@@ -317,7 +327,7 @@ impl Bank {
     fn check_rows(&self, n: usize) {
         let table = &self.world.nodes[n].table;
         let row = |name: &str| table.get(&key(name)).row.and_then(StoredRow::into_row);
-        let value = |name: &str| number(row(name).as_ref());
+        let value = |name: &str| counter_value(row(name).as_ref());
         assert!(!EXCLUSIVE_KEYS.iter().all(|name| value(name) > 0), "both exclusive keys are present (write skew)");
         let (transfers, deposits) = (value(COUNTER), ACCOUNTS.iter().map(|name| value(name)).sum::<i64>());
         assert!(self.transfers.allows(transfers), "{transfers} transfers took effect, of {:?}", self.transfers);
@@ -349,7 +359,7 @@ impl Bank {
 
 /// Checks that the counter that a request read includes every transfer that was acknowledged before the request.
 fn check_counter(acknowledged_before: Acknowledged, counter: &Outcome) {
-    let transfers = number(counter.before.as_ref());
+    let transfers = counter_value(counter.before.as_ref());
     assert!(
         transfers >= acknowledged_before.transfers,
         "{transfers} transfers seen, but {} acknowledged before",

@@ -11,7 +11,7 @@ use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
 use crate::replication::register::{Lineage, Record};
 use crate::store::update::Op;
-use crate::store::{StoredRow, is_forgotten, is_missed};
+use crate::store::{StoredRow, should_fetch, was_collected_by_peer};
 use crate::types::{Ballot, Key};
 
 /// Rows copied in one step.
@@ -108,7 +108,7 @@ impl World {
         let open = node.acceptor.all_pending().filter(|_| voters.is_joint());
         node.inherited = open.map(|(address, ballot)| (address.key, ballot)).collect();
         let keeps_votes = voters.has(n);
-        let dropped_votes = node.acceptor.let_go(|_shard| keeps_votes);
+        let dropped_votes = node.acceptor.drop_votes_of_former_shards(|_shard| keeps_votes);
         for (address, _) in dropped_votes {
             node.inherited.remove(&address.key);
         }
@@ -211,7 +211,7 @@ impl World {
         let mine = self.stored(to, key);
         // A repair copies newer versions only. A new voter also copies a row of the same version that was chosen again at a higher ballot.
         let was_chosen_again = ballot > upd && mine.row.as_ref().is_none_or(|row| row.ballot < ballot);
-        let is_newer = is_missed(upd, mine.row.as_ref().map(|row| row.upd), mine.floor);
+        let is_newer = should_fetch(upd, mine.row.as_ref().map(|row| row.upd), mine.floor);
         if is_newer || (was_chosen_again && purpose == FetchPurpose::VoterChange) {
             self.install(to, &address(key), Record { ballot, upd, op, lineage: Lineage::default() });
             self.run_node(to);
@@ -222,7 +222,7 @@ impl World {
     fn deleted_since(&self, from: usize, to: usize, floor: Ballot) -> Vec<Key> {
         let (theirs, mine) = (&self.nodes[from].table.rows, &self.nodes[to].table.rows);
         let is_deleted = |&(key, row): &(&Key, &StoredRow)| {
-            row.op != Op::Del && is_forgotten(row.ballot, theirs.get(key).map(|row| row.upd), floor)
+            row.op != Op::Del && was_collected_by_peer(row.ballot, theirs.get(key).map(|row| row.upd), floor)
         };
         mine.iter().filter(is_deleted).map(|(key, _)| key.clone()).collect()
     }

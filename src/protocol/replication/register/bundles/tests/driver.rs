@@ -11,7 +11,7 @@ use super::world::{Answer, Effect, SETTLING_OP, World, shard};
 use crate::replication::Decision;
 use crate::replication::register::*;
 use crate::store::Rejection;
-use crate::store::transaction::Transacted;
+use crate::store::transaction::TransactionOutcome;
 use crate::types::Ballot;
 
 impl World {
@@ -81,9 +81,7 @@ impl World {
                 self.settle_and_answer(n, bundle, answer);
             }
             // A transaction has ended, with an answer or without one.
-            Action::Transacted(id, Decision::Accept(outcome)) => {
-                self.answers.push((id, Answer::Transaction(outcome)))
-            }
+            Action::Transacted(id, Decision::Accept(outcome)) => self.answers.push((id, Answer::Transaction(outcome))),
             Action::Transacted(id, decision) => self.count_failure(id, &decision),
         }
     }
@@ -120,11 +118,11 @@ impl World {
     }
 
     /// Makes a settled bundle visible on node `n`, and then answers its client, if that is on this node.
-    fn settle_and_answer(&mut self, n: usize, bundle: Bundle, answer: Option<(OpId, Transacted)>) {
+    fn settle_and_answer(&mut self, n: usize, bundle: Bundle, answer: Option<(OpId, TransactionOutcome)>) {
         self.settle_bundle(n, bundle);
         if let Some((id, outcome)) = answer {
             // The answer waits until everything in the journal so far is durable.
-            let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, outcome));
+            let sealed = self.nodes[n].acceptor.seal_until_all_durable(Effect::Answer(id, outcome));
             self.run_when_durable(n, sealed);
         }
     }
@@ -147,7 +145,7 @@ impl World {
 
     /// Stores a chosen record on node `n`. If it was built on a bundle that still has an intent on the key, that bundle is settled first.
     pub(super) fn install(&mut self, n: usize, address: &Address, record: Record) {
-        if let Some(base_bundle) = self.nodes[n].acceptor.known_beneath(address, record.ballot).cloned() {
+        if let Some(base_bundle) = self.nodes[n].acceptor.bundle_proven_settled_by(address, record.ballot).cloned() {
             self.settle_bundle(n, base_bundle);
         }
         let (now, stored) = (self.now(n), self.stored(n, &address.key));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::messages::{Packet, Payload};
 use super::world::{Answer, Fault, VOTERS, World, key};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
-use crate::replication::register::{BundleBody, OnLoss, OpId};
+use crate::replication::register::{BundleBody, OnConflict, OpId};
 use crate::store::StoredRow;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Op, Outcome, Row, Update};
@@ -61,7 +61,7 @@ struct Scenario {
     /// Whether all messages to node 2 are lost. This keeps the number of states small.
     drops_messages_to_node_2: bool,
     /// Whether a transaction that loses to another is retried, or returned to its client.
-    on_loss: OnLoss,
+    on_conflict: OnConflict,
 }
 
 /// What can happen next.
@@ -97,7 +97,7 @@ struct State {
 impl State {
     fn new(scenario: &Scenario) -> Self {
         let calls = vec![None; scenario.clients.len()];
-        let mut world = World { on_loss: scenario.on_loss, ..World::new(VOTERS, scenario.fault) };
+        let mut world = World { on_conflict: scenario.on_conflict, ..World::new(VOTERS, scenario.fault) };
         if !scenario.may_widen {
             world.forbid_widening();
         }
@@ -131,7 +131,10 @@ impl State {
     /// How many messages are ahead of this one between the same two nodes.
     fn queue_position(&self, index: usize) -> usize {
         let network = &self.world.network;
-        network[..index].iter().filter(|other| (other.from, other.to) == (network[index].from, network[index].to)).count()
+        network[..index]
+            .iter()
+            .filter(|other| (other.from, other.to) == (network[index].from, network[index].to))
+            .count()
     }
 
     /// The state after a step, or what is wrong with it.
@@ -366,7 +369,7 @@ fn scenarios() -> Vec<Scenario> {
         fault: None,
         may_widen: true,
         drops_messages_to_node_2: false,
-        on_loss: OnLoss::Retry,
+        on_conflict: OnConflict::Retry,
     };
     let (both, no_failures) = (["x", "y"], Budget::default());
     let overtaking = Budget { overtaking: 1, ..no_failures };
@@ -389,7 +392,11 @@ fn scenarios() -> Vec<Scenario> {
             no_failures,
         ),
         scenario("two transactions on the same keys", &[(0, adds(&both)), (1, adds(&both))], no_failures),
-        scenario("two transactions with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], no_failures),
+        scenario(
+            "two transactions with one key in common",
+            &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))],
+            no_failures,
+        ),
         scenario("beside a single write", &[(0, adds(&both)), (1, add)], overtaking),
         scenario("beside a local write", &[(0, adds(&both)), (1, ClientRequest::Local("x", "7"))], overtaking),
         Scenario {
@@ -402,8 +409,12 @@ fn scenarios() -> Vec<Scenario> {
             )
         },
         Scenario {
-            on_loss: OnLoss::Return,
-            ..scenario("two transactions on the same keys, without retries", &[(0, adds(&both)), (1, adds(&both))], no_failures)
+            on_conflict: OnConflict::ReturnToCaller,
+            ..scenario(
+                "two transactions on the same keys, without retries",
+                &[(0, adds(&both)), (1, adds(&both))],
+                no_failures,
+            )
         },
         scenario(
             "a snapshot, and a crash that leaves the ceiling ahead of the clock",
@@ -452,8 +463,8 @@ fn faults_in_the_rule_of_bundles_are_caught_in_small_scenarios() {
         (Fault::OnlyFirstRecordStored, "a transaction and a snapshot"),
     ] {
         let scenario = scenarios().into_iter().find(|scenario| scenario.name == name).unwrap();
-        let why =
-            explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX).expect_err("a check must catch the fault");
+        let why = explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX)
+            .expect_err("a check must catch the fault");
         println!("{fault:?}, in {name:?}: {why}");
     }
 }

@@ -9,8 +9,8 @@
 use std::ops::ControlFlow;
 
 use super::world::{Fault, World, shard};
-use crate::replication::collection::{Agreement, LOOKS_MAX};
 use crate::replication::register::tests::nodes;
+use crate::replication::tombstone_gc::{Agreement, COMPARISONS_MAX};
 use crate::store::digest::Digest;
 use crate::types::{Ballot, Key};
 
@@ -122,10 +122,10 @@ impl World {
         gc.position += 1;
         if gc.is_pass_complete() {
             gc.passes += 1;
-            let digests_agree = gc.agreement.look(&gc.digests);
+            let digests_agree = gc.agreement.compare(&gc.digests);
             gc.enter(if digests_agree { GcPhase::Raise } else { GcPhase::Compare });
         }
-        let gives_up = gc.passes >= LOOKS_MAX;
+        let gives_up = gc.passes >= COMPARISONS_MAX;
         if gives_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 

@@ -30,8 +30,8 @@ impl Payload {
     /// Whether the message asks for a vote or is one, and so counts only between nodes in the same epoch.
     pub(super) fn is_of_epoch(&self) -> bool {
         match self {
-            Self::Key(message) => message.body.is_of_epoch(),
-            Self::Bundle(message) => message.is_of_epoch(),
+            Self::Key(message) => message.body.requires_same_epoch(),
+            Self::Bundle(message) => message.requires_same_epoch(),
         }
     }
 }
@@ -187,7 +187,7 @@ impl World {
             BundleBody::Learn(bundle) => node.acceptor.on_learn(now, &bundle, &stored).unwrap(),
             BundleBody::Chosen(bundle) => return self.on_bundle_settled_elsewhere(to, bundle),
             BundleBody::Settled(id) => {
-                let unsettled_here = node.acceptor.lying(&shard(), id).cloned();
+                let unsettled_here = node.acceptor.unsettled_bundle(&shard(), id).cloned();
                 if let Some(bundle) = unsettled_here {
                     self.on_bundle_settled_elsewhere(to, bundle);
                 }

@@ -16,12 +16,13 @@ impl World {
     pub(super) fn write_locally(&mut self, n: usize, key: &Key, op: impl FnOnce(Ballot) -> Op) {
         let (now, stored, address) = (self.now(n), self.stored(n, key), address(key));
         let node = &mut self.nodes[n];
-        let upd = node.proposer.issue(now, stored.ballot()).unwrap();
+        let upd = node.proposer.issue_local_version(now, stored.ballot()).unwrap();
         let write = LocalWrite { upd, op: op(upd) };
         // The last argument is the version of the key's chosen row.
         node.outbox.put(address.clone(), write.clone(), stored.row.map_or(Ballot::ZERO, |row| row.upd));
         // Journal the write. Once it is synced, its effect leads to `acknowledge_local_write`.
-        let sealed = node.acceptor.note(now, &address, write, Effect::AcknowledgeLocalWrite(key.clone(), upd));
+        let sealed =
+            node.acceptor.journal_local_write(now, &address, write, Effect::AcknowledgeLocalWrite(key.clone(), upd));
         self.run_when_durable(n, sealed);
         self.run_node(n);
     }
@@ -35,9 +36,9 @@ impl World {
     /// Proposes the local writes that are due in the node's outbox, each on the condition that the key's version is lower.
     pub(super) fn propose_local_writes(&mut self, n: usize) {
         let (now, node) = (self.now.monotonic, &mut self.nodes[n]);
-        for (address, LocalWrite { upd, op }) in node.outbox.next(now) {
+        for (address, LocalWrite { upd, op }) in node.outbox.due_writes(now) {
             let id = OpId(upd.0 as u64);
-            node.outbox.propose(&address, id);
+            node.outbox.on_proposed(&address, id);
             let change = match op {
                 Op::Put(value) => Change::Put(value),
                 Op::Del => Change::Del,
@@ -54,7 +55,7 @@ impl World {
     pub(super) fn route_outbox_decision(&mut self, n: usize, id: OpId, decision: &Decision) -> bool {
         let is_drained = id.0 >= START_NANOS as u64;
         if is_drained {
-            self.nodes[n].outbox.decided(self.now.monotonic, id, decision);
+            self.nodes[n].outbox.on_decided(self.now.monotonic, id, decision);
         }
         is_drained
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 
-use super::bank::{ACCOUNTS, Bank, EXTENDED_NODES, EXCLUSIVE_KEYS};
+use super::bank::{ACCOUNTS, Bank, EXCLUSIVE_KEYS, EXTENDED_NODES};
 use super::world::{Fault, MILLI_NANOS, VOTERS};
 
 /// The sets of voters that the extended tests may change to. Bit n stands for node n.
@@ -104,8 +104,9 @@ pub(super) enum Event {
 /// The events of the basic tests. The number before each is its relative frequency.
 pub(super) fn event(nodes: usize) -> impl Strategy<Value = Event> {
     let account = || 0..ACCOUNTS.len();
-    let snapshot =
-        |(node, with_prepare)| if with_prepare { Event::SnapshotWithPrepare { node } } else { Event::Snapshot { node } };
+    let snapshot = |(node, with_prepare)| {
+        if with_prepare { Event::SnapshotWithPrepare { node } } else { Event::Snapshot { node } }
+    };
     prop_oneof![
         3 => (0..nodes, account(), account()).prop_map(|(node, from, to)| Event::Transfer { node, from, to }),
         1 => (0..nodes, account()).prop_map(|(node, account)| Event::Deposit { node, account }),

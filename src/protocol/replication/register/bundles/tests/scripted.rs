@@ -10,13 +10,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bank::{Bank, EXTENDED_NODES, NOTE_KEY, RequestKind, EXCLUSIVE_KEYS, ORDERED_KEYS};
+use super::bank::{Bank, EXCLUSIVE_KEYS, EXTENDED_NODES, NOTE_KEY, ORDERED_KEYS, RequestKind};
 use super::messages::Packet;
 use super::world::{self, Answer, Fault, MILLI_NANOS, VOTERS, World, key};
 use super::{TEST_TIMEOUT, adds_to};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::bundles::resolve::{Promise, Resolved, resolve, snapshot};
-use crate::replication::register::tests::number;
+use crate::replication::register::tests::counter_value;
 use crate::replication::register::{Bundle, BundleBody, Lineage, Record, Vote};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Op, Update};
@@ -65,7 +65,8 @@ fn absence_under_different_gc_floors_is_not_a_snapshot() {
     // Whether two replicas that report the key as absent, under these GC floors, are accepted as a snapshot.
     let is_snapshot = |floors: [i64; 2]| {
         let votes_by_replica = floors.map(|floor| vec![Vote::Absent(Ballot(floor))]);
-        snapshot(&[key("x")], &votes_by_replica.into_iter().enumerate().collect(), &Quorums::majority_of(0..VOTERS)).is_some()
+        snapshot(&[key("x")], &votes_by_replica.into_iter().enumerate().collect(), &Quorums::majority_of(0..VOTERS))
+            .is_some()
     };
     assert!(is_snapshot([5, 5]) && !is_snapshot([0, 5]));
 }
@@ -136,7 +137,8 @@ fn a_replica_with_a_superseded_intent_is_sent_the_newer_row() {
     // Node 2 alone accepts a transaction that writes x. Nodes 0 and 1 then overwrite x, and node 2 does not hear of it.
     bank.write_exclusive_key(stale_node, KEY_X);
     bank.world.accept_alone_and_crash(stale_node);
-    let increment_on = |bank: &mut Bank, node| bank.world.propose(node, &x, Update::always(Change::Add(1)), TEST_TIMEOUT);
+    let increment_on =
+        |bank: &mut Bank, node| bank.world.propose(node, &x, Update::always(Change::Add(1)), TEST_TIMEOUT);
     increment_on(&mut bank, 0);
     bank.world.deliver_among(&[0, 1]);
     assert_eq!(bank.world.answers.len(), 1, "node 0's write must be answered");
@@ -193,5 +195,5 @@ fn read_after_change_of_voters(fault: Option<Fault>) -> Vec<i64> {
     let [(_, Answer::Transaction(read))] = &world.answers[..] else {
         panic!("expected one answer: {:?}", world.answers)
     };
-    read.outcomes.iter().map(|outcome| number(outcome.before.as_ref())).collect()
+    read.outcomes.iter().map(|outcome| counter_value(outcome.before.as_ref())).collect()
 }

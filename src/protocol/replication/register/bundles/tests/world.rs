@@ -17,11 +17,11 @@ use super::table::Table;
 use crate::clock::{HybridClock, Now};
 use crate::replication::journal::Recovered;
 use crate::replication::outbox::Outbox;
-use crate::replication::register::OnLoss;
+use crate::replication::register::OnConflict;
 use crate::replication::register::tests::{Disk, Voters};
 use crate::replication::register::*;
 use crate::store::Stored;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
@@ -54,7 +54,7 @@ pub(super) fn address(key: &Key) -> Address {
 pub(super) enum Effect {
     Send(Packet),
     Commit(Vec<Commit>),
-    Answer(OpId, Transacted),
+    Answer(OpId, TransactionOutcome),
     /// Acknowledges the local write with this version, which is now on the disk.
     AcknowledgeLocalWrite(Key, Ballot),
 }
@@ -110,7 +110,7 @@ pub(super) enum Fault {
 #[derive(Debug, Clone)]
 pub(super) enum Answer {
     Update(Outcome),
-    Transaction(Transacted),
+    Transaction(TransactionOutcome),
 }
 
 #[derive(Clone)]
@@ -128,7 +128,7 @@ pub(super) struct World {
     /// The requests that were rejected without writing, because they had lost to others.
     pub(super) rejected_busy: Vec<OpId>,
     /// Whether a transaction that loses to another is retried, or returned to its caller.
-    pub(super) on_loss: OnLoss,
+    pub(super) on_conflict: OnConflict,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -170,7 +170,7 @@ impl World {
             answers: Vec::new(),
             unknown_outcomes: 0,
             rejected_busy: Vec::new(),
-            on_loss: OnLoss::Retry,
+            on_conflict: OnConflict::Retry,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
@@ -194,7 +194,7 @@ impl World {
     pub(super) fn transact(&mut self, n: usize, transaction: Transaction, timeout: Duration) -> OpId {
         let (id, deadline) = self.new_request(timeout);
         let now = self.now(n);
-        self.nodes[n].proposer.transact_with(now, shard(), id, transaction, deadline, self.on_loss);
+        self.nodes[n].proposer.transact_with(now, shard(), id, transaction, deadline, self.on_conflict);
         self.run_node(n);
         id
     }
@@ -267,7 +267,7 @@ impl World {
         for n in 0..self.nodes.len() {
             let (now, node) = (self.now(n), &mut self.nodes[n]);
             let deadline = now.monotonic + Duration::from_secs(2);
-            for (address, _) in node.acceptor.stale(now.monotonic, SETTLE_BATCH_MAX) {
+            for (address, _) in node.acceptor.stale_votes(now.monotonic, SETTLE_BATCH_MAX) {
                 node.proposer.settle(address, SETTLING_OP, deadline);
             }
             for (shard, keys) in node.acceptor.stale_bundles(now.monotonic, SETTLE_BATCH_MAX) {
@@ -297,7 +297,7 @@ impl World {
     fn is_idle(&mut self) -> bool {
         let now = self.now.monotonic;
         self.all_bundles_settled()
-            && self.nodes.iter_mut().all(|node| node.outbox.is_empty() && node.acceptor.stale(now, 1).is_empty())
+            && self.nodes.iter_mut().all(|node| node.outbox.is_empty() && node.acceptor.stale_votes(now, 1).is_empty())
     }
 
     /// Syncs, delivers and lets time pass without any loss, until no node has work left. Panics if that does not end.

@@ -23,7 +23,7 @@ impl World {
     /// Forbids widening on each node, until that node's next crash.
     pub(super) fn forbid_widening(&mut self) {
         for node in &mut self.nodes {
-            node.proposer.transactions.width_max = Some(0);
+            node.proposer.transactions.keys_max_override = Some(0);
         }
     }
 

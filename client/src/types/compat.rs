@@ -1,0 +1,25 @@
+//! The names under which methods were released, kept so that programs go on compiling. Each calls the method of today's name.
+
+impl crate::Value {
+    #[doc(hidden)]
+    pub fn of_kind(self, value_type: crate::ValueType) -> Self {
+        self.with_type(value_type)
+    }
+
+    #[doc(hidden)]
+    pub fn causes(&self) -> crate::KeyspaceEvents {
+        self.keyspace_events()
+    }
+
+    #[doc(hidden)]
+    pub fn caused_by(self, events: crate::KeyspaceEvents) -> Self {
+        self.with_keyspace_events(events)
+    }
+}
+
+impl crate::KeyspaceEvents {
+    #[doc(hidden)]
+    pub fn and(self, name: &str) -> Self {
+        self.with(name)
+    }
+}
