@@ -215,17 +215,17 @@ impl crate::store::Store {
 
     #[doc(hidden)]
     pub fn give_up(&self, id: &crate::types::ShardId, damage: String) {
-        self.poison_as_damaged(id, damage)
+        self.poison_as_damaged(id, damage);
     }
 
     #[doc(hidden)]
     pub fn lacks(&self, id: &crate::types::ShardId) {
-        self.begin_restoring(id)
+        self.begin_restoring(id);
     }
 
     #[doc(hidden)]
     pub fn has_all_again(&self, id: &crate::types::ShardId) {
-        self.end_restoring(id)
+        self.end_restoring(id);
     }
 
     #[doc(hidden)]
@@ -255,12 +255,12 @@ impl crate::store::Store {
 
     #[doc(hidden)]
     pub fn unsettle(&self, id: &crate::types::ShardId, key: &crate::types::Key) {
-        self.mark_unsettled(id, key)
+        self.mark_unsettled(id, key);
     }
 
     #[doc(hidden)]
     pub fn settle(&self, id: &crate::types::ShardId, key: &crate::types::Key) {
-        self.mark_settled(id, key)
+        self.mark_settled(id, key);
     }
 
     #[doc(hidden)]
@@ -271,17 +271,17 @@ impl crate::store::Store {
         op: &crate::store::update::Op,
         upd: crate::types::Ballot,
     ) {
-        self.add_local_write(id, key, op, upd)
+        self.add_local_write(id, key, op, upd);
     }
 
     #[doc(hidden)]
     pub fn hide(&self, id: &crate::types::ShardId, key: &crate::types::Key, upd: crate::types::Ballot) {
-        self.remove_local_write(id, key, upd)
+        self.remove_local_write(id, key, upd);
     }
 
     #[doc(hidden)]
     pub fn set_time(&self, correction_nanos: i64, highest_ballot: crate::types::Ballot) {
-        self.adjust_expiry_clock(correction_nanos, highest_ballot)
+        self.adjust_expiry_clock(correction_nanos, highest_ballot);
     }
 }
 
@@ -377,12 +377,12 @@ impl crate::store::Shard {
 
     #[doc(hidden)]
     pub fn unsettle(&self, keys: impl IntoIterator<Item = crate::types::Key>) {
-        self.mark_unsettled(keys)
+        self.mark_unsettled(keys);
     }
 
     #[doc(hidden)]
     pub fn settle(&self, key: &crate::types::Key) {
-        self.mark_settled(key)
+        self.mark_settled(key);
     }
 
     #[doc(hidden)]

@@ -32,7 +32,12 @@ pub struct Repository {
 
 impl Repository {
     /// Reads the key file and the cloud's environment variables. Sends no request yet. Blocking.
-    pub fn open(
+    pub fn open(location: &Location, key_file: Option<&Path>) -> Result<Arc<Self>, BackupError> {
+        Self::open_with(location, key_file, false)
+    }
+
+    /// Like [`Self::open`]. With `instance_credentials`, it may also ask the machine's metadata service for credentials.
+    pub fn open_with(
         location: &Location,
         key_file: Option<&Path>,
         instance_credentials: bool,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::error::BackupError;
 use crate::collections::paged::{PageRef, PageSource, TreeNode};
 use crate::collections::{self, RawCollection};
-use crate::types::{Key, Value, ValueType};
+use crate::types::{Key, Kind, Value, ValueType};
 
 type ReadPage = dyn Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync;
 
@@ -37,6 +37,12 @@ impl SavedTree {
     #[must_use]
     pub fn value_type(&self) -> ValueType {
         self.head.value_type()
+    }
+
+    /// Like [`Self::value_type`], but a stream counts as a list.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        self.head.kind()
     }
 
     /// A chunk of elements from index `start` on, as a validated, flat collection, and the start of the next chunk, if any.

@@ -195,7 +195,11 @@ impl ServeCommand<'_> {
         let setup = self.flags.configuration(self.global.socket.clone())?;
         if let Some(backup) = &setup.backup {
             // A node that could never make a backup should not start as if it could.
-            outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref(), backup.instance_credentials)?;
+            outrigger::backup::Repository::open_with(
+                &backup.to,
+                backup.key_file.as_deref(),
+                backup.instance_credentials,
+            )?;
         }
         if setup.config.is_alone() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
             tracing::warn!(

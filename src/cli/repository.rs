@@ -145,7 +145,7 @@ impl RepositoryOptions {
             || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
         let instance_credentials = self.instance_credentials
             || std::env::var("OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS").is_ok_and(|text| text == "true");
-        let repository = Repository::open(
+        let repository = Repository::open_with(
             location,
             self.key_file.clone().or_else(key_file_from_env).as_deref(),
             instance_credentials,

@@ -10,7 +10,7 @@ impl crate::replication::tombstone_gc::Agreement {
 impl crate::replication::tombstone_gc::Schedule {
     #[doc(hidden)]
     pub fn note(&mut self, now: crate::clock::Now, ceiling: crate::types::Ballot) {
-        self.sample_ceiling(now, ceiling)
+        self.sample_ceiling(now, ceiling);
     }
 
     #[doc(hidden)]
@@ -23,12 +23,12 @@ impl crate::replication::tombstone_gc::Schedule {
 
     #[doc(hidden)]
     pub fn count(&mut self, shard: crate::types::ShardId, sum: u64, tombstones: crate::store::Tombstones) {
-        self.record_count(shard, sum, tombstones)
+        self.record_count(shard, sum, tombstones);
     }
 
     #[doc(hidden)]
     pub fn put_off(&mut self, shard: &crate::types::ShardId, until: std::time::Duration) {
-        self.postpone(shard, until)
+        self.postpone(shard, until);
     }
 }
 
@@ -44,7 +44,7 @@ impl crate::replication::outbox::Outbox {
 
     #[doc(hidden)]
     pub fn propose(&mut self, address: &crate::replication::register::Address, id: crate::replication::register::OpId) {
-        self.on_proposed(address, id)
+        self.on_proposed(address, id);
     }
 
     #[doc(hidden)]
@@ -72,7 +72,7 @@ impl crate::replication::repair::Comparison {
 
     #[doc(hidden)]
     pub fn pass_over(&mut self, shard: &crate::types::ShardId, changed: &crate::store::digest::Buckets) {
-        self.ignore_changed_buckets(shard, changed)
+        self.ignore_changed_buckets(shard, changed);
     }
 }
 
@@ -103,7 +103,7 @@ impl crate::replication::scrub::Suspects {
 impl crate::replication::register::Acceptor {
     #[doc(hidden)]
     pub fn hasten(&mut self) {
-        self.request_flush()
+        self.request_flush();
     }
 
     #[doc(hidden)]
@@ -191,7 +191,7 @@ impl crate::replication::register::Acceptor {
 
     #[doc(hidden)]
     pub fn regain(&mut self, shard: &crate::types::ShardId, upto: crate::types::Ballot) {
-        self.mark_file_restored(shard, upto)
+        self.mark_file_restored(shard, upto);
     }
 
     #[doc(hidden)]
@@ -224,7 +224,7 @@ impl crate::replication::register::Acceptor {
 impl crate::replication::register::Proposer {
     #[doc(hidden)]
     pub fn not_begun(&mut self, address: &crate::replication::register::Address, why: &crate::store::Rejection) {
-        self.on_start_failed(address, why)
+        self.on_start_failed(address, why);
     }
 
     #[doc(hidden)]
@@ -328,7 +328,7 @@ impl crate::store::digest::Root {
         before: Option<&crate::store::digest::Summary>,
         after: Option<&crate::store::digest::Summary>,
     ) {
-        self.replace_summary(shard, before, after)
+        self.replace_summary(shard, before, after);
     }
 }
 
@@ -509,7 +509,7 @@ impl crate::cluster::memory::PeerDiskRecords {
 
     #[doc(hidden)]
     pub fn voted(&mut self, node: &crate::types::NodeId, disk: crate::types::StorageId, at: crate::types::Ballot) {
-        self.record_vote(node, disk, at)
+        self.record_vote(node, disk, at);
     }
 
     #[doc(hidden)]

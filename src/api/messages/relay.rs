@@ -232,7 +232,7 @@ impl<'a> PeerListener<'a> {
             match step {
                 RelayStep::Process(RelayItem::Mark(mark)) => self.unconfirmed_mark = Some(mark),
                 RelayStep::Process(item) => {
-                    self.service.messages.on_item(now, self.peer, self.stream_id, item, &mut self.slice)
+                    self.service.messages.on_item(now, self.peer, self.stream_id, item, &mut self.slice);
                 }
                 RelayStep::Wait(wait) => start_wait(wait),
                 RelayStep::WaitCutShort => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),

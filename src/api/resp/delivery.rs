@@ -98,7 +98,7 @@ impl Connection {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut result = Ok(());
         self.replies.write(self.session.version, |reply| {
-            result = subscriptions.deliver(&self.caller, &mut self.time_slice, reply)
+            result = subscriptions.deliver(&self.caller, &mut self.time_slice, reply);
         });
         if let Err(error) = result {
             // Redis also disconnects a subscriber whose buffer overflows. Here the client gets an error first.

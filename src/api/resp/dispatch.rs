@@ -143,7 +143,7 @@ impl Connection {
         match single_key_op {
             SingleKeyOp::Read(read_command) => self.begin_read(address, read_command, bytes),
             SingleKeyOp::Write(..) if self.must_go_through_executor(&address) => {
-                self.begin_edit(address, single_key_op, bytes)
+                self.begin_edit(address, single_key_op, bytes);
             }
             // A write whose reply needs the previous value, such as `GETSET`.
             SingleKeyOp::Write(update, outcome_reply) if outcome_reply.needs == ReplyNeeds::ValueBefore => {
@@ -278,7 +278,7 @@ impl Connection {
                 Err(refusal) => self.refuse(&refusal),
             },
             Exclusive::Job(job) if job.may_write => {
-                self.start(Order::Exclusive, Class::Other, bytes, (job.run)(context))
+                self.start(Order::Exclusive, Class::Other, bytes, (job.run)(context));
             }
             Exclusive::Job(job) => self.start_cancellable(Class::Other, bytes, (job.run)(context)),
             Exclusive::Watch(keys) => {
@@ -319,16 +319,16 @@ impl Connection {
                 self.start(order, Class::Write, bytes, job);
             }
             MultiKeyOp::Query(keys, program) => {
-                self.start_cancellable(Class::Read, bytes, context.query(keys, program))
+                self.start_cancellable(Class::Read, bytes, context.query(keys, program));
             }
             MultiKeyOp::ReadEach(keys, reply_kind) => {
-                self.start_cancellable(Class::Read, bytes, context.read_each(keys, reply_kind))
+                self.start_cancellable(Class::Read, bytes, context.read_each(keys, reply_kind));
             }
             MultiKeyOp::DeleteEach(keys) => {
-                self.start(Order::Exclusive, Class::Write, bytes, context.delete_each(keys))
+                self.start(Order::Exclusive, Class::Write, bytes, context.delete_each(keys));
             }
             MultiKeyOp::InvalidArguments(key, invalid) => {
-                self.start_cancellable(Class::Read, bytes, context.reply_to_invalid(key, invalid))
+                self.start_cancellable(Class::Read, bytes, context.reply_to_invalid(key, invalid));
             }
         }
     }

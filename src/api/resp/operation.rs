@@ -134,7 +134,7 @@ impl SingleKeyOp {
                 workspace.budget.charge(copy_steps(length) + read_command.steps(length))?;
                 match (workspace.buffer.get(key), read_command.as_paged()) {
                     (Some(head), Some(read_command)) if head.is_paged() => {
-                        read_command.answer_paged(&head, workspace, reply)?
+                        read_command.answer_paged(&head, workspace, reply)?;
                     }
                     (value, _) => read_command.answer(value.as_ref(), reply),
                 }
@@ -170,7 +170,7 @@ impl MultiKeyOp {
                 keys.iter().for_each(|key| string_or_nil(buffer.get(key).as_ref(), reply));
             }
             Self::ReadEach(keys, MultiReadReply::Count) => {
-                reply.count(keys.iter().filter_map(|key| buffer.get(key)).count())
+                reply.count(keys.iter().filter_map(|key| buffer.get(key)).count());
             }
             Self::DeleteEach(keys) => {
                 let mut deleted = 0;

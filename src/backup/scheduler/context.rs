@@ -62,7 +62,7 @@ impl SchedulerContext {
 
     pub(super) async fn open_repository(&self) -> Result<Arc<Repository>, BackupError> {
         let config = self.config.clone();
-        run_blocking(move || Repository::open(&config.to, config.key_file.as_deref(), config.instance_credentials))
+        run_blocking(move || Repository::open_with(&config.to, config.key_file.as_deref(), config.instance_credentials))
             .await
     }
 

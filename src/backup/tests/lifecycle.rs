@@ -136,7 +136,7 @@ impl Lifecycle {
         std::fs::write(&file, self.encryption_keys.join("\n")).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         self.repo.repository =
-            Repository::open(&Location::Directory(self.repo.dir.path().into()), Some(&file), false).unwrap();
+            Repository::open(&Location::Directory(self.repo.dir.path().into()), Some(&file)).unwrap();
         // A restarted node knows its ancestors only from the repository.
         self.template.manifest.ancestors.clear();
         self.template.find_history(&self.repo.repository, BackupKind::Scheduled, date).await.unwrap();

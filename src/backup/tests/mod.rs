@@ -74,8 +74,7 @@ fn without_warnings(pairs: &[(&str, &str)]) -> RestoredContent {
 
 /// Opens an unencrypted repository in this directory.
 fn open_directory(path: &std::path::Path) -> Arc<Repository> {
-    let (key_file, uses_instance_credentials) = (None, false);
-    Repository::open(&Location::Directory(path.into()), key_file, uses_instance_credentials).unwrap()
+    Repository::open(&Location::Directory(path.into()), None).unwrap()
 }
 
 /// The segment with this number, in the only log of changes that these tests use.

@@ -97,7 +97,7 @@ impl Store {
 
     /// A subscriber that passes frames to this store without keeping it alive.
     pub(crate) fn subscription(&self) -> Arc<dyn Subscriber> {
-        Arc::new(Subscription(self.weak_self.clone()))
+        Arc::new(StoreSubscriber(self.weak_self.clone()))
     }
 
     /// Invalidates the shard's cached rows, as if they had been evicted.
@@ -126,9 +126,9 @@ impl Subscriber for Store {
 }
 
 /// See `Store::subscription`.
-struct Subscription(Weak<Store>);
+struct StoreSubscriber(Weak<Store>);
 
-impl Subscriber for Subscription {
+impl Subscriber for StoreSubscriber {
     fn on_commit(&self, frame: &Frame) {
         self.on_commit_together(std::slice::from_ref(frame));
     }

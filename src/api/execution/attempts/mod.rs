@@ -214,7 +214,7 @@ impl Attempts<'_> {
             Stop::NeedsCatchUp => self.make_copy_listable().await?,
             // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
             Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => {
-                self.service.raise_protocol_level_for_pages().await?
+                self.service.raise_protocol_level_for_pages().await?;
             }
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
             Stop::WaitTimedOut => return Err(give_up_error(self.proposals, &self.deadline)),

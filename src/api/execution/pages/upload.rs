@@ -113,7 +113,7 @@ impl Service {
                 }
                 // The computation stopped for lack of pages or memory. Get them, and start again.
                 Err(Stop::NeedsPages(missing)) => {
-                    Arc::make_mut(&mut resources).prepare_retry(*missing, &deadline).await?
+                    Arc::make_mut(&mut resources).prepare_retry(*missing, &deadline).await?;
                 }
                 Err(Stop::NeedsMemory) => resources.memory.wait(&upload.shard.org, &deadline).await?,
                 Err(stop) => return Err(stop.error("the portion", deadline.timeout)),

@@ -82,7 +82,7 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let version = match args.len() {
         1 => {
             return Ok(Request::server_query(|handler_context, reply| {
-                write_hello_reply(handler_context.session, reply)
+                write_hello_reply(handler_context.session, reply);
             }));
         }
         _ => match integer(args.at(1)).map_err(not_a_number)? {

@@ -203,7 +203,7 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
                 drop(result_tx.send(result));
             }
             (Some(EntrySource::Forwarded(_, result_tx)), EntryResult::Forwarded(result)) => {
-                drop(result_tx.send(result))
+                drop(result_tx.send(result));
             }
             _ => {}
         }

@@ -234,7 +234,7 @@ impl Forwarder {
         let outbound = &self.shared.executor.outbound;
         match end {
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) => {
-                outbound.avoid(&home.node, now)
+                outbound.avoid(&home.node, now);
             }
             _ => outbound.on_served(&home.node, now),
         }

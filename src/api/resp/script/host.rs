@@ -92,7 +92,7 @@ impl ScriptHost<'_> {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::SingleKey(key, single), budget, &mut reply)?,
             // A command on several keys, such as `RENAME`.
             Ok(Request::Exclusive(Exclusive::Keys(several))) => {
-                self.apply(&Operation::MultiKey(several), budget, &mut reply)?
+                self.apply(&Operation::MultiKey(several), budget, &mut reply)?;
             }
             // A command that lists keys, such as `KEYS`.
             Ok(Request::Exclusive(Exclusive::Job(Job { in_script: Some(list_keys), .. }))) => {

@@ -59,7 +59,7 @@ impl<R: Read> FileInput<R> {
         self.offset += bytes.len() as u64;
         match &mut self.recorded {
             Some(recorded) if recorded.len() + bytes.len() <= self.recorded_bytes_max => {
-                recorded.extend_from_slice(bytes)
+                recorded.extend_from_slice(bytes);
             }
             _ => self.recorded = None,
         }

@@ -25,8 +25,8 @@ fn replicas(membership: &Membership, shard: &ShardId) -> BTreeSet<usize> {
 }
 
 /// The joint configuration that begins a change, which must be allowed and must change something.
-fn begin(membership: &Membership, change: VoterChange) -> Membership {
-    membership.begin(&change).unwrap().unwrap()
+fn begin(membership: &Membership, change: &VoterChange) -> Membership {
+    membership.begin(change).unwrap().unwrap()
 }
 
 /// The change that pins a shard to the voters with these slots.
@@ -75,7 +75,7 @@ fn a_pinned_voter_comes_first_and_the_other_replicas_follow_by_hash() {
     let (five, x) = (cluster(5, Some(3)), shard("x"));
     let before = replicas(&five, &x);
     let pinned_slot = non_replicas(&five, &x)[0];
-    let joint = begin(&five, pin(&x, &[pinned_slot]));
+    let joint = begin(&five, &pin(&x, &[pinned_slot]));
     assert!(joint.moves(&x) && joint.moved_shards_if_known() == Some(vec![&x]));
     let pinned = joint.finish().unwrap();
     let after = replicas(&pinned, &x);
@@ -85,9 +85,9 @@ fn a_pinned_voter_comes_first_and_the_other_replicas_follow_by_hash() {
     assert_eq!(pinned.replica_names(&x).len(), 3);
     assert!(after.contains(&pinned_slot) && after.len() == 3 && after.intersection(&before).count() == 2);
     assert_eq!(pinned.begin(&pin(&x, &[pinned_slot])), Ok(None), "repeating the pin must change nothing");
-    let unpinned = begin(&pinned, pin(&x, &[])).finish().unwrap();
+    let unpinned = begin(&pinned, &pin(&x, &[])).finish().unwrap();
     assert_eq!(replicas(&unpinned, &x), before, "an empty list must remove the pin");
-    let without_voter = begin(&pinned, VoterChange::Remove(node(NAMES[pinned_slot]))).finish().unwrap();
+    let without_voter = begin(&pinned, &VoterChange::Remove(node(NAMES[pinned_slot]))).finish().unwrap();
     assert!(without_voter.current_placement().pins.is_empty(), "removing the voter must remove the pin to it");
 }
 
@@ -105,7 +105,7 @@ fn without_a_replication_factor_only_an_added_voter_gains_shards() {
     // The added voter is d, in slot 3. Slot 4 is unused.
     let (slots, x) = ([0, 1, 2, 3, 4], shard("x"));
     let three = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
-    let joint = begin(&three, VoterChange::Add(node("d")));
+    let joint = begin(&three, &VoterChange::Add(node("d")));
     assert_eq!(slots.map(|slot| joint.may_gain_shards(slot)), [false, false, false, true, false]);
     assert_eq!(slots.map(|slot| joint.gains(slot, &x)), [false, false, false, true, false]);
     assert!(joint.moves(&x) && !three.moves(&x) && !joint.finish().unwrap().moves(&x));
@@ -117,7 +117,7 @@ fn without_a_replication_factor_only_an_added_voter_gains_shards() {
 fn only_the_voters_that_a_shard_is_newly_pinned_to_gain_it() {
     let (five, x) = (cluster(5, Some(3)), shard("x"));
     let (old_slots, pinned_slots) = (replicas(&five, &x), non_replicas(&five, &x));
-    let joint = begin(&five, pin(&x, &pinned_slots));
+    let joint = begin(&five, &pin(&x, &pinned_slots));
     assert!(
         !joint.is_fully_replicated() && joint.moved_shards_if_known() == Some(vec![&x]) && !joint.moves(&shard("y"))
     );
@@ -135,14 +135,14 @@ fn only_the_voters_that_a_shard_is_newly_pinned_to_gain_it() {
 #[test]
 fn a_second_pin_moves_only_its_own_shard() {
     let (five, x, y) = (cluster(5, Some(3)), shard("x"), shard("y"));
-    let x_pinned = begin(&five, pin(&x, &non_replicas(&five, &x))).finish().unwrap();
-    let pinning_y = begin(&x_pinned, pin(&y, &non_replicas(&x_pinned, &y)[..1]));
+    let x_pinned = begin(&five, &pin(&x, &non_replicas(&five, &x))).finish().unwrap();
+    let pinning_y = begin(&x_pinned, &pin(&y, &non_replicas(&x_pinned, &y)[..1]));
     assert_eq!(pinning_y.moved_shards_if_known(), Some(vec![&y]), "x must not move");
 }
 
 #[test]
 fn any_voter_may_gain_shards_if_the_replication_factor_changes() {
-    let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(None));
+    let joint = begin(&cluster(5, Some(3)), &VoterChange::Factor(None));
     assert!(
         !joint.is_fully_replicated() && (0..5).all(|slot| joint.may_gain_shards(slot)) && !joint.may_gain_shards(5)
     );
@@ -152,8 +152,8 @@ fn any_voter_may_gain_shards_if_the_replication_factor_changes() {
 fn the_shortfall_says_which_quorum_a_change_would_lack() {
     let (five, x) = (cluster(5, Some(3)), shard("x"));
     let (one_old_replica, pinned_slots) = ([*replicas(&five, &x).first().unwrap()], non_replicas(&five, &x));
-    let pinning = begin(&five, pin(&x, &pinned_slots));
-    let new_factor = begin(&five, VoterChange::Factor(Some(4)));
+    let pinning = begin(&five, &pin(&x, &pinned_slots));
+    let new_factor = begin(&five, &VoterChange::Factor(Some(4)));
     let shortfall_without =
         |joint: &Membership, unreachable: &[usize]| joint.quorum_shortfall(|slot| !unreachable.contains(&slot));
     for joint in [&pinning, &new_factor] {
@@ -179,7 +179,7 @@ fn unreachable_replicas_are_named_if_shards_have_different_replicas() {
 #[test]
 fn catch_up_is_complete_only_if_few_enough_voters_are_left_out() {
     // The change goes from 3 to 5 replicas per shard. Each closure says whether a new voter has compared its rows with an old one.
-    let joint = begin(&cluster(5, Some(3)), VoterChange::Factor(Some(5)));
+    let joint = begin(&cluster(5, Some(3)), &VoterChange::Factor(Some(5)));
     assert!(joint.is_catch_up_complete(|_new, old| old != 3), "one old voter may be left out");
     assert!(!joint.is_catch_up_complete(|_new, old| old != 3 && old != 4), "two old voters may be a shard's majority");
     assert!(joint.is_catch_up_complete(|new, _old| new < 3), "three of five new voters are enough");

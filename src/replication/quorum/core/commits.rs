@@ -76,7 +76,7 @@ impl Core {
             }
             Effect::CommitGroup(group) => {
                 block_in_place_if_costly(group.commits.len() * KEY_COST_BYTES, move || {
-                    self.commit_together(now, &group)
+                    self.commit_together(now, &group);
                 });
             }
             Effect::ReplyToTransaction(id, transacted) => {

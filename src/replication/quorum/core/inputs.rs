@@ -24,10 +24,10 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
             // Clients' updates. `on_conflict` says whether one that loses to another node's round is retried, or returned to its caller.
-            Input::Propose { proposal, on_conflict: on_conflict, reply } => {
+            Input::Propose { proposal, on_conflict, reply } => {
                 requests.propose(now, (proposal, on_conflict), reply, members, rounds, files);
             }
-            Input::Transact { shard, transaction, timeout, on_conflict: on_conflict, reply } => {
+            Input::Transact { shard, transaction, timeout, on_conflict, reply } => {
                 block_in_place_if_costly(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
@@ -52,19 +52,19 @@ impl Core {
             Input::ReadAheadDone { shard, result } => self.on_file_read(now, &shard, result),
             // The error concerns the whole disk, not one shard: a directory failed to sync. That is not retried.
             Input::ShardFilesSynced { result: Err(error), .. } if error.affects_whole_disk() => {
-                self.fence(error.without_path())
+                self.fence(error.without_path());
             }
             Input::ShardFilesSynced { before: first_kept_batch, result } => {
-                files.on_shard_files_synced(now, first_kept_batch, result)
+                files.on_shard_files_synced(now, first_kept_batch, result);
             }
 
             // Comparing rows with peers, and fetching the missed ones.
             Input::CommitFetchedRows { rows, done } => self.install_fetched_rows(now, rows, done),
             Input::CaughtUp { peer, task: comparison_id, rows } => {
-                members.on_caught_up(peer, comparison_id, rows, files)
+                members.on_caught_up(peer, comparison_id, rows, files);
             }
             Input::ComparisonEnded { peer, task: comparison_id, same } => {
-                members.on_comparison_ended(peer, comparison_id, same)
+                members.on_comparison_ended(peer, comparison_id, same);
             }
             // The root digests of all rows, this node's and those that gossip has brought.
             Input::GossipedRoots { mine, theirs } => members.check_gossiped_digests(now, mine, &theirs, files),
@@ -80,7 +80,7 @@ impl Core {
 
             // A change of voters waits for the votes that were cast before its joint epoch.
             Input::AwaitOldEpochVotes { epoch, slot, done } => {
-                self.notify_when_pre_joint_votes_settled(epoch, slot, done)
+                self.notify_when_pre_joint_votes_settled(epoch, slot, done);
             }
             // From now on, promise only ballots above this one.
             Input::RaisePromiseFloor { ballot, done } => {

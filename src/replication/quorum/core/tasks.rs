@@ -44,7 +44,7 @@ impl Core {
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, .. } => {
                 block_in_place_if_costly(message.processing_cost(), || {
-                    self.on_bundle_request(now, from, address, message)
+                    self.on_bundle_request(now, from, address, message);
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {

@@ -357,7 +357,7 @@ fn parse_sorted_set_operation(
         let mut result = combination.result(workspace)?;
         match &target {
             Some(target) => {
-                workspace.store_result_and_reply(target, &SortedSet::default().with(result), name, reply)?
+                workspace.store_result_and_reply(target, &SortedSet::default().with(result), name, reply)?;
             }
             None => {
                 // No score is NaN.

@@ -71,7 +71,7 @@ fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 /// `HEXISTS` and `HSTRLEN`: replies with a number computed from the field's value, or 0 if there is no such field.
 fn reply_about_field(args: Args<'_>, limits: Limits<'_>, number_of: fn(&[u8]) -> usize) -> Result<Request, Refusal> {
     read(args, limits, ReadCost::Lookup, move |hash: &Hash, args, reply| {
-        reply.count(hash.get(args.at(2)).map_or(0, number_of))
+        reply.count(hash.get(args.at(2)).map_or(0, number_of));
     })
 }
 

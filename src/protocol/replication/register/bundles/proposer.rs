@@ -169,7 +169,7 @@ impl Proposer {
         match resolve(&round.keys, promises, &round.replica_set.quorums) {
             Some(Resolved::Ready(base_state)) => self.run_transaction(now, ballot, round, base_state),
             Some(Resolved::MustComplete(found, base_state)) => {
-                self.complete_bundle(now, ballot, round, &found, base_state)
+                self.complete_bundle(now, ballot, round, &found, base_state);
             }
             // A bundle that may be chosen has keys that were not prepared. Prepare again with them, if they fit into one round.
             Some(Resolved::NeedsMoreKeys { all_keys, latest }) => {

@@ -96,13 +96,13 @@ pub(super) fn snapshot(
     let has_state = |voter: usize, state: &Vec<KnownChosen>| states.get(&voter) == Some(state);
     let majority_state = states.values().find(|state| quorums.is_met(|voter| has_state(voter, state)))?;
     let majority = replies.iter().filter(|(voter, _)| has_state(**voter, majority_state));
-    find_bases(keys, majority.map(|(voter, votes)| (*voter, votes.as_slice())), quorums)
+    find_bases(keys, &majority.map(|(voter, votes)| (*voter, votes.as_slice())), quorums)
 }
 
 /// Each key's base. `replies` has each replica's slot and its votes, in the order of `keys`. `None` if no replica sent a needed value.
 fn find_bases<'a>(
     keys: &[Key],
-    replies: impl Iterator<Item = (usize, &'a [Vote])> + Clone,
+    replies: &(impl Iterator<Item = (usize, &'a [Vote])> + Clone),
     quorums: &Quorums,
 ) -> Option<BTreeMap<Key, Base>> {
     let (required_replica, local_record) = (None, None);
@@ -118,7 +118,7 @@ fn find_bases<'a>(
 /// Decides the next step from a majority's promises on `keys`. Returns `None` if no replica sent a value that is needed.
 pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums: &Quorums) -> Option<Resolved> {
     let replies = promises.iter().map(|(voter, promise)| (*voter, promise.votes.as_slice()));
-    let mut bases = find_bases(keys, replies, quorums)?;
+    let mut bases = find_bases(keys, &replies, quorums)?;
     let reports = merge_reports(promises);
     let view = MajorityView {
         bases: &bases,

@@ -122,7 +122,7 @@ impl World {
         if answers_read && node.installed.epoch == JOINT_EPOCH && scenario.fault == Some(Fault::ReadsOnTheOldMajority) {
             let old_quorums = voter_change::quorums(&scenario, OLD_EPOCH);
             voter_change::with_quorums(&mut node.proposer, old_quorums, |proposer| {
-                proposer.on_message(now, from, message)
+                proposer.on_message(now, from, message);
             });
         } else {
             tampering::pass_answer(scenario.fault, &mut node.proposer, now, from, message);

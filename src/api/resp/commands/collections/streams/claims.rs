@@ -165,7 +165,7 @@ struct ClaimOptions {
 }
 
 /// A claim in progress: a consumer takes over pending entries.
-struct Claim<'a> {
+struct EntryClaim<'a> {
     stream: &'a Stream,
     edit: StreamEdit<'a>,
     group: Vec<u8>,
@@ -180,7 +180,7 @@ struct Claim<'a> {
     dropped: Vec<StreamId>,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> EntryClaim<'a> {
     fn new(
         stream: &'a Stream,
         group: &ConsumerGroup,
@@ -274,7 +274,7 @@ fn xclaim(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Rep
     // As in Redis, a delivery time that is negative or in the future is replaced by the current time.
     options.delivered_at.take_if(|at| !(0..=now).contains(at));
     context.workspace.charge_pending_entries(ids.len(), group.name.len() + args.at(3).len())?;
-    let mut claim = Claim::new(stream, &group, options, context)?;
+    let mut claim = EntryClaim::new(stream, &group, options, context)?;
     if last_id > group.last_delivered_id {
         claim.edit.set_group(ConsumerGroup { last_delivered_id: last_id, ..group });
     }
@@ -304,7 +304,7 @@ fn xautoclaim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let mut indexes = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
         let scan_max = count.saturating_mul(AUTOCLAIM_SCAN_FACTOR).min(indexes.len());
         context.workspace.charge_pending_entries(count.min(scan_max), group.name.len() + context.args.at(3).len())?;
-        let mut claim = Claim::new(stream, &group, options, context)?;
+        let mut claim = EntryClaim::new(stream, &group, options, context)?;
         for index in indexes.by_ref().take(scan_max) {
             context.workspace.charge_elements(ELEMENTS_PER_PENDING_ENTRY)?;
             claim.claim_entry(stream.pending_at(index).id);

@@ -47,7 +47,7 @@ pub(super) fn parse_range_bound(word: &[u8], sequence: u64) -> Result<StreamId, 
 }
 
 pub(super) fn parse_ids(args: Args<'_>, from: usize) -> Result<Vec<StreamId>, Refusal> {
-    args.from(from).map(|word| parse_id(word)).collect()
+    args.from(from).map(parse_id).collect()
 }
 
 /// The first id of a range. An id after `(` is exclusive.

@@ -234,7 +234,7 @@ impl Bank {
                     self.increment_ordered_key(any_node, 1);
                 }
                 (RequestKind::Snapshot, Answer::Transaction(transacted)) => {
-                    self.check_snapshot(acknowledged_before, &transacted)
+                    self.check_snapshot(acknowledged_before, &transacted);
                 }
                 _ => {}
             }
