@@ -21,7 +21,7 @@ PLAIN_ROWS = [
     ("reads through the quorum, 64 clients", "quorum GET, 64 clients", "etcd, linearizable"),
     ("local reads, 50 clients", "GET, 50 clients", "`redis-server`"),
     ("the same, 16 in each pipeline", "GET, 50 clients, 16 in a pipeline", "`redis-server`"),
-    ("writes, 64 at a time", "SET, 64 at a time", "Redis, two replicas, syncing"),
+    ("writes, 64 clients that wait for a replica", "SET, 64 at a time", "Redis, two replicas, syncing"),
 ]
 
 
