@@ -1,7 +1,8 @@
 //! The template for a new backup, and its ancestry: which history the backup continues, and which histories came before that one. Restores
-//! use the ancestry to prefer a cluster's successor, and retention uses it to delete the predecessors.
+//! use the ancestry to prefer a cluster's successor, and retention uses it to delete the ancestors.
 //!
-//! - A *history* is the series of one cluster's backups. Its *head* is its last backup.
+//! - A *history* is the series of one cluster's backups of one kind (scheduled or manual) and one scope (everything, an org or a shard).
+//!   Its *head* is its last backup.
 //! - An *ancestor* is an older history that this one replaces: that of a cluster which this one was restored from, or one without rows.
 //! - A *storage id* is the random id of a data directory. A cluster is recognized by those of its members, which a manifest lists in
 //!   `disks`.
@@ -18,8 +19,8 @@ use crate::cluster::status::ClusterStatus;
 /// How many recent storage ids a manifest lists, in addition to those needed to recognize other histories.
 const RECENT_DISKS_MAX: usize = 1024;
 
-/// After a backup, the running time continues at least this many milliseconds past the time in its id. The millisecond between is left
-/// for the final backup of a stopping node, whose id must sort after that backup and before any later one (`scheduler/stop.rs`).
+/// If the last backup's id has the running time T, the scheduler resumes at T + 2 ms or later. T + 1 is reserved for the final backup of a
+/// stopping node, whose id must sort after that backup and before any later one (`scheduler/stop.rs`).
 pub(super) const BACKUP_ID_GAP_MS: i64 = 2;
 
 /// A cluster's scheduled and manual backups are separate histories.
@@ -161,7 +162,8 @@ impl BackupTemplate {
         let last_running_time = match repository.restore_point(last, None).await {
             Ok(point) if point.manifest.began_ms.is_some() => point.running_time(),
             Err(error) if !error.is_unreadable() => return Err(error),
-            // The manifest is unreadable, or has no start date: the program's first version wrote it, whose dates may jump.
+            // The manifest is unreadable, or has no start date: the program's first version wrote it, and that version's dates may jump. So
+            // use the time in the backup's id.
             _ => last.run.running_time_ms(),
         };
         Ok(ResumePoint { last_backup, running_time: Some(last_running_time.saturating_add(BACKUP_ID_GAP_MS)) })
@@ -214,7 +216,7 @@ impl BackupTemplate {
         own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.last_backup_id));
         own.ancestors.dedup_by_key(|ancestor| ancestor.history);
         for disks in [&mut own.disks, &mut own.restored_from_disks] {
-            // Keep one id for each history that this list links to.
+            // If this list shares ids with a history's head, one of them must survive the truncation.
             let needed: Vec<_> = heads.iter().filter_map(|(_, head)| shared_disk(head, disks)).collect();
             disks.truncate(RECENT_DISKS_MAX);
             *disks = union_of_disks(disks, &needed);

@@ -130,7 +130,7 @@ fn now_ms() -> i64 {
 
 impl RepositoryOptions {
     /// Fails if `--key-file` or `--scratch` was given for a plain directory, which has one SQLite file per shard and is not a repository.
-    /// It is never encrypted, so a key must not be silently ignored.
+    /// It is never encrypted, so `--key-file` must not be silently ignored. Only the flag is checked, not `OUTRIGGER__BACKUP__KEY_FILE`.
     pub(super) fn reject_for_plain_directory(&self) -> Result<(), Failure> {
         if self.key_file.is_none() && self.scratch.is_none() {
             return Ok(());
@@ -138,8 +138,8 @@ impl RepositoryOptions {
         Err(Failure::Usage("--key-file and --scratch are for a repository: name one with s3:// or file://".to_owned()))
     }
 
-    /// Opens the repository. Failed requests are retried for `retry_for`. Without that, they are retried only once the store has answered,
-    /// since a wrong address is the likelier cause before.
+    /// Opens the repository. Failed requests are retried for `retry_for`. If that is `None`, retries begin only after the store's first
+    /// answer. Until then, a wrong address is the likelier cause of a failure.
     pub(super) fn open(&self, location: &Location, retry_for: Option<Duration>) -> Result<Arc<Repository>, Failure> {
         let key_file_from_env =
             || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -298,7 +298,7 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
     Ok(packer)
 }
 
-/// Prints the backups of the repository, and up to when the changes after each history's last one are recorded.
+/// Prints the backups of the repository, and for each scheduled one, up to when the changes after it are recorded.
 pub(super) async fn list(repository: &Repository, history: Option<BackupId>, json: bool) -> Result<(), Failure> {
     let line = || "restore: listing the backups".to_owned();
     let mut names = with_progress(repository, line, repository.backups()).await?;

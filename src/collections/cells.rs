@@ -2,7 +2,7 @@
 //! byte strings (*cells*) with random access.
 //!
 //! ```text
-//!   format: 1 │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
+//!   format, 1 byte (= 1) │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
 //! ```
 //!
 //! Numbers are big-endian. An *end* is the offset at which a cell ends, counted from the first byte of the first cell. Shard files and
@@ -122,7 +122,7 @@ impl Cells {
 
     /// A copy with these changes, which have to be in index order. Allocates once, and no more than it needs.
     pub(super) fn spliced<'a>(&self, splices: impl Iterator<Item = Splice<'a>> + Clone) -> Self {
-        // Pairs each change with the unchanged cells before it.
+        // Pairs each change with the unchanged cells before it. An empty change is added at the end, for the cells after the last one.
         let steps = splices.chain([Splice::remove(self.count..self.count)]).scan(0, |next, splice| {
             let kept = *next..splice.range.start.clamp(*next, self.count);
             *next = splice.range.end.clamp(kept.end, self.count);

@@ -54,7 +54,7 @@ impl PodScaling {
 
     /// A pod of the set is ready only if it votes, because disruption budgets and rollouts count each ready pod as a vote.
     pub(super) fn check_ready(&self, handshake: &NodeHandshake) -> Result<(), String> {
-        // During a change, `old_voters` are the voters from before it. So a new voter counts only once the change is over.
+        // `old_voters` are the current voters, or during a change those from before it. So a new voter counts only once the change is over.
         let votes =
             || handshake.slot().is_some_and(|slot| handshake.membership().old_voters().contains(&slot.replica()));
         let Some(status) = self.status().filter(|_| !votes()) else { return Ok(()) };
@@ -67,8 +67,8 @@ impl PodScaling {
         if tokio::time::timeout(HAND_OVER_WITHIN, reconciler.wait_until_may_stop()).await.is_err() {
             return tracing::warn!("the scale-down did not end in time; this node stops all the same");
         }
-        // A change of voters passes through a *joint* epoch, in which both the old and the new ones vote. A voter that has missed its end
-        // would need this node to learn of it.
+        // A change of voters passes through a *joint* epoch, in which both the old and the new ones vote. A voter that is still in the
+        // joint epoch may depend on this node to learn that it is over. So wait until all live voters announce the new epoch.
         let is_behind = || {
             let now = view.cluster();
             now.nodes.iter().any(|node| node.live && node.role == Role::Voter && node.epoch < Some(now.epoch))

@@ -21,7 +21,7 @@ pub const OPEN_SHARDS_MAX: usize = 128;
 pub struct StoreConfig {
     /// Where the shard files are.
     pub root_dir: PathBuf,
-    /// How long a shard may sit unused before the store closes it. One that is held stays open.
+    /// How long a shard may sit unused before the store closes it. One to which a handle is still held stays open.
     pub idle_evict_after: Duration,
     /// The longest key, in bytes.
     pub key_bytes_max: usize,

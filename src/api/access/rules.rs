@@ -4,7 +4,7 @@
 //!   uid, gid from the kernel ─┐
 //!   the presented token ──────┴─► ClientIdentity ─┐
 //!   rules, in any order ──────────────────────────┼─► check ─► allowed, or why not
-//!   the right that is needed ─────────────► Want ─┘
+//!   the right that is needed ───────► Permission ─┘
 //! ```
 //!
 //! With no rules, everything is allowed. With any rule, whatever no rule allows is denied. Rules only grant rights and never revoke them,

@@ -18,7 +18,8 @@ use crate::types::{Flaw, Org, ShardId};
 /// How long a copy waits for a permit before it is refused as busy.
 const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a copy waits while this node may hold only part of a transaction in the shard. Comparing a large shard takes seconds.
+/// How long a copy waits while this node may hold only part of a transaction in the shard. Comparing a large shard takes seconds. With a
+/// majority, it also bounds how long `salvage` tries to catch up.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A copy of a shard, and the permit that limits how many copies exist at once.
@@ -66,13 +67,14 @@ impl Service {
     pub(in crate::api) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
         let _token = self.track_request_unless_draining()?;
         let permit = self.copy_permit().await?;
-        // Try to complete the copy, but go on if that fails. The result is then marked as `Flaw::Behind`.
+        // Try to bring this node's rows of the shard up to date, but go on if that fails. The result is then marked as `Flaw::Behind`.
         let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
         let (store, id) = (Arc::clone(self.store()), shard.clone());
         if !store.exists(shard) && !store.shards_missing_rows().contains(shard) {
             return Ok(None);
         }
+        // True if there is a majority, and any repair of a partial transaction has finished.
         let can_repair = self.has_majority(shard) && store.wait_for_repair(shard, REPAIR_TIMEOUT).await.is_ok();
         let salvaged = self.blocking(Some(&shard.org), move |wanted| {
             store.shard(&id).salvage(can_repair, &|| wanted.is_still_wanted())

@@ -155,7 +155,8 @@ async fn run_plan(
     plan: &RestorePlan,
 ) -> Result<(), BackupError> {
     let history_and_date = |point: &RestorePoint| {
-        // `recorded_plan` finds this backup again only by a date at which it had ended, even if its last write is earlier.
+        // `recorded_plan` considers only backups that had ended by the recorded date. So that date must not be before this backup's end,
+        // even if its last write is earlier.
         let backup_end_date = point.name.ended;
         (point.name.history, point.restorable_until().max(backup_end_date))
     };

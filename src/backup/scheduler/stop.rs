@@ -82,7 +82,8 @@ async fn wait_until_changes_stop(context: &SchedulerContext, change_feed: &Backu
     }
 }
 
-/// Backs up this node's copy without a majority, unless that could hide newer data. `record` is the latest that this node knows.
+/// Backs up this node's copy without a majority, unless that could hide newer data. `record` is the latest lease record that this node
+/// knows.
 pub(super) async fn make_final_backup(
     context: &SchedulerContext,
     change_feed: &Arc<BackupFeed>,
@@ -108,6 +109,7 @@ pub(super) async fn make_final_backup(
     // The repository's latest backup must be the one that the lease record names. Otherwise this node's copy may be older than that backup.
     let latest_backup_id = saver.backup.latest.map(|name| name.run);
     if latest_backup_id != record.last_backup_id {
+        // If that backup has exactly what this node has, no other is needed.
         return if saver.is_unchanged() {
             Ok(())
         } else {
@@ -129,8 +131,8 @@ pub(super) async fn make_final_backup(
 
 /// The time for the id of a final backup. `None` stands for the current date.
 ///
-/// A restore takes the backup with the highest id. No majority has confirmed this one, so it gets the lowest possible id, and any backup
-/// that a holder still makes takes precedence.
+/// A restore takes the backup with the highest id. No majority has confirmed this one, so it gets the lowest id after the last backup's,
+/// and any backup that a holder still makes takes precedence.
 fn final_backup_time(record: &LeaseRecord) -> Option<i64> {
     /// `BackupRun::begin` raises a time that is too low to just after the last backup's id.
     const JUST_AFTER_LAST_BACKUP: i64 = 0;

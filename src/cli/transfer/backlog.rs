@@ -26,7 +26,7 @@ pub(super) struct Backlog {
     claimed: HashMap<DatabaseKey, Option<Duration>>,
     /// The notifications of all changes before this time have been received.
     pub(super) notified_until: Duration,
-    /// Since when changes may be missing from the queue, and why.
+    /// The first gap that was noted: since when changes may be missing from the queue, and why.
     pub(super) gap: Option<(Duration, &'static str)>,
 }
 
@@ -44,7 +44,7 @@ impl Backlog {
         }
     }
 
-    /// Records that changes may be missing. A gap that is recorded already is kept.
+    /// Records that changes may be missing. A gap that is recorded already is kept, even if `since` is earlier.
     pub(super) fn note_gap(&mut self, since: Duration, why: &'static str) {
         self.gap.get_or_insert((since, why));
     }

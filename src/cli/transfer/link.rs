@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The total back-off in one outage. It is longer than a restart or a failover takes.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
-/// Why a step was not done.
+/// Why an exchange with the server, or the move of a key, failed.
 pub(super) enum StepFailure {
     /// A transient failure: another try may succeed. It is unknown whether this one had an effect.
     Transient(String),
@@ -85,8 +85,8 @@ pub(super) struct Link<'a> {
     wire: Option<(RespConnection, u64)>,
     /// The database of the next commands.
     pub(super) database: u64,
-    /// Set only if the server is an Outrigger node. The link then sends `READWRITE` when it connects, so that lists and counts include what
-    /// other nodes have acknowledged.
+    /// Set only if the server is an Outrigger node. The link then sends `READWRITE` when it connects. On Outrigger that turns on quorum
+    /// reads, so that lists and counts include what other nodes have acknowledged.
     pub(super) reads_quorum: bool,
     /// How many connections it has made. A `WATCH` is lost when its connection breaks.
     pub(super) connection_count: u64,
@@ -150,7 +150,8 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Sends the pipeline once, and reads its replies. Strings beyond `bytes_max` in total are dropped, except very short ones.
+    /// Sends the pipeline once, and reads its replies. Strings beyond `bytes_max` in total are replaced by `Frame::Dropped`, which holds
+    /// their length. Very short ones are always kept, so 0 suffices for short replies.
     pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, StepFailure> {
         let (mut wire, selected) = match self.wire.take() {
             Some(connected) => connected,

@@ -1,7 +1,7 @@
 //! The stored form of a node in the tree of a large collection, and the source from which nodes are loaded. Each node is one row, a *page*.
 //!
 //! As in a B-epsilon tree, a node buffers changes that are meant for its children. It stores them as *splices*, such as "keep 2 cells,
-//! remove 1, insert 2", and the list of all *inserted cells* (`changes.rs`). A *cell* is one byte string of a sequence.
+//! remove 1, insert 2", and the list of all *inserted cells* (`changes.rs`). A *cell* is one byte string of the collection.
 //!
 //! ```text
 //!   page     page version, 8 bytes │ node
@@ -98,7 +98,7 @@ impl TreeNode {
         self.loaded.len()
     }
 
-    /// For the top of a tree: the pointer to its only child, the root.
+    /// For the node in a collection's head: the pointer to its only child, the root page.
     pub(super) fn root_pointer(&self) -> PagePointer {
         self.pointer(0)
     }
@@ -153,8 +153,8 @@ impl PageRef {
 
 /// Where a paged collection finds its pages.
 pub trait PageSource {
-    /// `None` if the page is not available. The collection then gives wrong results, so the source has to record the miss. If
-    /// `is_pinned`, the page stays in memory as long as its collection.
+    /// `None` if the page is not available. The collection then gives wrong results, so the source has to record the miss: its user then
+    /// discards the results, gets the page and runs again. If `is_pinned`, the page stays in memory as long as its collection.
     fn page(&self, wanted: PageRef, is_pinned: bool) -> Option<TreeNode>;
 }
 

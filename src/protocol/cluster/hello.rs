@@ -22,17 +22,19 @@ pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
 /// cite are those of docs/protocol.md.
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::STREAMS.0 };
-/// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so gaps can be detected (rule 17).
+/// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
+/// transaction that it lacks (rule 17).
 pub const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. It appends its clock reading to its hello, and to each batch without messages.
 pub const VERSION_WITH_STEADY_TIME: u16 = 3;
-/// From this version on a node restores messages from patches.
+/// From this version on a node decodes delta-compressed messages (*patches*).
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
 pub const VERSION_WITH_FORWARDING: u16 = 8;
 /// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
-/// From this version on a copy is sent small records unasked, and an observer chooses the replica that relays its writes.
+/// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
+/// the replica that relays its writes.
 pub const VERSION_WITH_RELAYS: u16 = 9;
 
 /// The protocol versions that a program speaks, both ends included.
@@ -66,7 +68,7 @@ pub struct Hello {
     /// Its cluster's id.
     pub cluster: String,
     pub node: NodeId,
-    /// How often its data directory was opened.
+    /// How many times its data directory was opened.
     pub boot: u64,
     /// Its slot, which makes its ballots unique. `None` until it is a member.
     #[serde(default)]
@@ -276,6 +278,7 @@ fn check_membership(ours: &LocalNode, theirs: &Hello) -> Result<(), Refusal> {
         return Ok(());
     }
     let (node, us) = (theirs.node.clone(), ours.node.clone());
+    // These are the current voters, unless the epoch is joint.
     let voters = ours.membership.old_voter_names();
     let mut named = theirs.voters.clone();
     named.sort_unstable();
@@ -286,7 +289,7 @@ fn check_membership(ours: &LocalNode, theirs: &Hello) -> Result<(), Refusal> {
     if theirs.replication_factor != factor {
         return Err(Refusal::FactorsDiffer { node, us, epoch, theirs: theirs.replication_factor, ours: factor });
     }
-    // Compare slots only if the configuration records a disk of this node, or the node claims a voter's slot. Otherwise the node may since
+    // Compare slots only if the configuration records a disk of the peer, or the peer claims a voter's slot. Otherwise the peer may since
     // have been given a new slot for another disk, and a difference proves nothing.
     let is_known = ours.membership.newest_disk(&theirs.node).is_some()
         || theirs.slot.is_some_and(|slot| ours.membership.is_voter(slot.replica()));

@@ -19,8 +19,8 @@
 //!
 //! A write that finds the disk full may leave its batch behind, torn or complete. It must be retried before any other, at the same offset.
 //!
-//! After any other failed write, and after every failed sync, the journal is poisoned, and the header says so: what the
-//! page cache now claims to hold may not be on the disk, and no later process can tell.
+//! After any other failed write, and after every failed sync, the journal is *poisoned*: it takes no more writes. `writer.rs` records that
+//! in the header, because what the page cache now claims to hold may not be on the disk, and no later process can tell.
 //!
 //! A damaged or poisoned disk is *fenced*: it must not vote under its id again. It may *start over* under a new id.
 
@@ -168,8 +168,8 @@ pub struct Journal {
     next_number: u64,
     /// The failure after which nothing more may be written.
     poisoned: Option<JournalError>,
-    /// Whether the journal contained the expiry marker when it was opened. The marker keeps builds that know no expiry from starting on
-    /// this data (`mark.rs`), so the driver must write it again before it drops old segments.
+    /// Whether the journal contained the expiry marker when it was opened. The marker is an entry that versions from before key expiry
+    /// cannot decode. It keeps them from starting on this data (`mark.rs`), so the driver must write it again before it drops old segments.
     had_expiry_marker: bool,
     _lock: Lock,
 }
@@ -289,7 +289,8 @@ impl Journal {
         self.segments.len()
     }
 
-    /// Writes one batch and makes it durable. `lsn`, a log sequence number, counts the entries up to the end of this batch.
+    /// Writes one batch and makes it durable. `lsn`, a log sequence number, is the caller's count of entries up to the end of this batch.
+    /// It is not stored, only returned in the `Durable`.
     pub fn append(&mut self, entries: &[Entry], lsn: Lsn) -> Result<Durable, JournalError> {
         if let Some(error) = &self.poisoned {
             return Err(error.clone());

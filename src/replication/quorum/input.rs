@@ -42,7 +42,7 @@ pub(super) enum Input {
     WriteLocally { proposal: Proposal, reply: oneshot::Sender<Decision> },
     /// One of the three above, for a request that is traced.
     Traced(Box<(Input, TracedUpdate)>),
-    /// A shard's file was read for tasks that waited for it.
+    /// The rows that parked work needs were read from the shard's file on another thread, or that failed.
     ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
     CommitFetchedRows { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
@@ -62,7 +62,8 @@ pub(super) enum Input {
     AwaitPeer { peer: NodeId, done: oneshot::Sender<()> },
     /// Replies once this node's undecided votes on the shard are committed.
     Settle { shard: ShardId, done: oneshot::Sender<()> },
-    /// During a change of voters: replies once the votes that this node cast before the joint `epoch` are decided. `slot` must be its own.
+    /// During a change of voters: replies once the votes that this node cast before the joint `epoch` are decided. The request is dropped
+    /// unless this node is still in `slot` and in that epoch, and has lost no file.
     AwaitOldEpochVotes { epoch: u64, slot: usize, done: oneshot::Sender<()> },
     /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
     RaisePromiseFloor { ballot: Ballot, done: oneshot::Sender<()> },
@@ -72,7 +73,7 @@ pub(super) enum Input {
     GetConnected { reply: oneshot::Sender<BTreeSet<usize>> },
     /// Adds their lineages to these rows, which are about to be sent to a peer.
     AddLineages { shard: ShardId, rows: Vec<(Key, store::StoredRow)>, reply: oneshot::Sender<Vec<(Key, Record)>> },
-    /// A report from the task that repairs this shard's inconsistent copy.
+    /// A report from the task that repairs this shard's *inconsistent* copy: one that may hold only part of a transaction.
     RepairProgress(ShardId, RepairProgress),
     /// A step of the garbage collection of tombstones.
     Gc(GcRequest),
@@ -80,7 +81,7 @@ pub(super) enum Input {
     Recovery(RecoveryRequest),
     /// Asks which voters can vote now.
     GetVoters { reply: oneshot::Sender<AvailableVoters> },
-    /// The shard files were synced, so that the journal before this batch can be dropped, or the sync failed.
+    /// The result of syncing the shard files. If it succeeded, the journal's batches before number `before` can be dropped.
     ShardFilesSynced { before: u64, result: Result<(), store::Error> },
     /// Stops forwarding updates to these peers, which are leaving.
     StopForwardingTo(Vec<NodeId>),
@@ -111,7 +112,7 @@ pub(super) enum GcRequest {
     /// Refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided. If an epoch
     /// is given, it must be the current one.
     RefuseOldBallots { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
-    /// Replies if all ballots up to the floor are already refused and settled.
+    /// Replies only if all ballots up to the floor are already refused and settled.
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards for which the driver still keeps a refusal.
     GetRefusals { reply: oneshot::Sender<Vec<ShardId>> },

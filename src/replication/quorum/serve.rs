@@ -2,11 +2,13 @@
 //! that ends with `Done` or `Failed`. `peer_client.rs` is the client side.
 //!
 //! The variants of `wire::Request` have terse names that are fixed by the wire format. `answer` passes each to a function that is named
-//! after what it does. The requests fall into four groups:
+//! after what it does. Requests that were added after protocol version 1 have types of their own, which `answer_newer_request` decodes. The
+//! requests are for:
 //!
 //! - comparing and fetching rows;
 //! - changing the membership;
 //! - garbage-collecting tombstones;
+//! - delivering a large Paxos message in several calls, its *chunks* (`receive_chunk`);
 //! - *scrubbing*, a background check that the replicas' rows have the same values.
 
 use std::sync::Arc;

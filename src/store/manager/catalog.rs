@@ -1,7 +1,8 @@
 //! Lists the orgs and shards of the store, with their sizes and statistics.
 //!
 //! - A shard is *non-empty* if it has a key with a value.
-//! - It has *unwritten* rows while memory holds rows that its file lacks.
+//! - It has *unwritten* rows while memory holds rows that its file lacks. It has *pending* changes if it has such rows, or keys whose last
+//!   write is not settled.
 //! - Its *figures* are its statistics and the time of its last scrub. Those of a closed file are cached, unless its values expire.
 
 use std::sync::Arc;
@@ -79,7 +80,7 @@ impl Store {
             // The cached checksum of the rows with a value is 0 if there are none.
             return summary.sum.live != 0;
         }
-        // An inconsistent copy cannot be listed, so it counts as non-empty.
+        // An inconsistent copy, one that may hold only part of a transaction, cannot be listed, so it counts as non-empty.
         if self.loaded_shard(id).is_some_and(|shard| shard.state.inconsistent.is_set()) {
             return self.exists(id);
         }

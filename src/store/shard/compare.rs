@@ -7,7 +7,7 @@
 //! The digest is kept up to date with the rows:
 //!
 //! ```text
-//!   apply: the digest in memory changes with the rows; the same transaction updates or deletes the digest saved in the file
+//!   apply: the digest in memory changes with the rows; the same transaction saves it if it is small, else deletes the saved one
 //!   sync, close: the digest goes into the file
 //!   open: the digest is read from the file; if there is none (after a crash) it is built from the rows on first use
 //! ```
@@ -237,7 +237,8 @@ impl Shard {
     /// The maintained digest, including the overlay. `None` if it has to be built first.
     fn maintained_digest(&self) -> Result<Option<Digest>, Error> {
         let writer = self.file()?.writer()?;
-        // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent.
+        // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent. The digest needs the file's
+        // row for each key in the overlay, and the cache lookup saves reading it.
         let overlay_copy = self.state.overlay.copy_all_committed();
         let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
         drop(writer);

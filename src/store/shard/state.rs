@@ -218,6 +218,8 @@ impl Shard {
     pub(crate) fn committed_in_memory(&self, key: &Key) -> Option<Stored> {
         // Where a normal read would query the file, this one fails with `CacheMiss`.
         struct CacheMiss;
+        // `pending` is the key's frame in the overlay, if any. `file_version` is not a row's version: it identifies the state of the file
+        // at this lookup, which a cached row has to match.
         let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
         let file_row = || self.state.overlay.cached_row(file_version, key).or_read(|| Err(CacheMiss));
         let row = match pending {

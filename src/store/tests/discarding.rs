@@ -5,6 +5,7 @@
 //!   false.
 //! - `mark_complete` sets the complete mark, and `is_complete` reads it.
 //! - `root` is the checksum of all shards. It is known once `summaries` has been called.
+//! - `frame(shard, key, op, upd, ballot)` and `put(shard, key, value, ballot)` build frames. A put's version is its ballot.
 //! - An *image* is a snapshot of the files. It and the other shared helpers are in `mod.rs`.
 
 use std::io;
@@ -537,7 +538,7 @@ fn the_gc_floor_and_the_complete_mark_are_synced_before_the_call_returns() {
     assert!(synced());
 }
 
-/// If only its file keeps a write, the file's directory entry has to survive a power failure too.
+/// Without a journal, a write exists only in its shard's file. So the file's directory entry has to survive a power failure too.
 #[tokio::test]
 async fn a_write_without_a_journal_syncs_its_directory() {
     let dir = fast_dir();

@@ -162,8 +162,8 @@ fn a_removed_log_is_detected() {
     assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [shard_a()]);
 }
 
-/// A failed file is set aside with its log. The shard continues with a new file, which gets the frames that waited in
-/// memory.
+/// A failed file is set aside with its log. The shard continues with a new file, which lacks the old rows and takes later writes. Reads and
+/// backups are refused until the shard is marked as restored.
 #[test]
 fn an_unusable_file_is_replaced_by_a_new_one() {
     let mut fixture = Fixture::new();

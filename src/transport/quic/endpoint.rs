@@ -31,9 +31,9 @@ const UNI_STREAMS_MAX: u32 = 2;
 /// How much one peer may send unread. Enough for every stream to be full, with requests one way and answers the other,
 /// so that unread bulk data cannot block votes.
 const WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (2 * BIDI_STREAMS_MAX + UNI_STREAMS_MAX);
-/// How many bytes one peer may leave unacknowledged. This limit must never be reached: a vote would then wait for bulk data to arrive, and
-/// priority does not help data that quinn has not admitted. Each stream's own window bounds what it has in flight, and quinn counts up to
-/// as much again of acknowledged data, while it still holds part of the same buffer.
+/// How many bytes one peer may leave unacknowledged. This limit must never be reached: writing a vote would then block behind bulk data,
+/// whatever its priority. The streams' own windows bound what is in flight to `WINDOW_BYTES`. The limit is twice that, because quinn counts
+/// acknowledged bytes until their whole buffer is freed.
 const SEND_WINDOW_BYTES: u64 = 2 * WINDOW_BYTES as u64;
 /// The buffer size to ask of the kernel, which may give less. It holds what arrives while this process waits for a core.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;

@@ -61,8 +61,8 @@ impl Service {
         Ok(latest_row)
     }
 
-    /// The resources of a request that may read any number of pages, which only one with the long timeout may. Its memory is limited as
-    /// usual.
+    /// The resources of a request that may read any number of pages. Setting `has_long_timeout`, as for a large transaction, lifts the
+    /// limit on pages. Its memory is limited as usual.
     pub(in crate::api) fn resources_without_page_limit(self: &Arc<Self>, shard: &ShardId) -> Arc<RequestResources> {
         let mut resources = RequestResources::new(Arc::clone(self), shard.clone());
         resources.has_long_timeout = true;
@@ -93,7 +93,8 @@ impl Service {
     }
 }
 
-/// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged.
+/// Retains the pages of this collection that are replaced from now on. Does nothing if the value is not paged, or if too many requests
+/// already retain pages. `is_retaining` is then unchanged.
 fn retain_pages_of(head: &Value, resources: &mut Arc<RequestResources>) {
     // The generation is the id that all pages of one collection share.
     if let Some(generation) = generation_of(head) {
@@ -114,7 +115,9 @@ impl Caller {
         self.service().assemble(get, row).await
     }
 
-    /// Creates the assembler for a transaction that is about to run. From now on, replaced pages of the keys that it reads are retained.
+    /// Creates the assembler for a transaction that is about to run. From now on, replaced pages are retained for the keys that its first
+    /// `SMALL_KEYS_MAX` operations read, and for those that it reads and overwrites. For its other reads, retaining starts after the
+    /// transaction.
     ///
     /// Refuses a transaction that would read and overwrite a collection, and might be unable to return that collection afterwards.
     pub(in crate::api) async fn assembler<'a>(

@@ -4,7 +4,8 @@
 //! A large collection is a tree of *pages* under a *head*, its key's row. All its pages share an id, its *generation*.
 //!
 //! A head names exact versions of its pages. So a page is missing if a writer has replaced it since the head was read, or if this node's
-//! copy is stale. The first retry only reads the head again. Later ones fetch the missing pages from a quorum.
+//! copy is stale. The first retry only reads the head again. Later ones fetch the missing pages from a quorum. To *retain* pages is to keep
+//! their old versions in memory when writers replace them.
 //!
 //! An attempt that lacks something ends with a `Stop`. Three methods prepare the next attempt, each built on the one after it:
 //!
@@ -33,7 +34,7 @@ use crate::types::{Key, ShardId};
 
 /// With this many missing pages, the whole copy is considered stale, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
-/// How long a request waits for a first copy of the shard, before it asks for single pages.
+/// How long a request's first retry waits for the shard's file to be opened, or for a first copy of the shard to be fetched.
 pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// See the [module](self).
@@ -45,7 +46,8 @@ pub(in crate::api) struct RequestResources {
     pub(in crate::api) memory: WorkMemory,
     /// Keeps the shard's file open.
     open_file: Option<Arc<Shard>>,
-    /// The pages that writers have replaced since pages were last missing, so that a long read can continue on the collection as it was.
+    /// The retained pages: the old versions of those that writers have replaced since retaining began. With them, a long read can continue
+    /// on the collection as it was.
     replaced: Option<Arc<ReplacedRows>>,
     /// The pages that were read from a quorum.
     fetched: BTreeMap<Key, Bytes>,

@@ -17,6 +17,8 @@ use crate::api::resp::request::{Handler, HandlerContext, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
+// `Spec::new` takes the name, the arity (negative for a minimum), the flags, the positions of the keys, and the parser. `costs` replaces
+// the default estimate of processor work, and `in_scripts` says whether scripts may call the command.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("info", -1, "", NO_KEY, info)

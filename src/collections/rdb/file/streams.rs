@@ -37,7 +37,7 @@ struct Delivered {
     id: EntryId,
     at: i64,
     count: u64,
-    /// The owner's index among the consumers.
+    /// The owner's index in `owners`, which lists only the consumers that have pending entries.
     owner: Option<u32>,
 }
 

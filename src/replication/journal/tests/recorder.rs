@@ -1,4 +1,5 @@
-//! A wrapper of the real disk that records every operation. The crash tests build from that list every disk state that a crash could leave.
+//! A wrapper of the real disk that records changes to files, and syncs, but not the creation of directories or locking. The crash tests
+//! build from that list every disk state that a crash could leave.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //!
 //! 1. `commit_own_record` or `install_record` journals the record, and gets a *sealed* effect: one that depends on those entries.
 //! 2. `run_when_durable` holds the effect until the journal has been synced, and `run_effect` then carries it out.
-//! 3. `publish` hands the record to the store, which makes it visible to reads.
+//! 3. `make_visible` hands the record to the store (through `files`), so that reads see it. `commit_together` does so for a group.
 //! 4. `notify_waiters` informs all that waited: the configuration, background tasks, peers that asked for the record (*pulls*), and
 //!    clients.
 //!
@@ -22,7 +22,8 @@ impl Core {
     pub(super) fn commit_own_record(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
         match self.rounds.on_commit(address, record.ballot, stored) {
             Learned::Commit(commit) => self.commit_when_durable(now, commit, stored),
-            // `Known` may only mean that a newer vote has replaced this one. The record is then still needed, as its clients wait for it.
+            // `Known` does not prove that the record is stored: a newer vote may have replaced this one. The record is then still needed,
+            // as its clients wait for it.
             Learned::Known | Learned::Missing => {
                 self.install_record(now, address, record, stored);
             }

@@ -65,7 +65,8 @@ impl Core {
         }
     }
 
-    /// Handles the second value that may follow an empty batch: a member's messages to relay, or a clock reading.
+    /// Handles a *trailer*, a second value that may follow an empty batch. It is either an observer's announcements of commits, which this
+    /// node relays to the shard's other subscribers, or a clock reading.
     fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
         if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
             && let Some(from) = self.members.slot_of(node)
@@ -213,7 +214,7 @@ impl Core {
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
                 if !is_visible && !self.gets_all_commits(&address.shard) {
-                    // The home may not know yet that this node follows the shard.
+                    // The home may not know yet that this node subscribes to the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
                 }
                 match self.requests.on_home_decision(id, decision, &mut self.rounds) {
@@ -284,7 +285,7 @@ impl Core {
             Learned::Commit(commit) => self.commit_when_durable(now, commit, stored),
             // Records that cannot be stored must not pile up in memory either.
             Learned::Missing if !self.rounds.can_store_records(&self.files) => self.files.mark_record_dropped(),
-            // The record may be a deletion, but without a local row it would free nothing.
+            // The remaining disk space is reserved for deletions. The record may be one, but without a local row it would free nothing.
             Learned::Missing if stored.row.is_none() && self.files.refuses_peer_values(&address.shard) => {
                 self.files.mark_record_dropped();
             }
@@ -294,7 +295,7 @@ impl Core {
 
     /// Whether to store records chosen for this address. The sender may not know yet that the shard is no longer used here.
     fn wants_records(&self, address: &Address) -> bool {
-        // While shutting down, only a voter takes a new configuration. An observer ignores it, since it may be the one that removes the
+        // While shutting down, only a voter takes a new configuration. An observer ignores a new configuration, which may remove that
         // observer. The observer's disk thus keeps its slot, and it can accept local writes if it restarts without peers.
         if self.requests.is_leaving() && self.members.is_configuration(address) {
             let votes_on_configuration = self.rounds.is_replica(self.members.me(), &address.shard);

@@ -75,7 +75,8 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         collector.count().await;
         let now = collector.handles.clock.now();
         // A tombstone's ballot is a timestamp, and so normally gives its age. That fails if ballots are in the future, after clocks were
-        // wrong. For that case, record the ceiling now: all ballots below it are at least as old as this sample.
+        // wrong. For that case, record the ceiling now: all ballots below it are at least as old as this sample. Once the sample is old
+        // enough, its ceiling can serve as the GC floor.
         collector.schedule.sample_ceiling(now, collector.handles.handshake.durable_ceiling());
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
@@ -116,8 +117,8 @@ pub(in crate::replication::quorum) async fn collect_early(handles: Handles, requ
     }
 }
 
-/// The GC floor for a time, in nanoseconds. Ballots are timestamps. A floor gets a form that no round's ballot has, so that no proposer
-/// mistakes the floor for its own write.
+/// The GC floor for a time, in nanoseconds. Ballots are timestamps. `overwritten` rounds down to an odd number, which no round's ballot is,
+/// so that no proposer mistakes the floor for its own write.
 fn gc_floor_at(time: i64) -> Ballot {
     Ballot(time).overwritten()
 }

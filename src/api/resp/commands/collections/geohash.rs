@@ -3,7 +3,7 @@
 //! The constants are those of Redis, so that scores and distances are the same here and there.
 //!
 //! A score is that of a sorted set's member, and names one *cell* of a grid over the map. `GeoArea` turns the area of a search into ranges
-//! of scores. In the code, `east_west` is east to west, and `north_south` is north to south.
+//! of scores.
 
 use std::collections::BTreeSet;
 use std::f64::consts::FRAC_PI_2;

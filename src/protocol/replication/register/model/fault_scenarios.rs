@@ -6,6 +6,11 @@
 //! - `network` rules out some messages. With `cut_0_1`, nodes 0 and 1 cannot reach each other, so both need node 2 for a majority.
 //! - `budget` says how often each kind of failure may happen. `may_crash` and `may_time_out` limit those failures to some nodes.
 //! - `slow_disks`: on these nodes a sync is a step of its own, so other events can come before it.
+//! - `without_commit_messages`: a proposer does not tell the other nodes that its record is chosen.
+//! - `delays_self_messages`: these nodes do not receive their own messages at once.
+//! - `ceilings_raised_every_round`: ceilings are so low that every round has to raise them.
+//! - `compared_by_new_voters`, `compared_with_old_voters`: in a change of voters, new voters compare their rows with old ones. The first
+//!   limits which new voters do so, and the second with which old ones.
 //! - `node_1_clock_ahead`: node 1's ballots are higher than those of the others, until those retry.
 //!
 //! A *direct round* is one that skips the Prepare. The *outbox* is where local writes wait until they are proposed.

@@ -4,7 +4,7 @@
 //!
 //! - A *try* is one evaluation of a client's update that was sent out for votes, under one ballot or several.
 //! - The *base* is the highest record that a majority reported. Its *lineage* lists the ballots that it was built on.
-//! - A *direct round* skips the Prepare.
+//! - A *direct round* skips the Prepare. It must follow a record of the same node, and use the ballot right after that record's.
 //! - A vote is *open* until it is known to be chosen.
 
 /// A broken rule, with its number in docs/protocol.md.
@@ -32,7 +32,7 @@ pub(super) enum Fault {
     DirectBallotReused,
     /// Rule 5: a direct round follows another node's record.
     DirectAfterOtherNode,
-    /// Rule 5: a direct round uses a later ballot than the one right after its record's.
+    /// Rule 5: a direct round uses a later ballot than the one right after the previous record's.
     DirectAtLaterBallot,
     /// Rule 6: a Read is answered with what is not yet on disk.
     UnflushedRead,
@@ -40,11 +40,11 @@ pub(super) enum Fault {
     ReadFromUnchosenVote,
     /// Rule 8: a record not known to be chosen is copied, and counts as a vote.
     UnchosenRecordCopiedAsVote,
-    /// Rule 9: a local write is taken for a vote of its node, whatever that has promised or voted for.
+    /// Rule 9: a local write is taken for a vote of its node, regardless of the node's promises and votes.
     LocalWriteStoredAsVote,
     /// Rule 9: a local write is proposed without the condition that the key's current version is lower.
     LocalWriteWithoutCondition,
-    /// Rule 9: a write after a local write uses a direct round whose ballot is below that local write.
+    /// Rule 9: a write after a local write uses a direct round whose ballot is below that local write's version.
     DirectBelowLocalWrite,
     /// Rule 13: a disk goes on voting without its shard's file.
     VotesWithoutFile,
@@ -72,7 +72,7 @@ pub(super) enum Fault {
     TombstoneDroppedOnceChosen,
     /// Rule 10: tombstones are dropped, and the GC floor stays where it is.
     GcWithoutFloor,
-    /// Rule 10: "no record" ranks below every record, instead of ranking as the GC floor.
+    /// Rule 10: when the answers to a Prepare are compared, "no record" ranks below every record, instead of ranking as the GC floor.
     AbsentIgnoresGcFloor,
     /// Rule 10: the GC floor is raised on a replica that lacks something chosen up to it.
     GcWithoutComparison,
@@ -80,7 +80,8 @@ pub(super) enum Fault {
     GcWithoutRefusing,
     /// Rule 10: a replica's rows are compared while it has open votes up to the new GC floor.
     GcCompareBeforeSettling,
-    /// Rule 10: a tombstone is dropped although a round above the GC floor has chosen it again.
+    /// Rule 10: a tombstone's version is compared with the GC floor, instead of its ballot. So it is dropped although a round above the GC
+    /// floor has chosen it again.
     GcByVersion,
 }
 

@@ -38,7 +38,8 @@ const RECORD: &[u8] = &[FIXARRAY + 4];
 const PUT: &[u8] = b"\x81\xa1p";
 const ACCEPTED_ENTRY: &[u8] = b"\x81\xa1a\x92";
 const COMMITTED_ENTRY: &[u8] = b"\x81\xa1c\x92";
-/// The encoded bytes of a message body before its record or ballot, and after it.
+/// The encoded bytes of a message body before its record or ballot, and after it. As JSON, the first two are `{"Accept": {"record": _,
+/// "next": null}}` and `{"Accepted": {"ballot": _, "granted": false}}`.
 const ACCEPT: [&[u8]; 2] = [b"\x81\xa6Accept\x82\xa6record", b"\xa4next\xc0"];
 const ACCEPTED: [&[u8]; 2] = [b"\x81\xa8Accepted\x82\xa6ballot", b"\xa7granted\xc2"];
 const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
@@ -218,8 +219,11 @@ impl<'a> PackedReader<'a> {
         Some(Record { ballot, upd, op, lineage: Lineage(Arc::from(&*lineage)) })
     }
 
-    /// Reads a deletion or a put. The forms are those of [`Value`]'s `Serialize`: a pair of bytes and expiry, a map from the value's type
-    /// to its bytes, expiry and causes (the keyspace events that a collection's write stands for), or just the bytes.
+    /// Reads a deletion or a put. The forms are those of [`Value`]'s `Serialize`:
+    ///
+    /// - a pair: `[bytes, expiry]`;
+    /// - a map with one entry: `{type: [bytes, expiry, keyspace events]}`;
+    /// - just the bytes.
     fn op(&mut self) -> Option<Op> {
         if self.skip(PUT).is_none() {
             return self.via_serde();

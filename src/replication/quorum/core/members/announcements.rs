@@ -35,11 +35,13 @@ use crate::types::{Ballot, ShardId};
 const PUSHED_BYTES_MAX: usize = 32 << 10;
 /// Limits a node to a thousand batches a second, for up to a hundred observers.
 const PAUSE_PER_OBSERVER: Duration = Duration::from_millis(1);
-/// Half of `ARRIVAL_WAIT` in `rounds/gaps.rs`: a subscriber that lacks part of a transaction waits that long before it fetches the shard.
+/// A subscriber that lacks part of a transaction fetches the shard after `ARRIVAL_WAIT` (`rounds/gaps.rs`). The longest pause is half of
+/// that.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A replica that has been silent for this long may be dead, and is avoided as a relay.
 const RELAY_SILENCE_MAX: Duration = Duration::from_millis(100);
-/// This long after a replica's start, the other observers have connected to it too.
+/// An older connection is preferred for relaying, up to this age. Beyond it all rank equally, as the other observers have connected to the
+/// replica by then too.
 const RELAY_AGE_MIN: Duration = Duration::from_secs(15);
 
 impl Members {
@@ -54,7 +56,7 @@ impl Members {
         self.peers.iter().filter(holds_shard).map(|(slot, _)| *slot).collect()
     }
 
-    /// Announces a record that this node's proposer got chosen to the peers that hold the shard.
+    /// Tells the peers that hold the shard that a record proposed by this node was chosen.
     pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
         let commit = || Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } };
         let for_subscribers = || match record.op.value_bytes() {

@@ -90,14 +90,15 @@ impl Rounds {
         };
         Ok(answer.map(|body| {
             let message = BundleMessage { shard, body };
-            // A `Prepare` that was promised or outbid takes a claim. An outbid one does too, because on a busy key a long `Prepare` is
-            // always outbid, and the claim then protects its retry. Every later request of the round renews the claim.
+            // Only a round whose ballot has the kind `RoundKind::Claim` claims its keys. Its `Prepare` takes the claim if it was promised
+            // or outbid. An outbid one does too, because on a busy key a long `Prepare` is always outbid, and the claim then protects its
+            // retry. Every later request of the round renews the claim.
             let is_promised_or_outbid =
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
             if (is_prepare && is_promised_or_outbid) || self.claims.is_held_by(ballot) {
                 // The more bytes a round has to move, the longer its claim lasts.
                 let round_bytes = (request_bytes + message.transfer_cost()).max(keys.len() * KEY_COST_BYTES);
-                // This does nothing unless the ballot is of the kind that claims its keys.
+                // This does nothing for the other kinds of round.
                 self.claims.on_step(now.monotonic, &message.shard, keys, ballot, round_bytes);
             }
             message
@@ -190,7 +191,7 @@ impl Rounds {
     /// Stops voting on a shard whose file failed. An error says why the node has to stop voting altogether.
     pub(crate) fn stop_voting_on_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
         let lost_before = self.acceptor.lost().len();
-        // There are two limits on the number of shards: the acceptor's on those in which it refuses ballots, and `LOST_SHARDS_MAX`.
+        // `mark_file_lost` returns `None` if the acceptor already refuses ballots in too many shards. `LOST_SHARDS_MAX` is a second limit.
         let too_many = || format!("the files of more than {lost_before} shards cannot be used");
         let highest_vote = self.acceptor.mark_file_lost(shard).ok_or_else(too_many)?;
         if lost_before >= LOST_SHARDS_MAX {
