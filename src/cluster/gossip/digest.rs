@@ -196,7 +196,7 @@ mod tests {
     fn omitted(parsed: &mut DigestMessage<'_>, known: &Known) -> Vec<(String, OmissionCause)> {
         let mut left_out = Vec::new();
         parsed.drop_invalid_and_excess(known, |node, cause| {
-            left_out.push((node.trim_start_matches('0').to_owned(), cause))
+            left_out.push((node.trim_start_matches('0').to_owned(), cause));
         });
         left_out
     }

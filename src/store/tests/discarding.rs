@@ -219,7 +219,7 @@ struct Step {
     is_sync: bool,
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum StepKind {
     Removal,
     DirectorySync,

@@ -333,7 +333,7 @@ async fn unreadable_gossip_does_no_harm() {
     let valid = bad_ack("z", "key", 1, 1).to_vec();
     let mut random = SmallRng::seed_from_u64(7);
     let send = |bytes: Vec<u8>| {
-        assert!(net.inject(loopback(2), loopback(1), bytes), "the inbox must have space for the message")
+        assert!(net.inject(loopback(2), loopback(1), bytes), "the inbox must have space for the message");
     };
     // Send an oversized message, then random bytes, truncated messages, and messages with one byte changed.
     send(vec![0; GOSSIP_BYTES_MAX + 1]);

@@ -65,7 +65,7 @@ impl DiskModel {
                 self.pending.push(AtomicChange::Size { inode: self.cached_names[path], bytes });
             }
             DiskOperation::Write(path, at, bytes) => {
-                self.write(self.cached_names[path], usize::try_from(*at).unwrap(), bytes)
+                self.write(self.cached_names[path], usize::try_from(*at).unwrap(), bytes);
             }
             DiskOperation::Sync(path) => {
                 let inode = self.cached_names[path];
