@@ -471,41 +471,41 @@ impl crate::collections::RawCollection {
     #[doc(hidden)]
     pub fn stored(
         &self,
-        kind: crate::types::ValueType,
+        kind: impl Into<crate::types::ValueType>,
         options: crate::collections::EncodeOptions,
         random: impl FnMut() -> u64,
     ) -> (bytes::Bytes, Option<crate::collections::paged::PageWrites>) {
-        self.encode(kind, options, random)
+        self.encode(kind.into(), options, random)
     }
 
     #[doc(hidden)]
-    pub fn wants_pages(&self, kind: crate::types::ValueType, value_bytes_max: usize) -> bool {
-        self.is_too_large_for_flat(kind, value_bytes_max)
+    pub fn wants_pages(&self, kind: impl Into<crate::types::ValueType>, value_bytes_max: usize) -> bool {
+        self.is_too_large_for_flat(kind.into(), value_bytes_max)
     }
 
     #[doc(hidden)]
-    pub fn portion(&self, kind: crate::types::ValueType, start: usize, bytes_max: usize) -> (Self, usize) {
-        self.chunk_with_limit(kind, start, bytes_max)
+    pub fn portion(&self, kind: impl Into<crate::types::ValueType>, start: usize, bytes_max: usize) -> (Self, usize) {
+        self.chunk_with_limit(kind.into(), start, bytes_max)
     }
 
     #[doc(hidden)]
-    pub fn ends_with(self, kind: crate::types::ValueType, chunk: &Self) -> bool {
-        self.contains_chunk(kind, chunk)
+    pub fn ends_with(self, kind: impl Into<crate::types::ValueType>, chunk: &Self) -> bool {
+        self.contains_chunk(kind.into(), chunk)
     }
 
     #[doc(hidden)]
-    pub fn longest(&self, kind: crate::types::ValueType) -> usize {
-        self.largest_element_bytes(kind)
+    pub fn longest(&self, kind: impl Into<crate::types::ValueType>) -> usize {
+        self.largest_element_bytes(kind.into())
     }
 
     #[doc(hidden)]
-    pub fn next_portion(&self, kind: crate::types::ValueType, start: usize) -> (Self, usize) {
-        self.chunk_at(kind, start)
+    pub fn next_portion(&self, kind: impl Into<crate::types::ValueType>, start: usize) -> (Self, usize) {
+        self.chunk_at(kind.into(), start)
     }
 
     #[doc(hidden)]
-    pub fn portions(&self, kind: crate::types::ValueType) -> Vec<Self> {
-        self.split_into_chunks(kind)
+    pub fn portions(&self, kind: impl Into<crate::types::ValueType>) -> Vec<Self> {
+        self.split_into_chunks(kind.into())
     }
 }
 

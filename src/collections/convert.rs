@@ -100,7 +100,8 @@ impl RawCollection {
     }
 
     /// The whole collection in the flat form, unless that takes more than `bytes_max`.
-    pub fn flattened(&self, kind: ValueType, bytes_max: usize) -> Option<Self> {
+    pub fn flattened(&self, kind: impl Into<ValueType>, bytes_max: usize) -> Option<Self> {
+        let kind: ValueType = kind.into();
         if let Self::Flat(cells) = self {
             return (cells.bytes().len() <= bytes_max).then(|| self.clone());
         }
@@ -165,7 +166,8 @@ impl RawCollection {
     }
 
     /// A copy with the elements of `chunk`. A list appends them. In the other types they replace elements of the same name.
-    pub fn extended(self, kind: ValueType, chunk: &Self) -> Self {
+    pub fn extended(self, kind: impl Into<ValueType>, chunk: &Self) -> Self {
+        let kind: ValueType = kind.into();
         let elements = (0..chunk.len(kind)).map(|index| chunk.element(kind, index));
         match kind {
             ValueType::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,

@@ -53,7 +53,8 @@ impl RawCollection {
     }
 
     /// The number of elements. For a stream this counts all of its records; `count` (in `convert.rs`) gives its entries.
-    pub fn len(&self, kind: ValueType) -> usize {
+    pub fn len(&self, kind: impl Into<ValueType>) -> usize {
+        let kind: ValueType = kind.into();
         match self {
             Self::Flat(cells) if kind == ValueType::Hash => cells.len() / 2,
             Self::Flat(cells) => cells.len(),

@@ -16,7 +16,8 @@ use crate::types::ValueType;
 ///
 /// Bytes that are not UTF-8 are `{"base64": "…"}`. That cannot be a name in an object, so a hash with such a field is an array of
 /// `[field, value]`. A score is a string: JSON has no infinity, and its readers round numbers.
-pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
+pub fn to_json(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
+    let kind: ValueType = kind.into();
     let (cells, mut json) = (Cells::or_empty(bytes), serde_json::Serializer::new(Vec::new()));
     // Writing into memory cannot fail, and every name in an object is a string.
     let _ = match kind {
@@ -39,7 +40,8 @@ pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
 }
 
 /// The lossless inverse of [`to_json`]. The result is validated, and may be longer than the JSON.
-pub fn from_json(kind: ValueType, json: &[u8]) -> serde_json::Result<Bytes> {
+pub fn from_json(kind: impl Into<ValueType>, json: &[u8]) -> serde_json::Result<Bytes> {
+    let kind: ValueType = kind.into();
     let elements = || serde_json::from_slice::<Vec<JsonByteBuf>>(json);
     let bytes = match kind {
         ValueType::String => serde_json::from_slice::<JsonByteBuf>(json)?.0.into(),

@@ -90,7 +90,8 @@ pub trait Collection: Default + Clone + 'static {
 }
 
 /// Checks that these bytes are a flat value of this kind that commands could have produced.
-pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
+pub fn check(kind: impl Into<ValueType>, bytes: &Bytes) -> Result<(), Malformed> {
+    let kind: ValueType = kind.into();
     let cells = || Cells::open(bytes.clone())?.checked();
     match kind {
         ValueType::String => Ok(()),
@@ -103,7 +104,8 @@ pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
 }
 
 /// The number of fields, elements, members or stream entries in the stored bytes of a flat collection.
-pub fn count_flat_elements(kind: ValueType, bytes: &Bytes) -> usize {
+pub fn count_flat_elements(kind: impl Into<ValueType>, bytes: &Bytes) -> usize {
+    let kind: ValueType = kind.into();
     RawCollection::Flat(Cells::or_empty(bytes)).count(kind)
 }
 

@@ -12,6 +12,7 @@ mod client_2a3430ef;
 #[rustfmt::skip]
 #[path = "2a3430ef/items.rs"]
 mod items_2a3430ef;
+mod signatures;
 #[path = "a84aa74/store.rs"]
 mod store;
 

@@ -2,8 +2,8 @@
 
 impl crate::Value {
     #[doc(hidden)]
-    pub fn of_kind(self, value_type: crate::ValueType) -> Self {
-        self.with_type(value_type)
+    pub fn of_kind(self, value_type: impl Into<crate::ValueType>) -> Self {
+        self.with_type(value_type.into())
     }
 
     #[doc(hidden)]

@@ -51,7 +51,8 @@ const ONE_ELEMENT: usize = 1;
 const ONE_LISTPACK: usize = 2;
 
 /// Encodes a stored value as RDB. A collection must be flat, that is, without pages.
-pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
+pub fn write(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
+    let kind: ValueType = kind.into();
     let mut out = Vec::with_capacity(bytes.len() + 16);
     out.push(match kind {
         ValueType::String => STRING,
