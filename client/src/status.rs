@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::de::value::StringDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
 
@@ -30,6 +31,11 @@ pub enum Role {
     Barred,
 }
 
+fn role_or_observer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Role, D::Error> {
+    let name = StringDeserializer::<D::Error>::new(String::deserialize(deserializer)?);
+    Ok(Role::deserialize(name).unwrap_or(Role::Observer))
+}
+
 /// One node as the answering node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -39,7 +45,8 @@ pub struct NodeStatus {
     pub me: bool,
     /// Connected, or the answering node itself.
     pub live: bool,
-    /// What it does.
+    /// What it does. A role that only a later version knows is read as [`Role::Observer`], so it never counts as a vote.
+    #[serde(deserialize_with = "role_or_observer")]
     pub role: Role,
     /// Its data directory's id, once known.
     pub storage_id: Option<StorageId>,

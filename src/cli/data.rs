@@ -152,11 +152,11 @@ impl Ttl {
 
 impl Get {
     pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
-        let Some((kind, found)) = client.get_any(&self.key).await? else { return Err(no_value(&self.key, shard)) };
+        let Some((shape, found)) = client.get_shaped(&self.key).await? else { return Err(no_value(&self.key, shard)) };
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
-            writeln!(out, "{}", typed_line(kind, json_item(&item)))?;
+            writeln!(out, "{}", typed_line(shape, json_item(&item)))?;
         } else {
             out.write_all(&found.value)?;
             // On a terminal, keep the prompt off the value's last line. A file gets the exact bytes.
@@ -209,7 +209,7 @@ impl List {
         let mut listing = client.list(&self.prefix, self.keys_only).await?;
         // Written through a buffer as items come, so that a long list takes no more memory than a short one.
         let mut out = io::BufWriter::new(io::stdout().lock());
-        let (mut first, mut left_out, is_terminal) = (true, 0, io::stdout().is_terminal());
+        let (mut first, mut left_out, mut unknown, is_terminal) = (true, 0, 0, io::stdout().is_terminal());
         loop {
             let item = match listing.next_shaped().await {
                 Ok(item) => item,
@@ -219,8 +219,9 @@ impl List {
                 }
             };
             let Some((shape, item)) = item else { break };
-            // A large collection is listed with its length instead of its value. Count those, for the note at the end.
+            // Count the values that are left out, for the notes at the end.
             left_out += u64::from(json && shape.length.is_some());
+            unknown += u64::from(json && shape.length.is_none() && shape.unknown_type().is_some());
             if json {
                 writeln!(out, "{}", shaped_line(shape, json_item(&item)))?;
             } else if self.keys_only {
@@ -231,7 +232,7 @@ impl List {
                     writeln!(out, "{:<19}  {:>10}  KEY  VALUE", "UPD", "SIZE")?;
                 }
                 let value = item.value.unwrap_or_default();
-                let size = if shape.length.is_some() { "-".to_owned() } else { output::bytes(value.len() as u64) };
+                let size = if is_left_out(shape) { "-".to_owned() } else { output::bytes(value.len() as u64) };
                 let (key, preview) = (one_line(&item.key), typed_preview(shape, &value));
                 writeln!(out, "{:<19}  {size:>10}  {key}  {preview}", item.upd.0)?;
             }
@@ -240,6 +241,12 @@ impl List {
         if left_out > 0 {
             let count = output::count(left_out, "large collection");
             output::print_stderr(&format!("Listed without a value: {count}. `get` reads one, and `backup` all.\n"));
+        }
+        if unknown > 0 {
+            let count = output::count(unknown, "key");
+            output::print_stderr(&format!(
+                "Listed without a value: {count} of a type that this version does not know. `get` reads one.\n"
+            ));
         }
         Ok(())
     }
@@ -272,29 +279,39 @@ fn json_item(item: &Item) -> serde_json::Value {
     object
 }
 
+/// Whether a list or a watch gives no value for an item of this shape.
+fn is_left_out(shape: Shape) -> bool {
+    shape.length.is_some() || shape.unknown_type().is_some()
+}
+
+fn type_name(shape: &Shape) -> &str {
+    shape.unknown_type().unwrap_or(shape.value_type().name())
+}
+
 /// The JSON line for an item of a list or a watch. A large collection has its length instead of a value.
 pub(super) fn shaped_line(shape: Shape, mut object: serde_json::Value) -> String {
-    if let Some((fields, length)) = object.as_object_mut().zip(shape.length) {
+    if let Some(fields) = object.as_object_mut().filter(|_| is_left_out(shape)) {
         fields.remove("value");
-        fields.insert("length".to_owned(), length.into());
+        fields.extend(shape.length.map(|length| ("length".to_owned(), json!(length))));
     }
-    typed_line(shape.value_type(), object)
+    typed_line(shape, object)
 }
 
 /// The JSON line for `object`, with its type added unless that is string.
-fn typed_line(kind: ValueType, mut object: serde_json::Value) -> String {
-    if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_string()) {
-        fields.insert("type".to_owned(), kind.name().into());
+fn typed_line(shape: Shape, mut object: serde_json::Value) -> String {
+    if let Some(fields) = object.as_object_mut().filter(|_| !shape.kind.is_string()) {
+        fields.insert("type".to_owned(), type_name(&shape).into());
     }
     json_line(&object)
 }
 
 /// Like `preview`, but a collection is preceded by its type, and a large one shows only its number of elements.
 pub(super) fn typed_preview(shape: Shape, value: &[u8]) -> String {
-    let kind = shape.value_type();
+    let kind = type_name(&shape);
     match shape.length {
         Some(length) => format!("({kind}) {}", output::count(length, "element")),
-        None if kind.is_string() => preview(value),
+        None if shape.kind.is_string() => preview(value),
+        None if is_left_out(shape) => format!("({kind})"),
         None => format!("({kind}) {}", preview(value)),
     }
 }

@@ -23,6 +23,7 @@ mod locks;
 mod memory;
 mod messages;
 mod monitoring;
+mod newer_node;
 mod observers;
 mod one_worker;
 mod outcomes;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Expect, Problem, Written};
+use super::{Error, Expect, Problem, Shape, Written};
 use crate::messagepack;
 use crate::types::{Ballot, Expiry, ValueType};
 
@@ -136,17 +136,17 @@ pub(super) fn body(ops: &[BatchOp], kinds: &[ValueType]) -> Result<Bytes, Error>
     rmp_serde::to_vec_named(&body).map(Bytes::from).map_err(|why| Error::malformed_request("/v1/batch", &why))
 }
 
-type TypedResult = Result<(ValueType, BatchDone), Problem>;
+pub(super) type ShapedResult = Result<(Shape, BatchDone), Problem>;
 
 /// One result for each of `ops`, in their order.
-pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, Error> {
+pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<ShapedResult>, Error> {
     let Results { results } = messagepack::decode(body).map_err(|why| Error::Unreadable(why.to_string()))?;
     if results.len() != ops.len() {
         return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
     let result = |(single, op): (OpResult, &BatchOp)| {
-        let kind = ValueType::from_name(single.kind.as_bytes()).unwrap_or_default();
-        single.result(matches!(op, BatchOp::Get(_))).map(|done| (kind, done))
+        let shape = Shape::from_type_name(single.kind.as_bytes());
+        single.result(matches!(op, BatchOp::Get(_))).map(|done| (shape, done))
     };
     Ok(results.into_iter().zip(ops).map(result).collect())
 }

@@ -114,7 +114,8 @@ pub struct Problem {
 pub enum Written {
     /// Nothing was, and nothing will be by this request.
     No,
-    /// It may yet be.
+    /// It may yet be. An outcome that only a later version knows is read as this.
+    #[serde(other)]
     Unknown,
 }
 

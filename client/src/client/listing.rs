@@ -84,16 +84,23 @@ pub(super) async fn start(socket: &Path, mut request: Request<Body>, timeout: Du
 impl Listing {
     /// The next item; `None` after the last. An error ends the listing: it is incomplete.
     pub async fn next(&mut self) -> Result<Option<Item>, Error> {
-        Ok(self.next_typed().await?.map(|(_, item)| item))
+        Ok(self.read_item().await?.map(|(_, item)| item))
     }
 
     /// [`Listing::next`] with the type of the value. If only keys were asked for, all count as strings.
+    /// A value of an [unknown type](Shape#unknown-types) is empty.
     pub async fn next_typed(&mut self) -> Result<Option<(Kind, Item)>, Error> {
         Ok(self.next_shaped().await?.map(|(shape, item)| (shape.kind, item)))
     }
 
     /// [`Listing::next_typed`] with the length of a large collection, which comes without its value.
     pub async fn next_shaped(&mut self) -> Result<Option<(Shape, Item)>, Error> {
+        let Some((shape, mut item)) = self.read_item().await? else { return Ok(None) };
+        shape.clear_if_unknown(item.value.as_mut());
+        Ok(Some((shape, item)))
+    }
+
+    async fn read_item(&mut self) -> Result<Option<(Shape, Item)>, Error> {
         loop {
             if let Some(line) = self.lines.take() {
                 if line.iter().all(u8::is_ascii_whitespace) {

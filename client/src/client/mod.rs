@@ -215,10 +215,10 @@ impl Client {
 
     /// Reads; `None` if the key has no value. The value of a hash, list, set, sorted set or stream is its JSON.
     pub async fn get(&self, key: &str) -> Result<Option<Versioned>, Error> {
-        Ok(self.get_typed(key).await?.map(|(_, found)| found))
+        Ok(self.get_shaped(key).await?.map(|(_, found)| found))
     }
 
-    /// [`Client::get`] with the type of the value.
+    /// [`Client::get`] with the type of the value. A value of an [unknown type](Shape#unknown-types) is empty.
     pub async fn get_typed(&self, key: &str) -> Result<Option<(Kind, Versioned)>, Error> {
         Ok(self.get_any(key).await?.map(|(kind, found)| (kind.kind(), found)))
     }
@@ -227,6 +227,13 @@ impl Client {
     /// apart.
     #[doc(hidden)]
     pub async fn get_any(&self, key: &str) -> Result<Option<(ValueType, Versioned)>, Error> {
+        let Some((shape, mut found)) = self.get_shaped(key).await? else { return Ok(None) };
+        shape.clear_if_unknown(Some(&mut found.value));
+        Ok(Some((shape.value_type(), found)))
+    }
+
+    /// [`Client::get`] with the exact type of the value. Check [`Shape::is_stream`] and [`Shape::unknown_type`] before writing it back.
+    pub async fn get_shaped(&self, key: &str) -> Result<Option<(Shape, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
         let answer = self.send("get", request).await?;
         if answer.is_absent() {
@@ -234,7 +241,7 @@ impl Client {
         }
         let answer = answer.success()?;
         Ok(Some((
-            answer.kind()?,
+            answer.shape(),
             Versioned { upd: answer.required_etag()?, expires: answer.expires()?, value: answer.body },
         )))
     }
@@ -331,12 +338,12 @@ impl Client {
     /// Carries out up to [`BATCH_OPS_MAX`] operations in one round trip, and returns one result for each, in order. Not
     /// atomic. Operations on the same key take effect in order, and others concurrently.
     pub async fn batch(&self, ops: &[BatchOp]) -> Result<Vec<Result<BatchDone, Problem>>, Error> {
-        let results = self.batch_typed(ops, &[]).await?;
+        let results = self.batch_shaped(ops, &[]).await?;
         Ok(results.into_iter().map(|result| result.map(|(_, done)| done)).collect())
     }
 
     /// [`Client::batch`] with types. A put writes the type at its index in `kinds`, or a string if the list is too short. A get
-    /// reports the type that it found.
+    /// reports the type that it found. A value of an [unknown type](Shape#unknown-types) is empty.
     pub async fn batch_typed(
         &self,
         ops: &[BatchOp],
@@ -353,6 +360,14 @@ impl Client {
         ops: &[BatchOp],
         kinds: &[ValueType],
     ) -> Result<Vec<Result<(ValueType, BatchDone), Problem>>, Error> {
+        let typed = |(shape, mut done): (Shape, BatchDone)| {
+            shape.clear_if_unknown(done.value.as_mut());
+            (shape.value_type(), done)
+        };
+        Ok(self.batch_shaped(ops, kinds).await?.into_iter().map(|result| result.map(typed)).collect())
+    }
+
+    async fn batch_shaped(&self, ops: &[BatchOp], kinds: &[ValueType]) -> Result<Vec<batch::ShapedResult>, Error> {
         let path = format!("/v1/batch/{}?", shard_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, batch::body(ops, kinds)?, None)?;
         request.headers_mut().insert(CONTENT_TYPE, batch::MSGPACK);

@@ -109,16 +109,25 @@ impl Watch {
     /// Waits for the next change. An error ends the connection; [`Watch::resume`] makes another. Dropping the future loses
     /// nothing.
     pub async fn next(&mut self) -> Result<Change, Error> {
-        Ok(self.next_typed().await?.1)
+        Ok(self.read_or_disconnect().await?.1)
     }
 
     /// [`Watch::next`] with the type of the value that was put. Other changes count as those of a string.
+    /// A value of an [unknown type](Shape#unknown-types) is empty.
     pub async fn next_typed(&mut self) -> Result<(Kind, Change), Error> {
         self.next_shaped().await.map(|(shape, change)| (shape.kind, change))
     }
 
     /// [`Watch::next_typed`] with the length of a large collection, which comes without its value.
     pub async fn next_shaped(&mut self) -> Result<(Shape, Change), Error> {
+        let (shape, mut change) = self.read_or_disconnect().await?;
+        if let Change::Put { value, .. } = &mut change {
+            shape.clear_if_unknown(Some(value));
+        }
+        Ok((shape, change))
+    }
+
+    async fn read_or_disconnect(&mut self) -> Result<(Shape, Change), Error> {
         self.read_change().await.inspect_err(|_| self.connection = None)
     }
 

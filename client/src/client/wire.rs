@@ -12,8 +12,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
-use super::{ANSWER_BYTES_MAX, Error, Problem};
-use crate::types::{Ballot, Expiry, ValueType};
+use super::{ANSWER_BYTES_MAX, Error, Problem, Shape};
+use crate::types::{Ballot, Expiry};
 
 pub(super) type Body = Full<Bytes>;
 pub(super) type Sender = http1::SendRequest<Body>;
@@ -78,10 +78,8 @@ impl Answer {
         nanos.map(|nanos| Some(Expiry(nanos))).ok_or_else(|| Error::Unreadable(format!("{header:?} is not a time")))
     }
 
-    pub(super) fn kind(&self) -> Result<ValueType, Error> {
-        let Some(header) = &self.kind else { return Ok(ValueType::String) };
-        ValueType::from_name(header.as_bytes())
-            .ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
+    pub(super) fn shape(&self) -> Shape {
+        self.kind.as_ref().map_or_else(Shape::default, |name| Shape::from_type_name(name.as_bytes()))
     }
 
     pub(super) fn required_etag(&self) -> Result<Ballot, Error> {
