@@ -2,6 +2,7 @@
 //! tables are complete, and nothing in the repository knows the machine it was written on.
 
 mod cycles;
+mod hidden;
 mod names;
 mod versions;
 
