@@ -15,8 +15,8 @@
 //! ```
 //!
 //! Not modelled: several keys (registers of different keys share only the floor and the ceiling), clocks that are set while a node runs,
-//! and disks that lie. The small scenarios are searched exhaustively. The large ones, and the faults' scenarios without their fault, are
-//! searched up to a limit on states, and pass if they reach it.
+//! and disks that lie. The small scenarios are searched exhaustively. The faults' scenarios without their fault are searched at least as
+//! deep as the fault's violation lies. The large ones are searched up to a limit on states, and pass if they reach it.
 //!
 //! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further scenarios, the large ones too. `MODEL_FAULT`
 //! selects the faults whose name contains its value.
@@ -46,12 +46,16 @@ mod world;
 
 use faults::Fault;
 use scenario::Scenario;
-use search::{Order, Report, explore};
+use search::{Order, Report, explore, explore_until};
 
 /// More states than any small scenario has. A search that reaches this limit fails.
 const SMALL_STATES_MAX: usize = 400_000;
 /// The most states that a search for a fault may visit.
 const FAULT_STATES_MAX: usize = 100_000;
+/// A fault's scenario without the fault is searched for this many states, even if the fault shows in fewer.
+const CONTROL_STATES_MIN: usize = 25_000;
+/// The most states that such a search may need. One that reaches this limit fails.
+const CONTROL_STATES_MAX: usize = 1_000_000;
 
 /// The faults that `MODEL_FAULT` picks, each with the rule of docs/protocol.md that it breaks, and its title.
 fn picked_faults() -> impl Iterator<Item = (Fault, &'static str, &'static str)> {
@@ -64,7 +68,7 @@ fn show(report: &Report) {
     let end = match violation {
         Some(violation) => format!("violated after {} steps", violation.steps.len()),
         None if *exhausted => "all".to_owned(),
-        None => "gave up".to_owned(),
+        None => "a part".to_owned(),
     };
     println!("| {name} | {states} | {depth} | {:.1} | {end} |", took.as_secs_f64());
 }
@@ -138,16 +142,23 @@ fn every_fault_is_caught() {
     assert!(missed.is_empty(), "not caught: {missed:?}");
 }
 
-/// The scenarios in which faults are caught are also searched without the fault, to show that the fault causes the violation.
+/// The scenarios in which faults are caught are also searched without the fault, to show that the fault causes the violation: every
+/// path that is no longer than the one to the violation must hold.
 #[test]
 #[ignore = "long"]
 fn the_same_worlds_hold_with_every_rule_in_place() {
     for (fault, _, title) in picked_faults() {
-        must_hold(&explore(
-            fault_scenarios::exposing(fault, title).fault(None),
-            Order::BreadthFirst,
-            FAULT_STATES_MAX / 4,
-        ));
+        let scenario = fault_scenarios::exposing(fault, title);
+        let Some(violation) = explore(scenario.clone(), Order::BreadthFirst, FAULT_STATES_MAX).violation else {
+            panic!("not caught: {title}");
+        };
+        // Breadth first, a longer path is taken only after all paths of this length.
+        let steps = violation.steps.len();
+        let report = explore_until(scenario.fault(None), Order::BreadthFirst, |states, depth| {
+            states >= if depth > steps { CONTROL_STATES_MIN } else { CONTROL_STATES_MAX }
+        });
+        must_hold(&report);
+        assert!(report.exhausted || report.depth > steps, "{title}: gave up at step {} of {steps}", report.depth);
     }
 }
 

@@ -63,6 +63,11 @@ pub(super) enum Order {
 
 /// Looks at every state of `scenario`, at most `states_max`, until one violates an invariant.
 pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Report {
+    explore_until(scenario, order, |states, _| states >= states_max)
+}
+
+/// Like [`explore`], but stops when `is_enough` says so, given the number of states visited and the steps of the longest path.
+pub(super) fn explore_until(scenario: Scenario, order: Order, is_enough: impl Fn(usize, usize) -> bool) -> Report {
     let began = std::time::Instant::now();
     let scenario = Rc::new(scenario);
     let first = World::new(&scenario);
@@ -92,7 +97,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
                 report.violation = Some(Violation { what, steps: describe_path(&scenario, &predecessors, index) });
                 break 'search;
             }
-            if visited.len() >= states_max {
+            if is_enough(visited.len(), report.depth) {
                 report.exhausted = false;
                 break 'search;
             }
