@@ -67,6 +67,9 @@ pub mod memory;
 pub mod node;
 #[doc(hidden)]
 pub mod replication;
+#[cfg(test)]
+#[path = "../tests/common/skip.rs"]
+mod skip;
 pub mod store;
 #[doc(hidden)]
 pub mod telemetry;

@@ -14,6 +14,8 @@
 mod bank;
 mod fuzz;
 mod released;
+#[path = "common/skip.rs"]
+mod skip;
 mod socket;
 #[path = "common/stub_status.rs"]
 mod stub_status;

@@ -21,3 +21,5 @@ mod nodes;
 mod operations;
 #[path = "common/operator.rs"]
 mod operator;
+#[path = "common/skip.rs"]
+mod skip;

@@ -17,10 +17,11 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::common::PATIENT;
+use crate::skip::{not_installed, skip};
 
 /// Far more than any page takes; only a failing test waits for it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// What examples need beside the program and a shell. An example whose tool is not installed is left out, and said so.
+/// What examples need beside the program and a shell. An example whose tool is not installed is skipped.
 const TOOLS: [&str; 4] = ["curl", "openssl", "redis-cli", "sqlite3"];
 
 /// Runs what `cargo run --example NAME -- …` would, which the tests were built with.
@@ -119,11 +120,11 @@ fn script(page: &str, examples: &[Example], nodes: &BTreeMap<String, String>) ->
         let place = format!("{page}:{}", example.line);
         let needs = |tool: &&str| example.steps.iter().any(|step| step.commands.contains(*tool));
         if needs(&"cargo run") && !built_examples().is_dir() {
-            println!("left out, as `cargo test` builds examples only with all tests: the one at {place}");
+            skip("not-built", &format!("the example at {place} needs `cargo build --examples`"));
             continue;
         }
         if let Some(missing) = TOOLS.iter().filter(|tool| needs(tool)).find(|tool| !is_installed(tool)) {
-            println!("left out, as {missing} is not installed: the example at {place}");
+            not_installed(&format!("for the example at {place}, {missing}"));
             continue;
         }
         for node in &example.without {

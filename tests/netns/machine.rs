@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use outrigger::client::{Error, Written};
 
 use crate::common::{Node, TEST_TIMEOUT, within};
-use crate::netns::network::say;
 use crate::netns::trial::Trial;
 
 /// The disk's size in megabytes, and how much of it something else uses up: what is left is a few journal segments.
@@ -96,7 +95,7 @@ fn faketime() -> Option<PathBuf> {
     let libraries = FAKETIME.map(|dir| Path::new("/usr/lib").join(dir).join(FAKETIME_NAME));
     let library = libraries.into_iter().find(|library| library.exists());
     if library.is_none() {
-        say("clocks that are set were not tried: libfaketime is missing: apt-get install -y libfaketime");
+        crate::skip::not_installed("libfaketime");
     }
     library
 }

@@ -4,7 +4,7 @@
 //! In each: a side with a majority goes on; a side without one answers no quorum operation; once healed
 //! every node gets ready, all copies agree, and what all clients were told is linearizable.
 //!
-//! Needs Linux, root, iproute2 and nftables; where something is missing one line says what, and the rest is skipped.
+//! Needs Linux, root, iproute2 and nftables. Without them the tests skip, as far as `tests/skips.txt` lets them.
 
 mod faults;
 #[path = "../common/history.rs"]

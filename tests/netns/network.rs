@@ -19,6 +19,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::skip::{has_program, is_refusal, skip};
+
 /// Where iproute2 keeps its namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// What the names of ours begin with; the maker's process id follows.
@@ -160,7 +162,8 @@ impl Network {
             let on = ["-n", &namespace, "qdisc", "add", "dev", "eth0", "root"];
             let how = ["tbf", "rate", &rate, "burst", &burst, "latency", &queue];
             if let Err(why) = run("tc", &[&on[..], &how].concat()) {
-                say(&format!("a slow link was not tried, the kernel has no tbf queue: {why}"));
+                assert!(is_lacking_in_kernel(&why), "{why}");
+                skip("kernel-network", &why);
                 return false;
             }
         }
@@ -206,30 +209,32 @@ fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, u8::try_from(host + 1).unwrap())
 }
 
-/// Whether namespaces can be had. Found out once, by making one; where not, one line says why.
+/// Whether namespaces can be had, which is found out once. Skips if not.
 fn are_possible() -> bool {
-    static POSSIBLE: OnceLock<bool> = OnceLock::new();
-    *POSSIBLE.get_or_init(|| {
-        let missing = missing();
-        if let Some(missing) = &missing {
-            say(&format!("network namespaces were not tried: {missing}"));
-        }
-        missing.is_none()
-    })
+    static PROBED: OnceLock<Result<(), String>> = OnceLock::new();
+    if !rustix::process::geteuid().is_root() {
+        skip("root", "network namespaces need root");
+        return false;
+    }
+    if !has_program("ip") || !has_program("nft") {
+        return false;
+    }
+    match PROBED.get_or_init(probe) {
+        Ok(()) => return true,
+        Err(why) if is_refusal(why) => skip("namespaces", why),
+        Err(why) if is_lacking_in_kernel(why) => skip("kernel-network", why),
+        Err(why) => panic!("{why}"),
+    }
+    false
 }
 
-/// What is missing for namespaces, and how to get it. What dead processes left is removed on the way.
-fn missing() -> Option<String> {
-    if !rustix::process::geteuid().is_root() {
-        return Some(
-            "they need root; run the tests as root, or in a container with CAP_NET_ADMIN and CAP_SYS_ADMIN".to_owned(),
-        );
-    }
-    for (tool, package) in [("ip", "iproute2"), ("nft", "nftables")] {
-        if run(tool, &["-V"]).is_err() {
-            return Some(format!("`{tool}` is missing: apt-get install -y {package}"));
-        }
-    }
+/// Whether `ip`, `tc` or `nft` complains of a feature that the kernel was built without.
+fn is_lacking_in_kernel(said: &str) -> bool {
+    ["Unknown device type", "qdisc kind is unknown", "not supported"].iter().any(|words| said.contains(*words))
+}
+
+/// Makes a namespace with all that the tests use. What dead processes left is removed on the way.
+fn probe() -> Result<(), String> {
     sweep();
     let probe = format!("{PREFIX}{}-probe", std::process::id());
     let made = run("ip", &["netns", "add", &probe]).and_then(|_| {
@@ -241,7 +246,7 @@ fn missing() -> Option<String> {
     if Path::new(NAMESPACES).join(&probe).exists() {
         remove(&probe);
     }
-    made.err().map(|why| format!("this system does not allow or have them: {why}"))
+    made
 }
 
 /// Removes what was left by processes that are gone.
@@ -287,8 +292,8 @@ fn filter(namespace: &str, commands: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// One line on the terminal even where a test passes, for what was not tried.
-pub(crate) fn say(line: &str) {
+/// One line on the terminal even where a test passes.
+fn say(line: &str) {
     // Nobody may be listening.
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
 }

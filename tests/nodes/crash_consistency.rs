@@ -1,7 +1,7 @@
 //! What the kernel was asked to do, as it saw it: when something is acknowledged, nothing that it rests on is un-synced.
 //!
 //! A workload runs in a process of its own under `strace`, and says after each acknowledgement which files that one rests
-//! on. Skipped, with a line that says so, where `strace` is not installed or may not trace.
+//! on. Needs `strace`, and the right to trace.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{BufRead as _, BufReader, Write};
@@ -91,8 +91,15 @@ fn workload() {
     store_workload(Path::new(&dir));
 }
 
+fn may_trace() -> bool {
+    crate::skip::run_if_allowed("ptrace", Command::new("strace").args(["-e", "trace=none", "true"]))
+}
+
 #[test]
 fn what_is_acknowledged_was_synced() {
+    if !may_trace() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let (data, trace) = (dir.path().join("new").join("data"), dir.path().join("trace"));
     let calls =
@@ -103,12 +110,10 @@ fn what_is_acknowledged_was_synced() {
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", "nodes::crash_consistency::workload", "--nocapture", "--test-threads=1"])
         .env(WORKLOAD, &data)
-        .output();
+        .output()
+        .unwrap();
     let trace = std::fs::read_to_string(&trace).unwrap_or_default();
-    match ran {
-        Ok(ran) if !trace.is_empty() => assert!(ran.status.success() && trace.contains("ACKNOWLEDGED"), "{ran:?}"),
-        other => return eprintln!("skipped: strace is not installed, or may not trace: {other:?}"),
-    }
+    assert!(ran.status.success() && trace.contains("ACKNOWLEDGED"), "{ran:?}");
     let mut disk = Unsynced::default();
     trace.lines().for_each(|line| disk.take(line, data.parent().unwrap().parent().unwrap()));
     assert!(disk.acknowledged > 50, "only {} acknowledgements", disk.acknowledged);
@@ -118,22 +123,20 @@ fn what_is_acknowledged_was_synced() {
 /// After a power failure in its first seconds, `dev` found an empty `dev.toml` and advised to delete the data.
 #[test]
 fn what_dev_needs_to_start_again_is_synced() {
+    if !may_trace() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let (home, trace) = (dir.path().join("home"), dir.path().join("trace"));
     let mut strace = Command::new("strace");
     strace.args(["-y", "-e", "trace=fsync", "-o"]).arg(&trace).arg(env!("CARGO_BIN_EXE_outrigger"));
-    let Ok(mut strace) = strace.args(["dev", "--nodes", "1", "--dir"]).arg(&home).stdout(Stdio::piped()).spawn() else {
-        return eprintln!("skipped: strace is not installed");
-    };
+    let mut strace = strace.args(["dev", "--nodes", "1", "--dir"]).arg(&home).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(strace.stdout.take().unwrap()).lines();
     if lines.any(|line| line.unwrap().contains("Ctrl-C")) {
         let dev = std::fs::read_to_string(home.join("dev.lock")).unwrap().trim().parse().unwrap();
         kill_process(Pid::from_raw(dev).unwrap(), Signal::TERM).unwrap();
     }
     strace.wait().unwrap();
-    if !home.exists() {
-        return eprintln!("skipped: strace may not trace");
-    }
     let trace = std::fs::read_to_string(&trace).unwrap();
     let synced: Vec<_> =
         trace.lines().filter(|line| line.starts_with("fsync(")).map(|line| between(line, '<', '>')).collect();

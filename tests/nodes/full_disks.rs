@@ -7,6 +7,7 @@ use std::process::Command;
 
 use crate::common::{Cluster, Node, start_all, until};
 use crate::nodes::outcomes::{http, problem, resp};
+use crate::skip::{has_program, mount_tmpfs, run_if_allowed, skip};
 
 const DISK_BYTES: u64 = 64 << 20;
 const SPARE_BYTES: u64 = DISK_BYTES / 16;
@@ -17,22 +18,26 @@ struct Mounted(PathBuf);
 
 impl Mounted {
     fn tmpfs(node: &Node) -> Option<Self> {
-        Self::by(node, &format!("mount -t tmpfs -o size={DISK_BYTES} tmpfs data"))
+        fs::create_dir_all(node.data()).unwrap();
+        mount_tmpfs(&DISK_BYTES.to_string(), &node.data()).then(|| Self(node.data()))
     }
 
     /// It has no `fallocate`.
     fn ext2(node: &Node) -> Option<Self> {
-        let image = format!("truncate -s {DISK_BYTES} image && mkfs.ext2 -q -m 0 -b 4096 image");
-        Self::by(node, &format!("{image} && mount -o loop image data"))
-    }
-
-    fn by(node: &Node, script: &str) -> Option<Self> {
-        fs::create_dir_all(node.data()).unwrap();
-        let said = Command::new("sh").args(["-c", script]).current_dir(&node.dir).output().unwrap();
-        if !said.status.success() {
-            eprintln!("a full disk was not tried: {}", String::from_utf8_lossy(&said.stderr));
+        if let Err(why) = fs::File::options().write(true).open("/dev/loop-control") {
+            skip("loop-device", &format!("/dev/loop-control: {why}"));
+            return None;
         }
-        said.status.success().then(|| Self(node.data()))
+        if !has_program("mkfs.ext2") {
+            return None;
+        }
+        fs::create_dir_all(node.data()).unwrap();
+        let image = node.dir.join("image");
+        fs::File::create(&image).unwrap().set_len(DISK_BYTES).unwrap();
+        let made = Command::new("mkfs.ext2").args(["-q", "-m", "0", "-b", "4096"]).arg(&image).output().unwrap();
+        assert!(made.status.success(), "{made:?}");
+        let mut mount = Command::new("mount");
+        run_if_allowed("mount", mount.args(["-o", "loop"]).arg(&image).arg(node.data())).then(|| Self(node.data()))
     }
 
     /// Another program takes all that is free.

@@ -31,9 +31,8 @@ async fn changed_rows_are_found_and_set_right() {
     let (backup, select) = (page.next("backup"), page.next("SELECT"));
     for n in [0, 1] {
         backup.with(n).done(&cluster);
-        match select.with(n).run(&cluster) {
-            rows if rows.status.code() == Some(127) => println!("left out, as sqlite3 is not installed"),
-            rows => says(&done(&rows), &format!("|0{n}\n")),
+        if crate::skip::has_program("sqlite3") {
+            says(&done(&select.with(n).run(&cluster)), &format!("|0{n}\n"));
         }
     }
     page.next("put").done(&cluster);

@@ -137,8 +137,7 @@ async fn the_uid_that_the_kernel_tells_decides() {
 #[tokio::test]
 async fn another_user_of_the_machine_is_not_this_one() {
     if my_uid() != 0 {
-        println!("not root: only what one user can see was tried");
-        return;
+        return crate::skip::skip("root", "only root can become another user");
     }
     let (alice, bob) = (54_321, 54_322);
     let rules = vec![

@@ -16,16 +16,10 @@ use crate::store::{Error, Rejection};
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// `None`, with the reason printed, if this process may not mount.
+    /// `None`, and a skip, if this process may not mount.
     fn mount(size: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
-        let mut mount = Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(dir.path()).output();
-        if mounted.as_ref().is_ok_and(|mounted| mounted.status.success()) {
-            return Some(Self(dir));
-        }
-        eprintln!("skipped: cannot mount a small file system here: {mounted:?}");
-        None
+        crate::skip::mount_tmpfs(size, dir.path()).then(|| Self(dir))
     }
 
     fn path(&self) -> &Path {

@@ -126,13 +126,10 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// `None` if this user may not mount.
+    /// `None`, and a skip, if this user may not mount.
     fn mount(size: &str) -> Option<Self> {
-        let disk = Self(tempfile::tempdir().unwrap());
-        let options = format!("size={size}");
-        let mut mount = std::process::Command::new("mount");
-        let mounted = mount.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(disk.0.path()).output();
-        mounted.is_ok_and(|output| output.status.success()).then_some(disk)
+        let dir = tempfile::tempdir().unwrap();
+        crate::skip::mount_tmpfs(size, dir.path()).then(|| Self(dir))
     }
 
     /// Takes up all free space with a file, and returns that file's path.
@@ -154,10 +151,7 @@ impl Drop for SmallDisk {
 /// Regression: a node with a full disk kept fetching the others' commits into memory without bound, and could not be stopped.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_neither_fills_the_memory_nor_blocks_the_shutdown() {
-    let Some(disk) = SmallDisk::mount("24m") else {
-        eprintln!("not allowed to mount a tmpfs here: a full disk was not tried");
-        return;
-    };
+    let Some(disk) = SmallDisk::mount("24m") else { return };
     let network = Network::new();
     let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
     let paths = [dirs[0].path(), dirs[1].path(), disk.0.path()];
