@@ -1,7 +1,6 @@
 """An S3 server behind a wire that can be cut, and clusters of real nodes. All of it listens on loopback."""
 
 import contextlib
-import itertools
 import json
 import os
 import re
@@ -14,11 +13,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from ports import free_port
+
 PATIENCE_SECONDS = 180
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "tester", "AWS_SECRET_ACCESS_KEY": "a-secret/of+the-tests"}
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-# Below those that the system hands to programs that connect.
-PORTS = itertools.count(10_000 + os.getpid() % 100 * 200)
 
 
 def until(is_so: Callable[[], object]) -> None:
@@ -29,15 +28,6 @@ def until(is_so: Callable[[], object]) -> None:
                 return
         assert time.monotonic() < deadline, "it never came true"
         time.sleep(0.05)
-
-
-def free_port() -> int:
-    while True:
-        port = next(PORTS)
-        with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-            return port
 
 
 def fetch(url: str, method: str = "GET", body: bytes | None = None) -> bytes:

@@ -12,8 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 import redis
+from ports import free_port
 
 PATIENCE = 60
+TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 
 
 def until(is_so):
@@ -23,12 +25,36 @@ def until(is_so):
         time.sleep(0.005)
 
 
-def needs_gems(gems, file):
-    """Skips the test unless Ruby finds that file of the gems. Gems that are there and do not load are a failure."""
-    find = ["ruby", "-e", "exit Gem.find_files(ARGV[0]).any?", file]
-    if not shutil.which("ruby") or subprocess.run(find, timeout=PATIENCE).returncode != 0:
-        # --conservative keeps Debian's redis gem, which the other tests in Ruby use.
-        pytest.skip(f"needs ruby and `gem install --conservative {gems}`")
+def installed(package, program):
+    """A program that .ci/install has taken from conda-forge."""
+    return shutil.which(TARGET / package / "bin" / program) or pytest.skip(f"needs {package} (.ci/install clients)")
+
+
+def redis_server(version="7.2"):
+    return os.environ.get("REDIS_SERVER") or installed(f"redis-{version}", "redis-server")
+
+
+def needs_gem(monkeypatch, file):
+    """Skips the test unless Ruby finds that file of a gem. A gem that is there and does not load is a failure."""
+    monkeypatch.setenv("GEM_HOME", str(TARGET / "gems"))
+    find = ["ruby", "-e", "print Gem.find_files(ARGV[0]).first", file]
+    if shutil.which("ruby") and subprocess.check_output(find, timeout=PATIENCE):
+        return
+    if (TARGET / "gems/unreachable").exists():
+        pytest.skip(f"gems: no registry was in reach for {file}")
+    pytest.skip(f"needs ruby and {file} (.ci/install clients)")
+
+
+def dev_directory(tmp_path_factory):
+    """A directory for `dev`, with ports that no other test takes while a node is down."""
+    # A socket's path is short.
+    home = tmp_path_factory.mktemp("c") / "d"
+    home.mkdir()
+    (home / "cluster.key").touch(0o600)
+    (home / "cluster.key").write_text(os.urandom(32).hex())
+    node = '[[node]]\nname = "{}"\npeer = "127.0.0.1:{}"\nadmin = "127.0.0.1:{}"\n'
+    (home / "dev.toml").write_text("".join(node.format(name, free_port(), free_port()) for name in "abc"))
+    return home
 
 
 class Cluster:
@@ -68,8 +94,7 @@ def serving(
     tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
 ) -> Iterator[tuple[Cluster, list[subprocess.Popen[bytes]]]]:
     """The nodes of `dev`, each a process of this one, with these variables."""
-    # A socket's path is short.
-    cluster, program, nodes = Cluster(tmp_path_factory.mktemp("c") / "d"), os.environ["OUTRIGGER"], []
+    cluster, program, nodes = Cluster(dev_directory(tmp_path_factory)), os.environ["OUTRIGGER"], []
     with subprocess.Popen([program, "dev", "--dir", cluster.home], stdout=subprocess.PIPE, text=True) as dev:
         assert any("Ctrl-C" in line for line in dev.stdout)
         dev.terminate()

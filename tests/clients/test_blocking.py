@@ -14,6 +14,8 @@ import pytest
 import redis
 from conftest import PATIENCE, Cluster, run_cluster, until
 
+pytestmark = pytest.mark.xdist_group("blocking")
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

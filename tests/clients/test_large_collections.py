@@ -2,10 +2,10 @@
 
 import concurrent.futures
 import contextlib
+import json
 import os
 import pathlib
 import random
-import shutil
 import sqlite3
 import subprocess
 import threading
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, until
+from conftest import PATIENCE, Cluster, installed, redis_server, until
 
 Command = tuple[Any, ...]
 SIZE = 6_000
@@ -40,10 +40,10 @@ def has_file(cluster: Cluster, namespace: str, node: str) -> bool:
     return any((cluster.home / node).glob(f"**/acme/{namespace}.db"))
 
 
-def query(cluster: Cluster, namespace: str, node: str, sql: str, **parameters: str) -> list[Any]:
+def query(cluster: Cluster, namespace: str, node: str, sql: str) -> list[Any]:
     (path,) = (cluster.home / node).glob(f"**/acme/{namespace}.db")
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
-        return file.execute(sql, parameters).fetchall()
+        return file.execute(sql).fetchall()
 
 
 def internal_rows(cluster: Cluster, namespace: str, node: str) -> int:
@@ -52,7 +52,7 @@ def internal_rows(cluster: Cluster, namespace: str, node: str) -> int:
 
 @pytest.fixture
 def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.Redis]:
-    program = os.environ.get("REDIS_SERVER") or shutil.which("redis-server") or pytest.skip("no redis-server")
+    program = redis_server()
     socket = tmp_path_factory.mktemp("r") / "s"
     with subprocess.Popen([program, "--port", "0", "--unixsocket", socket, "--save", ""], stdout=subprocess.DEVNULL) as server:
         until(socket.exists)
@@ -203,12 +203,20 @@ def test_pages_go_with_their_key_however_that_goes_and_stay_with_one_that_is_ren
     assert told == {b"deleted", b"replaced", b"expired", b"trimmed", b"renamed", b"kept"}
 
 
-@pytest.mark.skipif(sqlite3.sqlite_version_info < (3, 42), reason="SQLite before 3.42")
 def test_the_documented_query_reads_a_large_hash_from_its_file(cluster: Cluster) -> None:
+    # The query needs a later SQLite than Python may have.
+    program = installed("sqlite", "sqlite3")
     client, chance = connect(cluster, "sql", decode_responses=True), random.Random(1)
     fill(client, "HSET", "user:7", 8_000, lambda n: (f"field {n}", "é" * (n % 40)))
     for turn in range(60):
         client.hset("user:7", mapping={f"field {chance.randrange(9_000)}": turn for _ in range(chance.choice([1, 30]))})
         client.hdel("user:7", *(f"field {chance.randrange(9_000)}" for _ in range(9)))
     sql, expected = pathlib.Path("docs/large-hash.sql").read_text(), sorted(client.hgetall("user:7").items())
-    until(lambda: has_file(cluster, "sql", "a") and sorted(query(cluster, "sql", "a", sql, key="user:7")) == expected)
+
+    def read() -> list[tuple[str, str]]:
+        (path,) = (cluster.home / "a").glob("**/acme/sql.db")
+        script = f".timeout {PATIENCE * 1000}\n.parameter set :key user:7\n{sql}"
+        rows = subprocess.check_output([program, "-readonly", "-json", path], input=script.encode(), timeout=PATIENCE)
+        return sorted((row["field"], row["value"]) for row in json.loads(rows or "[]"))
+
+    until(lambda: has_file(cluster, "sql", "a") and read() == expected)

@@ -1,11 +1,9 @@
-"""`outrigger import` and `export` beside a real redis-server: the one that REDIS_SERVER names, 6.2 or later, or a Valkey."""
+"""`outrigger import` and `export` beside Redis 7.2 and 8.8, or what REDIS_SERVER names: 6.2 or later, or a Valkey."""
 
 import contextlib
 import itertools
 import json
 import os
-import pathlib
-import shutil
 import signal
 import socket
 import subprocess
@@ -13,11 +11,11 @@ import threading
 
 import pytest
 import redis
-from conftest import PATIENCE, until
+from conftest import PATIENCE, redis_server, until
+from ports import free_port
 
-INSTALLED = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target"), "redis-7.2/bin/redis-server").resolve()
-SERVER = os.environ.get("REDIS_SERVER") or shutil.which(INSTALLED) or shutil.which("redis-server")
-pytestmark = pytest.mark.skipif(not SERVER, reason="needs redis-server; REDIS_SERVER can name one")
+# For tests with parts that only a later Redis has the commands for.
+with_each_redis = pytest.mark.parametrize("server", ["7.2", "8.8"], indirect=True)
 
 LATER = 4_000_000_000_000
 NAMESPACES = (f"moving{number}" for number in itertools.count())
@@ -123,10 +121,10 @@ def finish(process, status=0):
 
 
 @contextlib.contextmanager
-def serving(home, *options):
+def serving(home, *options, version="7.2"):
     server = End(home / "redis.sock")
     server.url, server.file = f"unix://{server.path}", home / "dump.rdb"
-    command = [SERVER, "--port", "0", "--unixsocket", server.path, "--dir", home, "--save", "", *options]
+    command = [redis_server(version), "--port", "0", "--unixsocket", server.path, "--dir", home, "--save", "", *options]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
 
         def answers():
@@ -142,8 +140,11 @@ def serving(home, *options):
 
 
 @pytest.fixture
-def server(tmp_path_factory):
-    with serving(tmp_path_factory.mktemp("r"), "--databases", "20") as server:
+def server(tmp_path_factory, request):
+    version = getattr(request, "param", "7.2")
+    with serving(tmp_path_factory.mktemp("r"), "--databases", "20", version=version) as server:
+        if version == "8.8" and not os.environ.get("REDIS_SERVER"):
+            assert not [name for name in ["ARSET", "HEXPIRE", "VADD", "XIDMPRECORD", "XNACK"] if not server.has(name)]
         yield server
 
 
@@ -235,6 +236,7 @@ def test_large_values_go_in_portions(server, shard):
     assert b"cmdstat_rename:" in server("INFO", "commandstats")
 
 
+@with_each_redis
 def test_streams_keep_their_groups(server, shard):
     fill_stream(server, "small", 250, "v")
     fill_stream(server, "large", 170, "x" * 40_000)
@@ -248,6 +250,7 @@ def test_streams_keep_their_groups(server, shard):
     there_and_back(server, shard)
 
 
+@with_each_redis
 def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
     server("SET", "fits", 1)
     server("SET", "long value", "x" * 1_500_000)
@@ -477,8 +480,7 @@ def test_a_source_that_comes_back_empty_during_a_comparison_deletes_nothing(serv
 
 
 def test_a_replica_that_loads_an_empty_primary_deletes_nothing(server, tmp_path_factory, shard):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = str(probe.getsockname()[1])
+    port = str(free_port())
     server("SET", "key", 1)
     options = ["--bind", "127.0.0.1", "--port", port, "--repl-diskless-sync-delay", "0"]
     with serving(tmp_path_factory.mktemp("r"), *options), shard.following("import", server.url) as process:
@@ -497,6 +499,7 @@ def test_a_user_who_may_not_write_checkpoints_can_export(server, shard):
     assert server("DBSIZE") == 1100
 
 
+@pytest.mark.parametrize("server", ["8.8"], indirect=True)
 def test_expiring_fields_are_found_though_the_probe_for_them_is_refused(server, shard):
     """A cluster refuses the probe with MOVED, and this user gets NOPERM. A large hash then lost its fields' times to live."""
     if not server.has("HEXPIRE"):
@@ -513,8 +516,7 @@ def test_tls_and_passwords(tmp_path_factory, shard):
     names = ["-subj", "/CN=r", "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
     kind = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
     subprocess.run(["openssl", "req", "-x509", "-nodes", *kind, *names, "-keyout", key, "-out", cert], check=True)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     tls = ["--tls-port", str(port), "--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", cert]
     with serving(home, "--bind", "127.0.0.1", *tls) as server:
         server("SET", "a", 1)

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import pytest
-from conftest import needs_gems
+from conftest import TARGET, needs_gem
 
 HERE = pathlib.Path(__file__).parent
 PROGRAMS = {
@@ -21,19 +21,19 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_program(cluster, program, tmp_path):
+def test_program(cluster, program):
     command, library, settings = PROGRAMS[program]
     if not shutil.which(command[0]) or not list(pathlib.Path("/").glob(library[1:])):
         pytest.skip(f"needs {command[0]} and {library}")
-    environment = os.environ | settings | {"GOCACHE": str(tmp_path)}
+    environment = os.environ | settings | {"GOCACHE": str(TARGET / "go-cache")}
     ran = subprocess.run(
         [*command, HERE / program, cluster.socket()], env=environment, capture_output=True, text=True, timeout=300
     )
     assert ran.stdout == "ok\n", ran.stdout + ran.stderr
 
 
-def test_flipper(cluster):
-    needs_gems("flipper flipper-redis", "flipper/adapters/redis.rb")
+def test_flipper(cluster, monkeypatch):
+    needs_gem(monkeypatch, "flipper/adapters/redis.rb")
     urls = [cluster.tcp_url("flipper~quorum", node) for node in "abc"]
     ran = subprocess.run(["ruby", HERE / "flipper.rb", *urls], capture_output=True, text=True, timeout=300)
     assert ran.stdout == "ok\n", ran.stdout + ran.stderr

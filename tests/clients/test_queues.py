@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, needs_gems, until
+from conftest import PATIENCE, Cluster, needs_gem, until
 
 HERE = pathlib.Path(__file__).parent
 JOBS = range(12)
@@ -46,7 +46,7 @@ def workers(cluster: Cluster, namespace: str, *command: str, nodes: str = "abc")
         subprocess.Popen(
             [word.replace("{}", node) for word in command],
             cwd=HERE,
-            env=os.environ | {"REDIS_URL": cluster.tcp_url(namespace, node), "PYTHONDONTWRITEBYTECODE": "1"},
+            env=os.environ | {"REDIS_URL": cluster.tcp_url(namespace, node)},
             start_new_session=True,
         )
         for node in nodes
@@ -196,9 +196,9 @@ def test_sidekiq(cluster: Cluster) -> None:
         assert_each_done_once(cluster, "sidekiq")
 
 
-def test_resque(cluster: Cluster) -> None:
+def test_resque(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The workers read their node's copy. Only the program that checks on them has quorum reads."""
-    needs_gems("resque", "resque.rb")
+    needs_gem(monkeypatch, "resque.rb")
     with workers(cluster, "resque", "ruby", "resque.rb", "{}"):
         subprocess.run(["ruby", HERE / "resque.rb", *urls(cluster, "resque~quorum")], timeout=2 * PATIENCE, check=True)
         assert_each_done_once(cluster, "resque")

@@ -10,6 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 import redis
+from conftest import TARGET, dev_directory
+
+pytestmark = pytest.mark.xdist_group("recipes")
 
 HERE = pathlib.Path(__file__).parent
 PAGE = (HERE / "../../docs/guide/connect.md").read_text()
@@ -22,7 +25,7 @@ Nodes = list[tuple[str, str]]
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     """The process and URL of each node, as `dev` prints them. A cluster apart, as the last test kills one."""
-    command = [os.environ["OUTRIGGER"], "dev", "--dir", str(tmp_path_factory.mktemp("r") / "d")]
+    command = [os.environ["OUTRIGGER"], "dev", "--dir", str(dev_directory(tmp_path_factory))]
     patient = os.environ | {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=patient) as dev:
         try:
@@ -55,7 +58,7 @@ def test_go_recipe(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     [program] = [program for title, _, program in RECIPES if title == "go-redis"]
     (tmp_path / "main.go").write_text(program)
     url = nodes[0][1] + "/3"
-    settings = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": str(tmp_path / "cache"), "REDIS_URL": url}
+    settings = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": str(TARGET / "go-cache"), "REDIS_URL": url}
     subprocess.run(["go", "run", tmp_path / "main.go"], env=os.environ | settings, timeout=300, check=True)
     assert redis.from_url(url).get("visits") == b"1"
 

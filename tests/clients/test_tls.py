@@ -10,6 +10,7 @@ import subprocess
 import pytest
 import redis
 from conftest import PATIENCE, until
+from ports import free_port
 
 
 def issue(home, name, kind="ec"):
@@ -28,8 +29,7 @@ def install(home, name, ending):
 
 class Node:
     def __init__(self, home):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.home, self.port = home, probe.getsockname()[1]
+        self.home, self.port = home, free_port()
         for name, kind in [("first", "ec"), ("second", "rsa")]:
             issue(home, name, kind)
         install(home, "first", "crt")
