@@ -3,7 +3,14 @@
 //! `Cluster::start` runs the voters a, b and c, with the indexes 0 to 2. They begin at level 1 (`BASE`). An *older* node is one whose hello
 //! claims version 3.
 
+use std::sync::atomic::AtomicUsize;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
 use super::*;
+use crate::replication::register::{Body, Message};
+use crate::transport::memory::TrafficKind;
 
 /// Level 4, which allows transactions of more than 128 keys.
 const LEVEL: ProtocolLevel = ProtocolLevel::LARGE_TRANSACTIONS;
@@ -126,4 +133,54 @@ async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its
     let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
     peer.dial([&lone]);
     peer.wait_until_raised().await;
+}
+
+/// Delays each message by a random time, and watches the configurations that nodes spread.
+struct Race {
+    random: parking_lot::Mutex<StdRng>,
+    /// Whether they lose their lineages, as with nodes before 0.4.0.
+    drops_lineages: bool,
+    /// How many with a raised level were sent without one.
+    sent_without_lineage: AtomicUsize,
+}
+
+impl NetworkModel for Race {
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> MessageOutcome {
+        MessageOutcome::Arrives(Duration::from_millis(self.random.lock().random_range(0..4)))
+    }
+
+    fn said(&self, _: &NodeId, _: TrafficKind, bytes: Bytes) -> Bytes {
+        let Ok(mut batch) = wire::decode::<Batch>(&bytes) else { return bytes };
+        let [Message { body: Body::Chosen { record }, .. }] = batch.messages.as_mut_slice() else { return bytes };
+        let membership = Membership::decode(record.op.value().unwrap().as_bytes()).unwrap();
+        let lineage = std::mem::take(&mut record.lineage);
+        if membership.protocol_level() > ProtocolLevel::BASE && lineage == Lineage::default() {
+            self.sent_without_lineage.fetch_add(1, Ordering::Relaxed);
+        }
+        if self.drops_lineages { wire::encode(&batch).unwrap() } else { bytes }
+    }
+}
+
+/// Regression: when the pods of a new cluster sent their first queue commands together, some got `NOQUORUM`. The winner's configuration
+/// reached them without its lineage, so they could not tell that their own write had lost.
+#[tokio::test(start_paused = true)]
+async fn nodes_that_raise_the_level_together_all_succeed() {
+    for seed in 0..12 {
+        let random = StdRng::seed_from_u64(seed).into();
+        let race = Arc::new(Race { random, drops_lineages: seed % 3 != 0, sent_without_lineage: 0.into() });
+        let mut cluster = Cluster::start_on(Network::with_model(race.clone())).await;
+        for name in ["d", "e", "f"] {
+            let observer = cluster.join(name, &NAMES).await;
+            cluster.nodes[observer].wait_ready().await;
+        }
+        let raise_all = async |node: &Node| {
+            for level in [LEVEL, ProtocolLevel::TYPED_VALUES, ProtocolLevel::PAGED_VALUES, ProtocolLevel::STREAMS] {
+                let raised = node.replicator.raise_protocol(level).await;
+                assert!(raised.is_ok() && node.replicator.protocol_level() >= level, "seed {seed}: {raised:?}");
+            }
+        };
+        futures_util::future::join_all(cluster.nodes.iter().map(|node| raise_all(node))).await;
+        assert!(race.drops_lineages || race.sent_without_lineage.load(Ordering::Relaxed) == 0, "seed {seed}");
+        cluster.stop_all().await;
+    }
 }

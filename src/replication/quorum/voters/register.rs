@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::installed::configuration_address;
+use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
@@ -54,7 +55,7 @@ pub(super) async fn install_without_vote(
 
 /// Reads the configuration from the register, or returns the initial one if the register is empty.
 pub(super) async fn read_membership(handles: &Handles) -> Result<VersionedMembership, ChangeError> {
-    let outcome = propose(handles, Update::read()).await?;
+    let outcome = propose(handles, Update::read()).await?.ok_or_else(|| unavailable("no answer in time"))?;
     // While the register is empty, the handshake holds the configuration that this node was started with.
     let initial = handles.handshake.membership().with_protocol_level_at_least(handles.handshake.protocol_level());
     match outcome.before {
@@ -69,12 +70,34 @@ pub(super) async fn read_membership(handles: &Handles) -> Result<VersionedMember
 /// Updates the configuration by compare-and-swap. `change` gets the current one, and returns the next, or `None` to write nothing.
 ///
 /// Returns the resulting configuration. If it was written, this node has installed it: the driver commits a record before it replies.
+///
+/// A write that meets a rival can end at once with an unknown outcome, if the rival's record comes without its lineage, as it does from
+/// nodes before 0.4.0. The register is then read again, so `change` may get a configuration that it has already changed.
 pub(super) async fn update_membership(
     handles: &Handles,
-    change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError>,
+    change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError> + Sync,
 ) -> Result<Membership, ChangeError> {
+    let mut maybe_written = Vec::new();
+    match compare_and_swap(handles, &change, &mut maybe_written).await {
+        Err(why) if !maybe_written.is_empty() => {
+            Err(unavailable(format!("{why}; it may have been written all the same")))
+        }
+        result => result,
+    }
+}
+
+/// Adds to `maybe_written` each configuration whose write ends with an unknown outcome.
+async fn compare_and_swap(
+    handles: &Handles,
+    change: &(dyn Fn(&Membership) -> Result<Option<Membership>, ChangeError> + Sync),
+    maybe_written: &mut Vec<Membership>,
+) -> Result<Membership, ChangeError> {
+    let deadline = handles.clock.monotonic() + REGISTER_TIMEOUT;
     for _ in 0..ATTEMPTS_MAX {
         let VersionedMembership { membership, upd } = read_membership(handles).await?;
+        if maybe_written.contains(&membership) {
+            return Ok(membership);
+        }
         // Fill in the members' disk ids, as far as this node has learnt them in handshakes.
         let current = membership.with_disks(|node| handles.handshake.disk_of(node));
         let next = match change(&current)? {
@@ -83,9 +106,13 @@ pub(super) async fn update_membership(
         };
         let condition = upd.map_or(Condition::Absent, Condition::UpdIs);
         let put = update::Change::Put(Value::from(next.encode()));
-        let outcome = propose(handles, Update { condition, change: put }).await?;
-        if outcome.verdict == Verdict::Written {
-            return Ok(next);
+        match propose(handles, Update { condition, change: put }).await? {
+            Some(outcome) if outcome.verdict == Verdict::Written => return Ok(next),
+            Some(_) => continue,
+            None => maybe_written.push(next),
+        }
+        if handles.clock.monotonic() >= deadline {
+            return Err(unavailable("no answer in time"));
         }
     }
     Err(unavailable("others change the configuration at the same time; try again"))
@@ -100,7 +127,8 @@ pub(super) fn unavailable(why: impl std::fmt::Display) -> ChangeError {
     ChangeError::Unavailable(why.to_string())
 }
 
-async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, ChangeError> {
+/// `None` if the outcome is unknown.
+async fn propose(handles: &Handles, update: Update) -> Result<Option<update::Outcome>, ChangeError> {
     let Address { shard, key } = configuration_address();
     let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
     // A round that loses to a concurrent one is retried until the timeout.
@@ -109,8 +137,8 @@ async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, C
         .await
         .map_err(unavailable)?;
     match decision.ok_or_else(|| unavailable(HelperError::Stopping))? {
-        Decision::Accept(outcome) => Ok(outcome),
+        Decision::Accept(outcome) => Ok(Some(outcome)),
         Decision::Reject(why) => Err(unavailable(why)),
-        Decision::Timeout => Err(unavailable("no answer in time; it may have been written all the same")),
+        Decision::Timeout => Ok(None),
     }
 }

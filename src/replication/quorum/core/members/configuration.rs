@@ -41,7 +41,9 @@ pub(super) struct Configuration {
     address: Address,
     pub(super) membership: Membership,
     /// The row that it was read from. `None` if it comes from the configuration file.
-    row: Option<StoredRow>,
+    ///
+    /// It keeps its lineage, because it reaches peers ahead of the commit. A writer that lost to it learns that from the lineage alone.
+    row: Option<Record>,
     /// Batches of later epochs, with their senders.
     early: Vec<(NodeId, Batch)>,
     /// For each node, the ballot of the configuration row last sent to it (zero if it was asked for its own), and when.
@@ -64,7 +66,7 @@ impl Configuration {
             membership,
             unsent: VecDeque::new(),
             unsent_ballot: row.as_ref().map(|row| row.ballot),
-            row,
+            row: row.map(|StoredRow { op, upd, ballot }| Record { ballot, upd, op, lineage: Lineage::default() }),
             early: Vec::new(),
             last_sent: BTreeMap::new(),
         }
@@ -130,8 +132,7 @@ impl Members {
         let membership = Membership::decode(record.op.value()?.as_bytes())
             .inspect_err(|error| tracing::error!(%error, "the cluster's configuration is of no use to this version"))
             .ok()?;
-        let Record { ballot, upd, op, .. } = record.clone();
-        self.configuration.row = Some(StoredRow { op, upd, ballot });
+        self.configuration.row = Some(record.clone());
         Some(membership)
     }
 
@@ -348,11 +349,10 @@ impl Members {
 
     /// Sends the configuration's row as a chosen record, unless the node was sent the same one a moment ago.
     pub(super) fn send_configuration(&mut self, now: Now, node: &NodeId) {
-        let Some(StoredRow { op, upd, ballot }) = self.configuration.row.clone() else { return };
-        if !self.configuration.should_send(now.monotonic, node, ballot) {
+        let Some(record) = self.configuration.row.clone() else { return };
+        if !self.configuration.should_send(now.monotonic, node, record.ballot) {
             return;
         }
-        let record = Record { ballot, upd, op, lineage: Lineage::default() };
         let message = Message { address: self.configuration.address.clone(), body: Body::Chosen { record } };
         self.send_directly(node, &self.batch_header(now).batch(vec![message]));
     }
