@@ -191,7 +191,7 @@ impl Disk for OsDisk {
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
         let file = open_itself(fs::File::options().create(true).truncate(false).write(true), path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(file))),
+            Ok(()) => Ok(Some(Box::new(LockedFile(file)))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -222,6 +222,16 @@ pub fn open_itself(options: &mut fs::OpenOptions, path: &Path) -> io::Result<fs:
         }
         _ => error,
     })
+}
+
+/// Unlocks when dropped. Closing the file is not enough: a child that another thread is starting shares it until its `exec`.
+struct LockedFile(fs::File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // If this fails, the lock ends when the file is closed everywhere.
+        let _ = self.0.unlock();
+    }
 }
 
 #[derive(Debug)]
@@ -366,6 +376,18 @@ mod tests {
         create_directory(&OsDisk, &dir.path().join("link")).unwrap();
         fs::write(dir.path().join("file"), "").unwrap();
         assert!(create_directory(&OsDisk, &dir.path().join("file")).is_err());
+    }
+
+    /// Regression: a directory could not be opened again while another thread was starting a child.
+    #[test]
+    fn a_lock_ends_with_its_guard_although_a_child_shares_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let guard = OsDisk.lock(&path).unwrap().unwrap();
+        let _inherited = guard.downcast_ref::<LockedFile>().unwrap().0.try_clone().unwrap();
+        assert!(OsDisk.lock(&path).unwrap().is_none());
+        drop(guard);
+        assert!(OsDisk.lock(&path).unwrap().is_some());
     }
 
     #[test]

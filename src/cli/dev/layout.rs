@@ -14,9 +14,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use outrigger::config::{Environment, Overrides, Setup};
-use outrigger::disk;
+use outrigger::disk::{self, Disk as _, OsDisk};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::failure::{Failure, cannot};
@@ -33,7 +32,7 @@ pub(super) struct Layout {
     pub(super) program: String,
     /// In name order.
     pub(super) nodes: Vec<NodePaths>,
-    _lock: File,
+    _lock: disk::Lock,
 }
 
 /// One node's name, addresses and paths. All paths are absolute.
@@ -116,22 +115,19 @@ fn is_ours(dir: &Path) -> Result<bool, Failure> {
     }))
 }
 
-fn lock(dir: &Path) -> Result<File, Failure> {
+fn lock(dir: &Path) -> Result<disk::Lock, Failure> {
     let path = dir.join("dev.lock");
-    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let mut file = opened.map_err(|error| cannot("open", &path, error))?;
-    if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+    let Some(lock) = OsDisk.lock(&path).map_err(|error| cannot("open", &path, error))? else {
         let mut holder = String::new();
-        let _ = file.take(32).read_to_string(&mut holder);
+        let _ = File::open(&path).and_then(|file| file.take(32).read_to_string(&mut holder));
         return Err(Failure::Other(format!(
             "another `outrigger dev` (pid {}) runs the cluster in {}; stop it, or choose another --dir",
             holder.trim(),
             dir.display()
         )));
-    }
-    let written = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    written.map_err(|error| cannot("write", &path, error))?;
-    Ok(file)
+    };
+    fs::write(&path, format!("{}\n", std::process::id())).map_err(|error| cannot("write", &path, error))?;
+    Ok(lock)
 }
 
 fn read_roster(path: &Path) -> Result<Option<Roster>, Failure> {
