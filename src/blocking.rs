@@ -3,13 +3,16 @@
 //! A simulation has a single thread and virtual time. There the same work runs inline, in an order that the seed
 //! decides, and the simulated disk's delay passes afterwards: see [`run_inline`].
 
+use std::any::Any;
 use std::cell::Cell;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
 thread_local! {
     static IS_INLINE: Cell<bool> = const { Cell::new(false) };
@@ -47,6 +50,23 @@ pub fn with_simulated_delay<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 /// Starts some work on a thread that may block. It runs whether or not its caller waits for it.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if is_inline() { tokio::spawn(run_then_delay(work)) } else { tokio::task::spawn_blocking(work) }
+}
+
+/// [`spawn`] with the types erased. Tokio's task code is compiled for each type of work, which would be a tenth of this library.
+pub(crate) fn run<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> + Unpin {
+    let erased: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    result_of(spawn(erased))
+}
+
+fn result_of<T: 'static>(
+    mut task: JoinHandle<Box<dyn Any + Send>>,
+) -> impl Future<Output = Result<T, JoinError>> + Unpin {
+    poll_fn(move |context| {
+        let Ok(result) = ready!(task.poll_unpin(context))?.downcast() else { unreachable!("the work returns a T") };
+        Poll::Ready(Ok(*result))
+    })
 }
 
 /// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.

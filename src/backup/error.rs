@@ -76,5 +76,5 @@ impl BackupError {
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    crate::blocking::spawn(work).await.map_err(BackupError::failed)?
+    crate::blocking::run(work).await.map_err(BackupError::failed)?
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -44,19 +45,21 @@ pub(super) fn spawn_tasks(
     command_stage: Option<CallStage>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    tasks.spawn(run_housekeeping(view.clone()));
+    tasks.spawn(run_housekeeping(view.clone()).boxed());
     if let Some(CallStage { calls, to_next_stage }) = relay_stage {
-        tasks.spawn(messages::serve_peers(service.clone(), calls, to_next_stage));
-        tasks.spawn(messages::follow_peers(service.clone(), view.transport.clone(), view.handshake.connections()));
+        tasks.spawn(messages::serve_peers(service.clone(), calls, to_next_stage).boxed());
+        tasks.spawn(
+            messages::follow_peers(service.clone(), view.transport.clone(), view.handshake.connections()).boxed(),
+        );
     }
     if let Some(CallStage { calls, to_next_stage }) = command_stage {
         let peers = Peers::new(view.transport.clone(), view.handshake.clone());
         service.set_peers(Arc::clone(&peers));
-        tasks.spawn(peers.serve(calls, to_next_stage));
+        tasks.spawn(peers.serve(calls, to_next_stage).boxed());
     }
     if let Some(gossip) = view.gossip.read().clone() {
-        tasks.spawn(report_leaving_peers(gossip.clone(), view.replicator.clone()));
-        tasks.spawn(report_voters(view.node.clone(), gossip, service.clone(), view.replicator.clone()));
+        tasks.spawn(report_leaving_peers(gossip.clone(), view.replicator.clone()).boxed());
+        tasks.spawn(report_voters(view.node.clone(), gossip, service.clone(), view.replicator.clone()).boxed());
     }
     tasks
 }
@@ -71,7 +74,7 @@ pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, da
         // Missing segments count only once the journal has written a batch since this watch began.
         let has_batches = journal_position() > first_position;
         let (disk, path) = (disk.clone(), data_dir.clone());
-        let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
+        let is_gone = blocking::run(move || journal::is_gone(&*disk, &path, has_batches)).await;
         misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
     }
     let why = "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
@@ -134,7 +137,7 @@ async fn run_housekeeping(view: Arc<NodeView>) {
         }
         let store = view.store.clone();
         // Closing a shard checkpoints it, which must not block this task's thread.
-        let evicting = blocking::spawn(move || store.evict_idle());
+        let evicting = blocking::run(move || store.evict_idle());
         if evicting.await.is_err() {
             tracing::error!("closing idle shards panicked; they stay open");
         }

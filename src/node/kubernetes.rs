@@ -96,7 +96,7 @@ async fn request(host: &str, port: u16, group: &str, object: &str) -> Result<(St
         std::fs::read_to_string(&path).map_err(|why| format!("{path}: {why}"))
     };
     let [namespace, token, authority] =
-        crate::blocking::spawn(move || ["namespace", "token", "ca.crt"].map(read)).await?;
+        crate::blocking::run(move || ["namespace", "token", "ca.crt"].map(read)).await?;
     let request = Request::get(format!("/{group}/namespaces/{}/{object}", namespace?.trim()))
         .header(header::HOST, "kubernetes.default.svc")
         .header(header::USER_AGENT, concat!("outrigger/", env!("CARGO_PKG_VERSION")))

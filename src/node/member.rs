@@ -341,7 +341,7 @@ async fn open_journal(
         }
         Ok::<_, journal::JournalError>((journal, recovered))
     };
-    match blocking::spawn(open).await {
+    match blocking::run(open).await {
         Ok(opened) => Ok(opened?),
         Err(panic) => std::panic::resume_unwind(panic.into_panic()),
     }

@@ -33,6 +33,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
 pub use builder::NodeBuilder;
@@ -250,9 +251,10 @@ impl Node {
             is_stopping: false,
             tasks: JoinSet::new(),
         };
-        node.tasks.spawn(end_warm_up);
+        node.tasks.spawn(end_warm_up.boxed());
         node.spawn_background_tasks(sampler, may_restore_from_backups);
-        node.tasks.spawn(housekeeping::watch_directory(node.member.view.clone(), disk, config.node.data_dir.clone()));
+        node.tasks
+            .spawn(housekeeping::watch_directory(node.member.view.clone(), disk, config.node.data_dir.clone()).boxed());
         Ok(node)
     }
 
@@ -261,19 +263,19 @@ impl Node {
         let view = &member.view;
         // In Kubernetes, keeps the voters in line with the pods of the `StatefulSet`.
         if let Some(scaling) = view.scaling.clone() {
-            tasks.spawn(scaling.run(view.replicator.clone()));
+            tasks.spawn(scaling.run(view.replicator.clone()).boxed());
         }
         // A node that was started without the setting `restore_if_new` cancels any restore from backups that this setting began earlier.
         // That is how an operator stops such a restore.
         if !may_restore_from_backups {
-            tasks.spawn(give_up_initial_restore(view.store.clone(), view.replicator.clone()));
+            tasks.spawn(give_up_initial_restore(view.store.clone(), view.replicator.clone()).boxed());
         }
         // Maintenance of cache shards, and measurements for quotas and metrics.
-        tasks.spawn(api::quota::watch_caches(member.service()));
-        tasks.spawn(api::quota::report_use(member.service(), Arc::clone(authorizer)));
-        tasks.spawn(sampler.run());
-        tasks.spawn(sampler::publish_pool_metrics(member.service(), view.replicator.idle.clone()));
-        tasks.spawn(sampler::count_stored(view.clone()));
+        tasks.spawn(api::quota::watch_caches(member.service()).boxed());
+        tasks.spawn(api::quota::report_use(member.service(), Arc::clone(authorizer)).boxed());
+        tasks.spawn(sampler.run().boxed());
+        tasks.spawn(sampler::publish_pool_metrics(member.service(), view.replicator.idle.clone()).boxed());
+        tasks.spawn(sampler::count_stored(view.clone()).boxed());
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -285,23 +287,29 @@ impl Node {
     /// stay as they were at startup.
     pub fn reload_config_with(&mut self, read_config: ConfigReader) {
         let read_rules = move || Ok((read_config()?, None));
-        self.tasks.spawn(rules::reload_periodically(
-            Arc::clone(&self.authorizer),
-            self.member.service(),
-            Arc::new(read_rules),
-            self.member.view.replicator.idle.clone(),
-        ));
+        self.tasks.spawn(
+            rules::reload_periodically(
+                Arc::clone(&self.authorizer),
+                self.member.service(),
+                Arc::new(read_rules),
+                self.member.view.replicator.idle.clone(),
+            )
+            .boxed(),
+        );
     }
 
     /// Like [`Node::reload_config_with`], but also applies changes to [`Setup::shard_limits`].
     pub fn reload_setup_with(&mut self, read: SetupReader) {
         let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
-        self.tasks.spawn(rules::reload_periodically(
-            Arc::clone(&self.authorizer),
-            self.member.service(),
-            Arc::new(read),
-            self.member.view.replicator.idle.clone(),
-        ));
+        self.tasks.spawn(
+            rules::reload_periodically(
+                Arc::clone(&self.authorizer),
+                self.member.service(),
+                Arc::new(read),
+                self.member.view.replicator.idle.clone(),
+            )
+            .boxed(),
+        );
     }
 
     /// The node without its listeners.

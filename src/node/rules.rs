@@ -42,7 +42,7 @@ pub(super) async fn reload_periodically(
                 authorizer.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
             Ok::<_, String>(shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed)
         };
-        let Ok(reloaded) = blocking::spawn(reload).await else { continue };
+        let Ok(reloaded) = blocking::run(reload).await else { continue };
         outdated.set(if reloaded.is_err() { 1.0 } else { 0.0 });
         if reloaded == Ok(true) {
             tracing::info!("the rules of [access] and [limits] have changed");

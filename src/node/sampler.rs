@@ -52,7 +52,7 @@ impl Sampler {
         let (view, sampler, mut before) = (self.view.clone(), Arc::new(self), None);
         for sample_number in 0_usize.. {
             let sampler = sampler.clone();
-            let Ok((mut vitals, totals)) = blocking::spawn(move || sampler.sample(before)).await else { return };
+            let Ok((mut vitals, totals)) = blocking::run(move || sampler.sample(before)).await else { return };
             before = Some(totals);
             vitals.uptime_s = totals.at.saturating_sub(started.monotonic).as_secs();
             {
@@ -121,8 +121,7 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
         tokio::time::sleep(pause).await;
         let (store, began) = (view.store.clone(), clock.monotonic());
         // Count the keys and bytes of each org. The counter moves to the blocking thread, and is returned with the counts.
-        let Ok((orgs, returned_counter)) = blocking::spawn(move || (key_counter.count(&store), key_counter)).await
-        else {
+        let Ok((orgs, returned_counter)) = blocking::run(move || (key_counter.count(&store), key_counter)).await else {
             return;
         };
         key_counter = returned_counter;

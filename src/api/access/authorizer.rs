@@ -267,7 +267,7 @@ impl Authorizer {
             let files = files_of(&self.policy.read().rules);
             let to_read = files.clone();
             let read = move || to_read.into_iter().map(|file| (token::read_digests(&file), file)).collect::<Vec<_>>();
-            let Ok(read) = blocking::spawn(read).await else { continue };
+            let Ok(read) = blocking::run(read).await else { continue };
             let failed_before = std::mem::take(&mut failed);
             let mut tokens = Vec::new();
             for (digests, file) in read {

@@ -238,7 +238,7 @@ impl Load {
         self.enlarge_row_cache_if_many_keys(demand);
         let permit = self.size_lookups.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
-        let local_bytes = crate::blocking::spawn(move || {
+        let local_bytes = crate::blocking::run(move || {
             let _permit = permit;
             keys.iter()
                 .map(|key| shard.value_bytes_without_waiting(key).unwrap_or_else(|| shard.value_bytes(key)))

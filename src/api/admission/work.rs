@@ -64,7 +64,7 @@ async fn run<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let waiting = Arc::new(());
     let wanted = CancelToken::as_long_as(&waiting);
-    let ended = crate::blocking::spawn(move || {
+    let ended = crate::blocking::run(move || {
         // The job itself holds the permit, because it takes a moment to notice that it was cancelled.
         let _permit = permit;
         job(&wanted)

@@ -96,7 +96,7 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
 
 /// The chunk of a copy at offset `at`, and the next offset. `None` at the end.
 async fn read_chunk(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
-    let read = blocking::spawn(move || {
+    let read = blocking::run(move || {
         let bytes = CHUNK_BYTES.min(copied.copy.bytes().saturating_sub(at));
         let mut chunk = vec![0; usize::try_from(bytes).unwrap_or(0)];
         let read = copied.copy.read_at(&mut chunk, at);

@@ -171,7 +171,7 @@ impl Received {
             return Ok((parse(&bytes, caller)?, reservation));
         }
         let (permit, caller) = (caller.parser_permit(org).await, caller.clone());
-        let parsed = crate::blocking::spawn(move || {
+        let parsed = crate::blocking::run(move || {
             let _permit = permit;
             Ok((parse(&bytes, &caller)?, reservation))
         });

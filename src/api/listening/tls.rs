@@ -44,7 +44,7 @@ impl PortTls {
         loop {
             tokio::time::sleep(REREAD_EVERY).await;
             let files = files.clone();
-            let Ok(read) = blocking::spawn(move || files.read()).await else { return };
+            let Ok(read) = blocking::run(move || files.read()).await else { return };
             let renewed = read.and_then(|pem| {
                 if pem != used {
                     *self.acceptor.write() = acceptor(&pem)?;

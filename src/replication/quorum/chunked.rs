@@ -92,7 +92,7 @@ type DeliveryError = Box<dyn std::error::Error + Send + Sync>;
 
 async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result<(), DeliveryError> {
     let encode = move || wire::encode(&batch).map(|encoded| (crc32c::crc32c(&encoded), encoded));
-    let (checksum, encoded) = crate::blocking::spawn(encode).await??;
+    let (checksum, encoded) = crate::blocking::run(encode).await??;
     for offset in (0..encoded.len()).step_by(CHUNK_BYTES) {
         let end = encoded.len().min(offset + CHUNK_BYTES);
         let chunk = MessageChunk { checksum, offset, is_last: end == encoded.len(), bytes: encoded.slice(offset..end) };

@@ -143,7 +143,7 @@ impl Driver {
         // on a full disk.
         let Self { core, journal_events, .. } = self;
         drop(journal_events);
-        let _ = crate::blocking::spawn(move || core.finish()).await;
+        let _ = crate::blocking::run(move || core.finish()).await;
     }
 
     /// Runs the periodic work. If the node is idle, returns the longer interval until the next slow tick.

@@ -17,7 +17,7 @@ const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 /// Reserves a margin of the disk for deletions: a quarter of a journal segment. With the usual segments of 32 MiB, that is 8 MiB.
 pub(super) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
-    let _ = blocking::spawn(move || store.reserve_deletion_space(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
+    let _ = blocking::run(move || store.reserve_deletion_space(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
 /// Measures the free space periodically, until the driver ends.
@@ -25,7 +25,7 @@ pub(super) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
     loop {
         idle.sleep(CHECK_EVERY).await;
         let store = Arc::clone(&store);
-        if blocking::spawn(move || store.check_free_space()).await.is_err() {
+        if blocking::run(move || store.check_free_space()).await.is_err() {
             return;
         }
     }
@@ -36,7 +36,7 @@ pub(super) async fn shrink(store: Arc<Store>, idle: IdleTimer) {
     let mut has_queued_all = false;
     loop {
         let store = Arc::clone(&store);
-        let step = blocking::spawn(move || (queue_all_once_space_is_tight(&store, has_queued_all), store.shrink()));
+        let step = blocking::run(move || (queue_all_once_space_is_tight(&store, has_queued_all), store.shrink()));
         let Ok((has_queued_all_now, has_more_to_free)) = step.await else { return };
         has_queued_all = has_queued_all_now;
         if !has_more_to_free {

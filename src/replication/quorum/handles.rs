@@ -219,7 +219,7 @@ pub(super) enum HelperError {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
 ) -> Result<T, HelperError> {
-    crate::blocking::spawn(work).await.map_err(|_| HelperError::Stopping)?.map_err(HelperError::Store)
+    crate::blocking::run(work).await.map_err(|_| HelperError::Stopping)?.map_err(HelperError::Store)
 }
 
 /// The slots of the nodes that are connected, this one included.

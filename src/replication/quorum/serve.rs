@@ -236,7 +236,7 @@ async fn receive_chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> R
         let Some(complete) = reassembly.add(&from, &chunk)? else { return Ok(None) };
         Ok(Some(Input::ReassembledBatch { from, batch: wire::decode(&complete)? }))
     };
-    match crate::blocking::spawn(add).await.map_err(|_| HelperError::Stopping)?? {
+    match crate::blocking::run(add).await.map_err(|_| HelperError::Stopping)?? {
         Some(input) => handles.inputs.send(input).await.map_err(|_| HelperError::Stopping),
         None => Ok(()),
     }

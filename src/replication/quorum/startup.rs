@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -175,6 +176,7 @@ impl QuorumReplicator {
         )
     }
 
+    /// They are boxed so that they share one copy of tokio's task code.
     fn spawn_helpers(
         &self,
         config: &QuorumConfig,
@@ -195,34 +197,34 @@ impl QuorumReplicator {
         let mut helpers = JoinSet::new();
         let (registrar, registrar_rx) = mpsc::channel(registrar::QUEUED_MAX);
         // Calls from peers.
-        helpers.spawn(serve::serve(calls, handles.clone(), registrar));
+        helpers.spawn(serve::serve(calls, handles.clone(), registrar).boxed());
         // Membership, and catching up.
-        helpers.spawn(registrar::serve(registrar_rx, handles.clone()));
-        helpers.spawn(registrar::deregister_vanished(handles.clone()));
-        helpers.spawn(registrar::leave(leave_rx, handles.clone()));
-        helpers.spawn(on_demand::serve(catch_up_rx, handles.clone()));
-        helpers.spawn(scan::compare_in_joint_epochs(handles.clone()));
-        helpers.spawn(changes::serve(voter_change_rx, handles.clone()));
-        helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()));
-        helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()));
-        helpers.spawn(used_shards::maintain_copies(
-            handles.clone(),
-            self.first_copy_tx.clone(),
-            config.unused_drop_after,
-        ));
-        helpers.spawn(roots::compare_periodically(handles.clone()));
+        helpers.spawn(registrar::serve(registrar_rx, handles.clone()).boxed());
+        helpers.spawn(registrar::deregister_vanished(handles.clone()).boxed());
+        helpers.spawn(registrar::leave(leave_rx, handles.clone()).boxed());
+        helpers.spawn(on_demand::serve(catch_up_rx, handles.clone()).boxed());
+        helpers.spawn(scan::compare_in_joint_epochs(handles.clone()).boxed());
+        helpers.spawn(changes::serve(voter_change_rx, handles.clone()).boxed());
+        helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()).boxed());
+        helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()).boxed());
+        helpers.spawn(
+            used_shards::maintain_copies(handles.clone(), self.first_copy_tx.clone(), config.unused_drop_after).boxed(),
+        );
+        helpers.spawn(roots::compare_periodically(handles.clone()).boxed());
         // Housekeeping: detecting pauses, checking and restoring files, and deleting garbage.
-        helpers.spawn(self.lag.clone().send_heartbeats());
-        helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_rx, scrub_status_tx, self.altered_files.clone()));
-        helpers.spawn(expire::delete_expired(handles.clone()));
-        helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()));
-        helpers.spawn(orphans::sweep_orphans(handles.clone()));
-        helpers.spawn(lost::restore_lost_shards(handles.clone()));
-        helpers.spawn(clock_offset::save(handles.store.clone(), clock_offsets));
-        helpers.spawn(free_space::monitor(handles.store.clone(), handles.idle.clone()));
-        helpers.spawn(free_space::shrink(handles.store.clone(), handles.idle.clone()));
-        helpers.spawn(collect::collect_early(handles.clone(), self.early_gc_requests.clone()));
-        helpers.spawn(collect::collect(handles, config.tombstone_grace));
+        helpers.spawn(self.lag.clone().send_heartbeats().boxed());
+        helpers.spawn(
+            scrub::run(handles.clone(), config.scrub, scrub_rx, scrub_status_tx, self.altered_files.clone()).boxed(),
+        );
+        helpers.spawn(expire::delete_expired(handles.clone()).boxed());
+        helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()).boxed());
+        helpers.spawn(orphans::sweep_orphans(handles.clone()).boxed());
+        helpers.spawn(lost::restore_lost_shards(handles.clone()).boxed());
+        helpers.spawn(clock_offset::save(handles.store.clone(), clock_offsets).boxed());
+        helpers.spawn(free_space::monitor(handles.store.clone(), handles.idle.clone()).boxed());
+        helpers.spawn(free_space::shrink(handles.store.clone(), handles.idle.clone()).boxed());
+        helpers.spawn(collect::collect_early(handles.clone(), self.early_gc_requests.clone()).boxed());
+        helpers.spawn(collect::collect(handles, config.tombstone_grace).boxed());
         helpers
     }
 }

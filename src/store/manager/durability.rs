@@ -112,7 +112,7 @@ impl Store {
     pub async fn close(&self) -> Result<(), Error> {
         let _closing = self.closing.lock().await;
         let Some(store) = self.weak_self.upgrade().filter(|_| self.context.set_closed()) else { return Ok(()) };
-        blocking::spawn(move || store.close_all()).await.unwrap_or(Err(Error::Closed))
+        blocking::run(move || store.close_all()).await.unwrap_or(Err(Error::Closed))
     }
 
     /// Closes every shard, even after an error, and returns the first error.

@@ -44,7 +44,7 @@ impl Store {
             listed.iter().filter(|id| this.has_file(id)).for_each(|id| expected_files.add(id));
             Ok(())
         };
-        crate::blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
+        crate::blocking::run(read).await.unwrap_or(Err(Error::Closed))
     }
 
     /// The shards whose files cannot be used any more, with the first error of each.

@@ -63,7 +63,7 @@ impl Store {
             shard.file()?;
             keys.iter().try_for_each(|key| shard.committed_row_without_opening(key).map(drop))
         };
-        blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
+        blocking::run(read).await.unwrap_or(Err(Error::Closed))
     }
 
     /// Marks a key whose last write before a restart may or may not have been acknowledged: local reads of it fail

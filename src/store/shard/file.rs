@@ -181,7 +181,7 @@ impl Shard {
     pub async fn checkpoint(&self) -> Result<(), Error> {
         // The other thread needs a handle of its own, on the same open file.
         let shard = self.clone_with_file();
-        let emptied = blocking::spawn(move || {
+        let emptied = blocking::run(move || {
             shard.check_usable()?;
             shard.flush()?;
             let is_emptied = shard.with_writer(Writer::checkpoint_truncate)?;

@@ -149,7 +149,7 @@ impl Shard {
             return Ok(open);
         }
         let shard = self.clone_without_file();
-        blocking::spawn(move || shard.open(OpenedBy::Client)).await.unwrap_or(Err(Error::Closed))
+        blocking::run(move || shard.open(OpenedBy::Client)).await.unwrap_or(Err(Error::Closed))
     }
 
     /// The shared handle, if the file is open now.
@@ -243,7 +243,7 @@ impl Shard {
             return Ok(());
         }
         let shard = self.clone_with_file();
-        let closed = blocking::spawn(move || {
+        let closed = blocking::run(move || {
             let flushed = shard.flush();
             let _open_close_lock = shard.state.open_close_lock.lock();
             flushed.and(shard.close_file(CloseMode::Sync, |_| !shard.is_closed()))

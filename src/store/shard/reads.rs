@@ -100,7 +100,7 @@ impl Shard {
             return self.read(key);
         }
         let (open, key) = (Arc::clone(self), key.clone());
-        blocking::spawn(move || open.read(&key)).await.unwrap_or(Err(Error::Closed))
+        blocking::run(move || open.read(&key)).await.unwrap_or(Err(Error::Closed))
     }
 
     /// The committed row of `key` as the protocol sees it: deletions included, settled or not.

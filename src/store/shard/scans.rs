@@ -152,9 +152,9 @@ impl Shard {
         range: &KeyRange,
         scan_for: ScanFor<'_>,
         frames_max: usize,
-        emit: impl FnMut(Item) -> ControlFlow<()>,
+        mut emit: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<ScanEnd, Error> {
-        self.scan_with_hook(range, scan_for, frames_max, &mut || (), emit)
+        self.scan_with_hook(range, scan_for, frames_max, &mut || (), &mut emit)
     }
 
     /// Scans, and calls `on_snapshot` at the moment of the snapshot. A client's snapshot is taken while the copy is consistent.
@@ -164,7 +164,7 @@ impl Shard {
         scan_for: ScanFor<'_>,
         frames_max: usize,
         on_snapshot: &mut dyn FnMut(),
-        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+        emit: &mut dyn FnMut(Item) -> ControlFlow<()>,
     ) -> Result<ScanEnd, Error> {
         if scan_for.visibility() == Visibility::Committed {
             return self.snapshot(Visibility::Committed, range, frames_max, on_snapshot, |snapshot| {
@@ -182,7 +182,7 @@ impl Shard {
                 if was_inconsistent.get() {
                     return Ok(None);
                 }
-                snapshot.scan(range, scan_for, &mut emit).map(Some)
+                snapshot.scan(range, scan_for, emit).map(Some)
             };
             self.snapshot(Visibility::Client, range, frames_max, &mut read_flag_and_notify, scan_if_consistent)
         })
@@ -193,23 +193,23 @@ impl Shard {
         &self,
         query: &ListQuery,
         on_snapshot: &mut dyn FnMut(),
-        each: impl FnMut(Item) -> ControlFlow<()>,
+        mut each: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = KeyRange::for_clients(&query.prefix, query.after.as_ref());
         self.check_settled(&range, None)?;
         let scan_for = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
-        self.scan_with_hook(&range, scan_for, usize::MAX, on_snapshot, each).map(drop)
+        self.scan_with_hook(&range, scan_for, usize::MAX, on_snapshot, &mut each).map(drop)
     }
 
     /// [`Shard::walk_with_hook`] through all rows with their values, those of internal keys first.
     pub(crate) fn walk_all_with_hook(
         &self,
         on_snapshot: &mut dyn FnMut(),
-        each: impl FnMut(Item) -> ControlFlow<()>,
+        mut each: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = KeyRange::new("", None);
         self.check_settled(&range, None)?;
-        self.scan_with_hook(&range, ScanFor::Rows, usize::MAX, on_snapshot, each).map(drop)
+        self.scan_with_hook(&range, ScanFor::Rows, usize::MAX, on_snapshot, &mut each).map(drop)
     }
 
     /// Sends all rows of `query` in chunks, until `send` fails.

@@ -374,11 +374,11 @@ fn a_snapshot_starts_over_if_the_file_is_newer_than_its_copy_of_the_overlay() {
         overlay_copy
     });
     let mut scanned_versions = Vec::new();
-    let emit = |item: crate::store::Item| {
+    let mut emit = |item: crate::store::Item| {
         scanned_versions.push(item.upd);
         std::ops::ControlFlow::Continue(())
     };
-    snapshot.unwrap().scan(&range, ScanFor::Rows, emit).unwrap();
+    snapshot.unwrap().scan(&range, ScanFor::Rows, &mut emit).unwrap();
     assert_eq!((tries, scanned_versions), (3, vec![Ballot(3)]));
 }
 

@@ -137,7 +137,7 @@ impl<'a> Snapshot<'a> {
         &self,
         range: &KeyRange,
         scan_for: ScanFor<'_>,
-        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+        emit: &mut dyn FnMut(Item) -> ControlFlow<()>,
     ) -> Result<ScanEnd, Error> {
         let sql = match scan_for {
             ScanFor::Rows | ScanFor::Committed => ROWS,

@@ -67,7 +67,7 @@ impl Files {
         let (store, inputs) = (self.store.clone(), self.inputs.clone());
         let carried = self.journal.carried_shards.clone();
         tokio::spawn(async move {
-            let synced = crate::blocking::spawn(move || store.sync_all_but(&carried)).await;
+            let synced = crate::blocking::run(move || store.sync_all_but(&carried)).await;
             let result = synced.unwrap_or(Err(store::Error::Closed));
             // The send fails only during shutdown.
             let _ = inputs.send(Input::ShardFilesSynced { before: first_kept_batch, result }).await;
