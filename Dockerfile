@@ -37,14 +37,13 @@ COPY client/Cargo.toml client/
 COPY client/src/types/Cargo.toml client/src/types/
 COPY src/protocol/Cargo.toml src/protocol/
 COPY tests/features/Cargo.toml tests/features/
-RUN --mount=type=secret,id=ca --mount=type=secret,id=cargo \
+RUN --mount=type=secret,id=ca --mount=type=secret,id=cargo,target=/.cargo/config.toml \
     mkdir -p src client/src benches tests/sim \
  && echo 'fn main() {}' | tee build.rs src/main.rs tests/sim/main.rs > /dev/null \
  && touch src/lib.rs client/src/lib.rs client/src/types/mod.rs src/protocol/lib.rs tests/features/lib.rs \
  && sed -n '/^\[\[bench\]\]/,/^name/s/^name = "\(.*\)"/benches\/\1.rs/p' Cargo.toml | xargs touch \
  && if [ -e /run/secrets/ca ]; then export CARGO_HTTP_CAINFO=/run/secrets/ca SSL_CERT_FILE=/run/secrets/ca; fi \
- && if [ -e /run/secrets/cargo ]; then set -- --config /run/secrets/cargo; fi \
- && cargo build "$@" --locked --profile "$PROFILE" -p outrigger \
+ && cargo build --locked --profile "$PROFILE" -p outrigger \
  && rm -rf src client/src build.rs
 
 # What `--version` names: --build-arg BUILD_COMMIT="$(git rev-parse --short=8 HEAD)"
@@ -52,8 +51,10 @@ ARG BUILD_COMMIT
 COPY build.rs ./
 COPY client/src client/src
 COPY src src
-# Cargo goes by the files' times, and these may be older than the empty ones above.
-RUN find src client build.rs -exec touch {} + \
+# Cargo goes by the files' times, and these may be older than the empty ones above. It finds the crates of a mirror only with
+# the configuration that names the mirror.
+RUN --mount=type=secret,id=cargo,target=/.cargo/config.toml \
+    find src client build.rs -exec touch {} + \
  && cargo build --offline --locked --profile "$PROFILE" -p outrigger \
  && folder="$(echo "$PROFILE" | sed 's/^dev$/debug/')" \
  && install -D "/target/$folder/outrigger" /root-fs/usr/bin/outrigger
