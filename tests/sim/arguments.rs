@@ -4,8 +4,6 @@ use std::ops::Range;
 
 use crate::children::{CHILD, Until};
 
-/// How many seeds see all that is rare.
-const SEEDS_FOR_THE_RARE: u64 = 150;
 /// What `cargo test` does.
 const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds] };
 /// What `--ignored` and `--include-ignored` do.
@@ -59,7 +57,7 @@ impl Arguments {
 
     /// Whether it is a run that has to see all that is to be seen.
     pub(crate) fn is_whole(&self) -> bool {
-        self.until == Until::End && self.count.is_some_and(|count| count >= SEEDS_FOR_THE_RARE)
+        self.until == Until::End && self.count.unwrap_or(self.tier.seeds) >= LONG.seeds
     }
 }
 

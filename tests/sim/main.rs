@@ -3,7 +3,7 @@
 //!
 //! ```sh
 //! cargo test --test sim                                # a few seeds, and that one repeats
-//! cargo test --test sim -- --ignored                   # 40 seeds, and that planted bugs are found
+//! cargo test --test sim -- --ignored                   # 40 seeds or more, every rare state, and that planted bugs are found
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
 //! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
 //! SEED=7 cargo test --test sim                         # one world, with its story
@@ -70,6 +70,8 @@ use report::Report;
 const STORIES_MAX: usize = 3;
 /// How many seeds a bug may need until it is found.
 const BUG_SEEDS_MAX: u64 = 100;
+/// How many seeds a rare state may need until it is seen.
+const RARE_SEEDS_MAX: u64 = 150;
 
 fn main() -> ExitCode {
     match arguments::read() {
@@ -128,6 +130,9 @@ fn seeds(arguments: &Arguments, mut reports: Vec<Report>) -> bool {
     let is_new = |seed: &u64| reports.iter().all(|known| known.seed != *seed);
     let seeds: Vec<u64> = arguments.seeds(Check::Seeds).filter(is_new).collect();
     reports.extend(children::live_through(&seeds, arguments.until));
+    if arguments.is_whole() {
+        look_for_rare_states(&mut reports);
+    }
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let mut counted: BTreeMap<&str, u64> = sometimes::DECLARED.iter().map(|state| (*state, 0)).collect();
     for (state, times) in reports.iter().flat_map(|report| &report.sometimes) {
@@ -149,12 +154,35 @@ fn seeds(arguments: &Arguments, mut reports: Vec<Report>) -> bool {
         println!("seed {} FAILED: {}", report.seed, report.failure.as_deref().unwrap_or_default());
         println!("    replay: SEED={} cargo test --test sim", report.seed);
     }
-    let unseen: Vec<_> = counted.iter().filter(|(_, times)| **times == 0).map(|(state, _)| *state).collect();
+    let unseen = unseen(&reports);
     if arguments.is_whole() && !unseen.is_empty() {
         println!("never seen: {unseen:?}");
         return false;
     }
     failed.is_empty()
+}
+
+/// The declared states that none of these worlds has reached.
+fn unseen(reports: &[Report]) -> Vec<&'static str> {
+    let is_unseen = |state: &&str| reports.iter().all(|report| !report.sometimes.contains_key(*state));
+    sometimes::DECLARED.iter().copied().filter(is_unseen).collect()
+}
+
+/// Lives through further worlds until every state was seen. A change of the program changes what a seed reaches, so the pinned ones only
+/// come first.
+fn look_for_rare_states(reports: &mut Vec<Report>) {
+    for seed in sometimes::PINNED_SEEDS.iter().copied().chain(0..RARE_SEEDS_MAX) {
+        let wanted = unseen(reports);
+        if wanted.is_empty() || reports.iter().any(|report| report.seed == seed) {
+            continue;
+        }
+        for report in children::live_through(&[seed], Until::End) {
+            for state in wanted.iter().filter(|state| report.sometimes.contains_key(**state)) {
+                println!("seed {seed} belongs in PINNED_SEEDS: {state}");
+            }
+            reports.push(report);
+        }
+    }
 }
 
 /// Worlds with something wrong in them are told apart from those without: the first seed that tells, for each bug.
