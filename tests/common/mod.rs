@@ -12,7 +12,10 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -66,22 +69,24 @@ pub(crate) struct Node {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) dir: tempfile::TempDir,
+    port_claims: Vec<UnixDatagram>,
 }
 
-/// A port for peers and admins that no other node of this process has. It lies below those that the system hands out to a program that
-/// connects: a node that came to listen after that had happened to its port ended at once, and its cluster never got ready.
-fn free_port() -> u16 {
-    const FIRST: u16 = 10_000;
-    const COUNT: u32 = 20_000;
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    loop {
-        // Test programs that run at the same time begin at different ones.
-        let offset = std::process::id().wrapping_mul(97).wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        let port = FIRST + u16::try_from(offset).unwrap();
-        if UdpSocket::bind(("127.0.0.1", port)).is_ok() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
+/// A port for peers or admins, and a claim that keeps all test programs from choosing it, even while its node is down. It lies below
+/// the ports of `outrigger dev`, of the manual's examples and of outgoing connections: a node whose port is taken ends at once.
+fn claim_port() -> (u16, UnixDatagram) {
+    const FIRST: u32 = 1_100;
+    const COUNT: u32 = 4_900;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    let next = || {
+        let offset = std::process::id().wrapping_mul(97).wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT;
+        let port = u16::try_from(FIRST + offset).unwrap();
+        let name = unix::net::SocketAddr::from_abstract_name(format!("outrigger-test-port-{port}")).unwrap();
+        let claim = UnixDatagram::bind_addr(&name).ok()?;
+        (UdpSocket::bind(("127.0.0.1", port)).is_ok() && TcpListener::bind(("127.0.0.1", port)).is_ok())
+            .then_some((port, claim))
+    };
+    (0..COUNT).find_map(|_| next()).unwrap()
 }
 
 impl Cluster {
@@ -92,8 +97,11 @@ impl Cluster {
 
     /// Writes the files of `count` nodes on loopback, of which the first `voters` vote; none runs yet.
     pub(crate) fn prepare_voters(count: usize, voters: usize) -> Self {
-        let place = |_| (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
-        Self::prepare_at(&(0..count).map(place).collect::<Vec<_>>(), voters)
+        let (ports, claims): (Vec<_>, Vec<_>) = (0..2 * count).map(|_| claim_port()).unzip();
+        let place = |pair: &[u16]| (SocketAddr::from(([127, 0, 0, 1], pair[0])), pair[1]);
+        let mut cluster = Self::prepare_at(&ports.chunks(2).map(place).collect::<Vec<_>>(), voters);
+        cluster.port_claims = claims;
+        cluster
     }
 
     /// Writes the files of one node for each address for its peers and port for its admins.
@@ -139,7 +147,7 @@ propose = "{patience}s"
             );
             fs::write(home.join("outrigger.toml"), config).unwrap();
         }
-        Self { nodes, dir }
+        Self { nodes, dir, port_claims: Vec::new() }
     }
 
     /// Starts `count` nodes and waits until every one is ready.
