@@ -68,14 +68,14 @@ def sweep():
 
 def missing():
     if os.geteuid() != 0:
-        return "network namespaces need root"
+        return "root: network namespaces need it"
     for tool, package in [("ip", "iproute2"), ("unshare", "util-linux"), ("setpriv", "util-linux"), ("nsenter", "util-linux")]:
         if not shutil.which(tool):
             return f"{tool} is missing: apt-get install {package}"
     sweep()
     tried = subprocess.run(["ip", "netns", "add", f"og-pods-{os.getpid()}-try"], capture_output=True, text=True)
     if tried.returncode:
-        return f"this system does not allow network namespaces: {tried.stderr.strip()}"
+        return f"namespaces: this system allows none for networks: {tried.stderr.strip()}"
     ip("netns", "delete", f"og-pods-{os.getpid()}-try")
     return None
 
@@ -272,7 +272,7 @@ class Pods:
 def pods(tmp_path, program, request):
     why = missing()
     if why:
-        pytest.skip(f"pods were not tried: {why}")
+        pytest.skip(why)
     pods = Pods(tmp_path, program, getattr(request, "param", {}))
     try:
         pods.build()
