@@ -193,13 +193,13 @@ def folder() -> Iterator[str]:
 
 
 @contextmanager
-def outrigger() -> Iterator[dict[str, int]]:
+def outrigger(program: Path = BINARY) -> Iterator[dict[str, int]]:
     """Three nodes: the process id of each socket."""
-    with folder() as path, process(BINARY, "dev", "--nodes", "3", "--dir", path) as dev, ExitStack() as ends:
+    with folder() as path, process(program, "dev", "--nodes", "3", "--dir", path) as dev, ExitStack() as ends:
         assert dev.stdout
         lines = [dev.stdout.readline().split() for _ in range(4)][1:]
         if not all(lines):
-            sys.exit(f"{BINARY} dev did not start")
+            sys.exit(f"{program} dev did not start")
         nodes = {words[2]: int(words[1]) for words in lines}
         # Each node has a process group of its own, and a paused one does not end with its parent.
         for pid in nodes.values():
@@ -376,9 +376,9 @@ def show(results: dict[tuple[str, str], list[Result]], failed: set[tuple[str, st
             print(f"MSET is {rate / sets:.2f} x two SETs: {target}")
 
 
-def install() -> None:
-    if not os.access(BINARY, os.X_OK) and TARGETS != ["redis"]:
-        sys.exit(f"{BINARY} is no program: build it, or set BINARY")
+def install(program: Path = BINARY) -> None:
+    if not os.access(program, os.X_OK) and TARGETS != ["redis"]:
+        sys.exit(f"{program} is no program: build it, or set BINARY")
     if not LOAD.exists() or LOAD.stat().st_mtime < (BENCHES / "queue-load/load.rs").stat().st_mtime:
         build = ["cargo", "build", "--release", "--quiet", "--examples", "--target-dir", "target"]
         subprocess.run(build, cwd=BENCHES / "queue-load", check=True)
