@@ -98,7 +98,7 @@ def test_uninstall_and_start_over_from_rendered_manifests(app: Installation, tmp
         app.nothing_is_lost()
 
 
-@pytest.mark.skipif("RELEASED_COMMIT" not in os.environ, reason="tests/released/run builds the released program")
+@pytest.mark.skipif("RELEASED_COMMIT" not in os.environ, reason="tests/released/build makes the released program")
 def test_the_upgrade_from_the_released_chart_gives_a_lost_vote_back(app: Installation, tmp_path: Path) -> None:
     archive = subprocess.check_output(["git", "archive", os.environ["RELEASED_COMMIT"], "helm"], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
