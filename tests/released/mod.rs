@@ -12,6 +12,11 @@ mod client_2a3430ef;
 #[rustfmt::skip]
 #[path = "2a3430ef/items.rs"]
 mod items_2a3430ef;
+#[path = "486adcdb/client.rs"]
+mod client_486adcdb;
+#[rustfmt::skip]
+#[path = "486adcdb/items.rs"]
+mod items_486adcdb;
 mod signatures;
 #[path = "a84aa74/store.rs"]
 mod store;

@@ -2,8 +2,11 @@
 
 import contextlib
 import json
+import os
 import re
 import shutil
+import socket
+import sqlite3
 import subprocess
 import time
 import urllib.request
@@ -12,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-RELEASES = [HERE / "a84aa74", HERE / "2a3430ef"]
+RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb"]
 PATIENCE_SECONDS = 120
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
 ON_LOOPBACK = ("--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
@@ -84,7 +87,7 @@ class Node:
     def admin(self, path: str) -> str:
         told = re.compile(r"admin\S*?(127\.0\.0\.1:\d+)\D")
         until(lambda: told.search(self.log.read_text()))
-        address = told.findall(self.log.read_text())[0]
+        address = told.findall(self.log.read_text())[-1]
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://{address}{path}", timeout=PATIENCE_SECONDS) as answer:
             return str(answer.read(), "utf-8")
@@ -113,6 +116,16 @@ class Node:
         told = re.search(rf"^{name} (\S+)", self.admin("/metrics"), re.MULTILINE)
         return float(told[1]) if told else 0
 
+    def forwarded(self) -> float:
+        """How many of its clients' commands on hot keys another node has run, since it started."""
+        return self.gauge("outrigger_shipped_commands_total")
+
+    def receipts(self) -> int:
+        """How many receipts of forwarded batches the file of acme/shop holds."""
+        path = self.directory / "outrigger-data/acme/shop.db"
+        with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", PATIENCE_SECONDS, uri=True)) as file:
+            return sum(key.startswith("\0r") for (key,) in file.execute("SELECT key FROM kv"))
+
     def await_backup(self) -> None:
         """Until a scheduled backup has ended since the node started."""
         until(lambda: self.gauge("outrigger_backup_last_success_timestamp_seconds") > self.started)
@@ -137,7 +150,7 @@ class Node:
 
 
 class Member(Node):
-    """A voter that keeps its address and its log from one program to the next."""
+    """A voter or observer that keeps its address and its log from one program to the next."""
 
     process: subprocess.Popen[bytes] | None = None
 
@@ -156,3 +169,29 @@ class Member(Node):
     def sees_all(self) -> bool:
         status = json.loads(self.attempt("status", "--json").stdout or "{}")
         return bool(status) and not status["unready"] and not status["degraded"]
+
+
+def free_addresses(names: str) -> dict[str, str]:
+    # All are held at once, so that no two are the same.
+    with contextlib.ExitStack() as held:
+        probes = {name: held.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for name in names}
+        for probe in probes.values():
+            probe.bind(("127.0.0.1", 0))
+        return {name: f"127.0.0.1:{probe.getsockname()[1]}" for name, probe in probes.items()}
+
+
+def cluster(node: Node, observers: str = "") -> list[Member]:
+    """Configures the voters a, b and c, and an observer for each letter, below the node's directory."""
+    key = node.directory / "key"
+    key.touch(0o600)
+    key.write_text(os.urandom(32).hex())
+    voters = "abc"
+    addresses = free_addresses(voters + observers)
+    for name, address in addresses.items():
+        (node.directory / name).mkdir()
+        (node.directory / name / "outrigger.toml").write_text(
+            f"node = {{ name = '{name}' }}\n"
+            f"peer = {{ listen = '{address}', seeds = {[addresses[voter] for voter in voters]} }}\n"
+            f"cluster = {{ id = 'test', voters = {list(voters)}, key_file = '{key}' }}\n"
+        )
+    return [Member(node.program, node.directory / name) for name in addresses]

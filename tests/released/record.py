@@ -1,5 +1,6 @@
-"""Has a released program write the files that later builds are tried on: record.py release|redis PROGRAM FOLDER"""
+"""Has a released program write the files that later builds are tried on: record.py release|voters|redis PROGRAM FOLDER"""
 
+import concurrent.futures
 import contextlib
 import json
 import lzma
@@ -14,8 +15,9 @@ import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import BinaryIO
 
-from node import PATIENCE_SECONDS, Node, until
+from node import PATIENCE_SECONDS, Node, cluster, until
 
 Command = Sequence[str | bytes | float]
 
@@ -25,9 +27,16 @@ LARGE = 150
 NINETY_YEARS_SECONDS = 90 * 365 * 86_400
 
 
-def pack(node: Node, name: str, archive: Path) -> None:
+def pack(node: Node, pattern: str, archive: Path) -> None:
     anonymous = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"]
-    subprocess.run(["tar", *anonymous, "-C", node.directory, "-cJf", archive, name], check=True)
+    names = sorted(path.relative_to(node.directory) for path in node.directory.glob(pattern))
+    subprocess.run(["tar", *anonymous, "-C", node.directory, "-cJf", archive, *names], check=True)
+
+
+def blank_spares(node: Node) -> None:
+    """They only hold room, with noise that would not compress."""
+    for spare in node.directory.glob("outrigger-data/.outrigger/spare*"):
+        spare.write_bytes(bytes(spare.stat().st_size))
 
 
 def write(path: Path, content: dict[str, object]) -> None:
@@ -35,16 +44,25 @@ def write(path: Path, content: dict[str, object]) -> None:
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
+def skip_reply(replies: BinaryIO, command: Command) -> None:
+    line = replies.readline()
+    assert line[:1] in (b"+", b":", b"$", b"*") and line[1:2] != b"-", (command[:2], line)
+    if line[:1] == b"$":
+        replies.read(int(line[1:]) + 2)
+    elif line[:1] == b"*":
+        for _ in range(int(line[1:])):
+            skip_reply(replies, command)
+
+
 def send(node: Node, user: str, *commands: Command) -> None:
-    """Over the Redis protocol. Each command has to answer with one line."""
+    """Over the Redis protocol. No command may answer with an error or with nil."""
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
         connection.settimeout(PATIENCE_SECONDS)
         connection.connect(str(node.socket))
         for command in (["AUTH", user, "any"], *commands):
             words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
             connection.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in words))
-            reply = replies.readline()
-            assert reply[:1] in (b"+", b":"), (command[:2], reply)
+            skip_reply(replies, command)
 
 
 def name(number: int) -> str:
@@ -59,6 +77,19 @@ def added(prefix: str, numbers: range) -> list[Command]:
         ["RPUSH", f"{prefix}/list", *map(name, numbers)],
         ["SADD", f"{prefix}/set", *map(name, numbers)],
         ["ZADD", f"{prefix}/zset", *(word for n in numbers for word in (n % 7 - 2.5, name(n)))],
+        *(("XADD", f"{prefix}/stream", f"{n}-1", "name", name(n), "square", str(n * n)) for n in numbers),
+    ]
+
+
+def made(prefix: str, count: int) -> list[Command]:
+    """A collection of each kind. Most of the stream's entries are pending, and one of its groups has read none."""
+    stream = f"{prefix}/stream"
+    return [
+        *added(prefix, range(count)),
+        ["XGROUP", "CREATE", stream, "billing", 0],
+        ["XGROUP", "CREATE", stream, "idle", "$"],
+        ["XGROUP", "CREATECONSUMER", stream, "idle", "nobody"],
+        ["XREADGROUP", "GROUP", "billing", "ada", "COUNT", count - 1, "STREAMS", stream, ">"],
     ]
 
 
@@ -72,6 +103,9 @@ def edited(prefix: str, number: int) -> list[Command]:
         ["SREM", f"{prefix}/set", name(number)],
         ["ZREM", f"{prefix}/zset", name(number)],
         ["ZADD", f"{prefix}/zset", "inf", name(number + 1)],
+        ["XACK", f"{prefix}/stream", "billing", f"{number}-1"],
+        ["XDEL", f"{prefix}/stream", f"{number}-1"],
+        ["XCLAIM", f"{prefix}/stream", "billing", "bob", 0, f"{number + 1}-1"],
         *added(prefix, range(1000 + number, 1001 + number)),
     ]
 
@@ -83,7 +117,7 @@ def write_early(node: Node) -> None:
     node.run("put", *PAY, "session", "ada", "--ttl=90y")
     node.run("put", *PAY, "deleted", "soon")
     for prefix, count in (("filed/small", 5), ("filed/large", LARGE), ("both/small", 5), ("both/large", LARGE)):
-        send(node, "acme/shop", *added(prefix, range(count)), *edited(prefix, 0))
+        send(node, "acme/shop", *made(prefix, count), *edited(prefix, 0))
     send(
         node,
         "acme/shop",
@@ -91,10 +125,14 @@ def write_early(node: Node) -> None:
         ["RPUSH", "bytes/list", b"\xff", "", "twice", "twice"],
         ["SADD", "bytes/set", b"\xff", "", 7],
         ["ZADD", "bytes/zset", "-inf", b"\xff", 0.1, ""],
+        ["XADD", "bytes/stream", "*", b"\xff", b"\0\xfe", "", ""],
+        ["XGROUP", "CREATE", "empty stream", "billing", "$", "MKSTREAM"],
+        ["PFADD", "visitors", *range(100)],
         ["RPUSH", "deleted", *map(name, range(LARGE))],
         ["SADD", "old name", *map(name, range(LARGE))],
         ["EXPIRE", "filed/small/set", NINETY_YEARS_SECONDS],
         ["EXPIRE", "filed/large/hash", NINETY_YEARS_SECONDS],
+        ["EXPIRE", "filed/large/stream", NINETY_YEARS_SECONDS],
         ["SELECT", 3],
         ["SET", "database", 3],
         ["SET", b"key \xff", "is no text"],
@@ -109,8 +147,11 @@ def write_late(node: Node) -> None:
     send(
         node,
         "acme/shop",
-        *added("journal/small", range(5)),
-        *added("journal/large", range(LARGE)),
+        # As one write, which ends before the node has filed any of it.
+        ["MULTI"],
+        *made("journal/small", 5),
+        *made("journal/large", LARGE),
+        ["EXEC"],
         *edited("both/small", 2),
         *edited("both/large", 2),
         ["DEL", "deleted"],
@@ -147,9 +188,7 @@ def release(node: Node, folder: Path) -> None:
         # It leaves what a killed node leaves, and can still ship these changes afterwards.
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
-        # These only hold room, with noise that would not compress.
-        for spare in node.directory.glob("outrigger-data/.outrigger/spare*"):
-            spare.write_bytes(bytes(spare.stat().st_size))
+        blank_spares(node)
         pack(node, "outrigger-data", folder / "data.tar.xz")
         process.send_signal(signal.SIGCONT)
         node.await_shipping()
@@ -176,6 +215,40 @@ def release(node: Node, folder: Path) -> None:
     write(folder / "flags.json", {**node.flags()})
 
 
+def voters(node: Node, folder: Path) -> None:
+    """Three voters that were killed after forwarding commands on hot keys, so that they hold receipts."""
+    members = cluster(node)
+
+    def contend(member: Node) -> None:
+        by = member.directory.name
+        once: list[Command] = [["MULTI"], ["HINCRBY", "counts", by, 1], ["XADD", "events", "*", "by", by], ["EXEC"]]
+        for _ in range(20):
+            send(member, "acme/shop", *once)
+
+    def have_forwarded() -> bool:
+        with concurrent.futures.ThreadPoolExecutor(len(members)) as threads:
+            list(threads.map(contend, members))
+        return sum(member.forwarded() > 0 for member in members) >= 2
+
+    try:
+        for member in members:
+            member.start(node.program)
+        until(lambda: all(member.sees_all() for member in members))
+        send(members[0], "acme/shop", ["XGROUP", "CREATE", "events", "billing", 0, "MKSTREAM"])
+        until(have_forwarded)
+        until(lambda: all(one.contents() == members[0].contents() and one.receipts() >= 2 for one in members))
+        write(members[0].directory / "outrigger-contents.json", {**members[0].contents()})
+        members[0].run("backup", "outrigger-backup")
+    finally:
+        for member in members:
+            if member.process:
+                member.process.kill()
+                member.process.wait()
+    for member in members:
+        blank_spares(member)
+    pack(node, "?/outrigger-*", folder / "voters.tar.xz")
+
+
 def redis(node: Node, folder: Path) -> None:
     """Keys of Redis clients that name a namespace, and keys of HTTP clients beside them."""
     commands = ["SET id/42 anonymous", "AUTH other/web any", "SET id/42 other", "AUTH acme/web any"]
@@ -189,7 +262,7 @@ def redis(node: Node, folder: Path) -> None:
 
 
 def main() -> None:
-    kinds = {"release": release, "redis": redis}
+    kinds = {"release": release, "voters": voters, "redis": redis}
     if len(sys.argv) != 4 or sys.argv[1] not in kinds:
         sys.exit(__doc__)
     program, folder = (Path(path).resolve() for path in sys.argv[2:])

@@ -56,7 +56,7 @@ def test_a_directory_of_the_first_release_gets_the_mark(node: Node) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
-@pytest.mark.parametrize("commit", ["2a3430ef", "a84aa74", "ec689ab"])
+@pytest.mark.parametrize("commit", ["486adcdb", "2a3430ef", "a84aa74", "ec689ab"])
 def test_earlier_builds_read_all_or_refuse(
     node: Node, built: Callable[[str], str], commit: str, flags: list[str]
 ) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, RELEASES, Node, until
+from node import PATIENCE_SECONDS, RELEASES, Member, Node, until
 
 KEY = "--key-file=backup.key"
 SHOP = ("--org=acme", "--ns=shop")
@@ -51,6 +51,18 @@ def raw(element: str | dict[str, str]) -> bytes:
     return element.encode() if isinstance(element, str) else base64.b64decode(element["base64"])
 
 
+def assert_has_stream(client: redis.Redis, key: str, stream: dict[str, Any]) -> None:
+    entries = [(raw(one["id"]), {raw(name): raw(text) for name, text in one["fields"]}) for one in stream["entries"]]
+    assert client.xrange(key) == entries and client.xlen(key) == len(entries)
+    for entry in entries[::20]:
+        assert client.xrange(key, entry[0], entry[0]) == [entry]
+    for group in stream["groups"]:
+        for consumer in group["consumers"]:
+            due = [(raw(one["id"]), one["deliveries"]) for one in consumer["pending"]]
+            pending = client.xpending_range(key, group["name"], "-", "+", len(due) + 1, consumer["name"])
+            assert [(one["message_id"], one["times_delivered"]) for one in pending] == due
+
+
 def assert_has_all(node: Node, release: Path) -> None:
     """Every value, element and time to live. Elements are also looked up one by one, which takes other ways."""
     assert node.contents() == contents(release)
@@ -70,6 +82,8 @@ def assert_has_all(node: Node, release: Path) -> None:
         elif kind == "zset":
             scores, members = zip(*sorted((float(one["score"]), raw(one["member"])) for one in value), strict=True)
             assert client.zmscore(key, [*members]) == [*scores] and client.zrange(key, 0, -1) == [*members]
+        elif kind == "stream":
+            assert_has_stream(client, key, value)
 
 
 def change_collections(node: Node, release: Path) -> dict[str, dict[str, Any]]:
@@ -92,6 +106,17 @@ def change_collections(node: Node, release: Path) -> dict[str, dict[str, Any]]:
         elif kind == "zset":
             client.zadd(key, dict.fromkeys(new, 1))
             value[:] = sorted(value + [{"member": one, "score": "1"} for one in new], key=json.dumps)
+        elif kind == "stream":
+            changes = client.pipeline()
+            for n, one in enumerate(new):
+                value["last_id"] = f"2000-{n}"
+                value["entries_added"] += 1
+                value["entries"].append({"id": value["last_id"], "fields": [["name", one]]})
+                changes.xadd(key, {"name": one}, value["last_id"])
+            for group in value["groups"]:
+                for pending in filter(None, (consumer["pending"] for consumer in group["consumers"])):
+                    changes.xack(key, group["name"], pending.pop()["id"])
+            assert all(changes.execute())
     return due
 
 
@@ -123,6 +148,27 @@ def test_the_data_directory_of_a_killed_node_opens_whole(node: Node, release: Pa
         assert_has_all(node, release)
         node.run("scrub")
         assert int(node.run("put", "greeting", "new")) > max(int(row["upd"]) for row in rows(release)["_/default"])
+
+
+@of_releases(having="voters.tar.xz")
+def test_killed_voters_with_receipts_go_on(node: Node, members: list[Member], release: Path) -> None:
+    node.unpack(release / "voters.tar.xz")
+    due = json.loads((node.directory / "a/outrigger-contents.json").read_text())
+    for member in members:
+        assert member.receipts()
+        member.start(node.program)
+    until(lambda: all(member.sees_all() for member in members))
+    for member in members:
+        assert member.contents() == due and shop(member).dbsize() == len(due["acme/shop"])
+    # They expired ten minutes after the recording.
+    until(lambda: not any(member.receipts() for member in members))
+    members[0].run("scrub")
+    _, counts = due["acme/shop"]["counts"]
+    for member in members:
+        assert shop(member).hincrby("counts", member.directory.name) == int(counts[member.directory.name]) + 1
+    with node.serving():
+        node.run("restore", "a/outrigger-backup", "--yes")
+        assert node.contents() == due
 
 
 @of_releases()

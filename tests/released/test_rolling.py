@@ -1,4 +1,4 @@
-"""Three nodes go from the last release to this build and back, one by one, while clients write through all of them."""
+"""Nodes go from a release to this build and back, one by one, while clients write through all of them."""
 
 import concurrent.futures
 import contextlib
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, RELEASES, Member, Node, until
+from node import PATIENCE_SECONDS, Member, Node, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -20,7 +20,8 @@ PAD = "." * 400
 BALLAST = [f"ballast-{n}" for n in range(60)]
 SCRIPT = "redis.call('HINCRBY', KEYS[1], ARGV[1], 1) return redis.call('APPEND', KEYS[2], ARGV[1] .. ' ')"
 NOT_WRITTEN = re.compile(r"\b(BUSY|NOQUORUM|REJECTED)\b")
-TURNS_PER_STEP = 3
+# Without it, the clients of the hot key would starve the others.
+HOT_REST_SECONDS = 0.05
 
 
 def client(node: Node, user: str = "acme/shop") -> redis.Redis:
@@ -54,23 +55,33 @@ WRITES: dict[str, Callable[[redis.Redis, str], object]] = {
     "large/set": lambda to, mark: to.sadd("large/set", mark + PAD),
     "large/zset": lambda to, mark: to.zincrby("large/zset", 1, mark + PAD),
     "queue": lambda to, mark: to.rpush("queue/waiting", mark + PAD),
+    "stream": lambda to, mark: to.xadd("stream", {"mark": mark + PAD}),
+    "hot": lambda to, mark: to.rpush("hot", mark),
 }
 # One of them in each turn. The ballast keeps the queue from running empty.
 TAKES: dict[str, Callable[[redis.Redis], str | None]] = {
     "pop": lambda to: to.lpop("queue/waiting"),
     "move": lambda to: to.blmove("queue/waiting", "queue/moved", 1),
 }
+# What a client does in each turn, beside one of those.
+TURN_WITHOUT_STREAMS = [kind for kind in WRITES if kind not in ("stream", "hot")]
+TURN = [*TURN_WITHOUT_STREAMS, "stream", "deliver"]
 
 
-def lay_ballast(node: Node) -> None:
+def lay_ballast(node: Node, has_streams: bool = True) -> None:
     to, padded = client(node), [mark + PAD for mark in BALLAST]
     to.hset("large/hash", mapping=dict.fromkeys(padded, 1))
     to.rpush("large/list", *padded)
     to.sadd("large/set", *padded)
     to.zadd("large/zset", dict.fromkeys(padded, 1))
     to.rpush("queue/waiting", *padded)
+    if has_streams:
+        entries = to.pipeline().xgroup_create("stream", "workers", 0, mkstream=True)
+        for mark in padded:
+            entries.xadd("stream", {"mark": mark})
+        entries.execute()
     # Only a collection in pages is listed with its length.
-    assert ["length" in row for row in node.rows()["acme/shop"]] == [True] * 5
+    assert ["length" in row for row in node.rows()["acme/shop"]] == [True] * (6 if has_streams else 5)
 
 
 def marks(source: redis.Redis, pattern: str) -> list[str]:
@@ -88,14 +99,16 @@ def marks(source: redis.Redis, pattern: str) -> list[str]:
                 found += (mark for mark, times in sorted(source.hgetall(key).items()) for _ in range(int(times)))
             case "zset":
                 found += (mark for mark, times in source.zrange(key, 0, -1, withscores=True) for _ in range(int(times)))
+            case "stream":
+                found += (fields["mark"] for _, fields in source.xrange(key))
     return [mark.removesuffix(PAD) for mark in found]
 
 
 class Clerk:
     """Writes through one node, and notes every answer."""
 
-    def __init__(self, name: str, node: Node) -> None:
-        self.name, self.client = name, client(node)
+    def __init__(self, name: str, node: Node, kinds: Iterable[str], takes: Iterable[str] = ()) -> None:
+        self.name, self.client, self.kinds, self.takes = name, client(node), [*kinds], [*takes]
         self.acknowledged: dict[str, list[str]] = defaultdict(list)
         self.unknown: dict[str, list[str]] = defaultdict(list)
 
@@ -104,6 +117,9 @@ class Clerk:
             if kind in WRITES:
                 WRITES[kind](self.client, mark)
                 self.acknowledged[kind].append(mark)
+            elif kind == "deliver":
+                for _, entries in self.client.xreadgroup("workers", self.name, {"stream": ">"}, count=1):
+                    self.acknowledged[kind] += (entry for entry, _ in entries)
             elif job := TAKES[kind](self.client):
                 self.acknowledged[kind].append(job.removesuffix(PAD))
         except redis.ConnectionError:
@@ -120,8 +136,11 @@ class Clerk:
         return False
 
     def run(self, is_over: threading.Event) -> None:
-        for turn, take in enumerate(itertools.cycle(TAKES)):
-            for kind in (*WRITES, take):
+        takes = itertools.cycle(self.takes)
+        for turn in itertools.count():
+            for kind in (*self.kinds, *itertools.islice(takes, 1)):
+                if kind == "hot":
+                    is_over.wait(HOT_REST_SECONDS)
                 # What is sent to a node that is down would count as unknown, and of that the oracle asks less.
                 until(lambda: is_over.is_set() or self.is_heard())
                 if is_over.is_set():
@@ -130,15 +149,15 @@ class Clerk:
 
 
 @contextlib.contextmanager
-def under_load(clerks: list[Clerk]) -> Iterator[Callable[[], None]]:
-    """Gives what waits until every kind of request has succeeded again through every node."""
+def under_load(clerks: list[Clerk], turns: int) -> Iterator[Callable[[], None]]:
+    """Gives what waits until every kind of request has succeeded so many times more through every node."""
     is_over = threading.Event()
     with concurrent.futures.ThreadPoolExecutor(len(clerks)) as threads:
         running = [threads.submit(clerk.run, is_over) for clerk in clerks]
 
         def goes_on() -> None:
-            lists = [clerk.acknowledged[kind] for clerk in clerks for kind in (*WRITES, *TAKES)]
-            for done, wanted in [(done, len(done) + TURNS_PER_STEP) for done in lists]:
+            lists = [clerk.acknowledged[kind] for clerk in clerks for kind in (*clerk.kinds, *clerk.takes)]
+            for done, wanted in [(done, len(done) + turns) for done in lists]:
                 until(lambda done=done, wanted=wanted: len(done) >= wanted or any(one.done() for one in running))
             assert not any(one.done() for one in running)
 
@@ -168,7 +187,7 @@ def judge(source: redis.Redis, clerks: list[Clerk]) -> None:
             own = set(clerk.acknowledged[kind])
             assert [mark for mark in found if mark in own] == clerk.acknowledged[kind], f"{kind}: out of order"
 
-    for kind in WRITES.keys() - {"transaction", "script", "queue"}:
+    for kind in WRITES.keys() - {"transaction", "script", "queue", "stream"}:
         is_once_each(kind, marks(source, f"{kind}*"), BALLAST if kind.startswith("large/") else ())
     for kind, one, other in (("transaction", "txn/list", "txn/hash"), ("script", "script/string", "script/hash")):
         is_once_each(kind, marks(source, one))
@@ -176,15 +195,38 @@ def judge(source: redis.Redis, clerks: list[Clerk]) -> None:
         assert sorted(marks(source, one)) == sorted(marks(source, other)), f"{kind}: there in part"
     is_in_order("string", marks(source, "string"))
     is_in_order("large/list", marks(source, "large/list"))
+    is_in_order("hot", marks(source, "hot"))
     # A job is lost with the answer to its pop. One that is moved never is.
     is_once_each("queue", marks(source, "queue/*") + acknowledged("pop"), BALLAST, lost_max=len(unknown("pop")))
     is_in_order("move", marks(source, "queue/moved"))
+    if acknowledged("stream"):
+        is_once_each("stream", marks(source, "stream"), BALLAST)
+        is_in_order("stream", marks(source, "stream"))
+        entries = [entry for entry, _ in source.xrange("stream")]
+        pending = source.xpending_range("stream", "workers", "-", "+", len(entries))
+        # No entry is acknowledged, so each stays with the consumer that got it, even if the answer was lost.
+        assert [one["message_id"] for one in pending] == entries[: len(pending)], "deliver: skipped"
+        for clerk in clerks:
+            own = [one["message_id"] for one in pending if one["consumer"] == clerk.name]
+            got = clerk.acknowledged["deliver"]
+            assert [entry for entry in own if entry in got] == got, "deliver: not pending"
+            assert len(own) <= len(got) + len(clerk.unknown["deliver"]), "deliver: doubled"
 
 
+@pytest.mark.parametrize("commit", ["2a3430ef", "486adcdb"])
 def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
-    node: Node, members: list[Member], built: Callable[[str], str]
+    node: Node, members: list[Member], observer: Member, built: Callable[[str], str], commit: str
 ) -> None:
-    earlier = built(RELEASES[-1].name)
+    earlier, voter = built(commit), members[0]
+    # Streams, forwarded batches and observers that leave by themselves came with 0.3.0.
+    is_recent = commit != "2a3430ef"
+    if is_recent:
+        # It goes first both ways, so an observer of each build meets voters of the other.
+        members = [observer, *members]
+
+    def await_forwarding(before: dict[Member, float]) -> None:
+        """Until all nodes but the shard's home have had more commands run there."""
+        until(lambda: sum(member.forwarded() == count for member, count in before.items()) <= 1)
 
     def is_whole() -> bool:
         return all(member.sees_all() for member in members)
@@ -203,9 +245,15 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     for member in members:
         member.start(earlier)
     until(is_whole)
-    lay_ballast(members[0])
-    clerks = [Clerk(member.directory.name, member) for member in members]
-    with under_load(clerks) as goes_on:
+    lay_ballast(voter, has_streams=is_recent)
+    if is_recent:
+        # With more clients and more steps, each does less.
+        takes = itertools.cycle(TAKES)
+        clerks = [Clerk(one.directory.name, one, [*TURN, next(takes)]) for one in members]
+        clerks += [Clerk(f"hot.{one.directory.name}", one, ["hot"]) for one in members]
+    else:
+        clerks = [Clerk(one.directory.name, one, TURN_WITHOUT_STREAMS, TAKES) for one in members]
+    with under_load(clerks, turns=1 if is_recent else 3) as goes_on:
         goes_on()
         for program, member in itertools.product((node.program, earlier), members):
             member.stop()
@@ -213,13 +261,16 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
             member.start(program)
             until(is_whole)
             until(all_know_versions)
+            before = {one: one.forwarded() for one in members}
             goes_on()
+            if is_recent:
+                await_forwarding(before)
 
     for clerk in clerks:
         acknowledged, unknown = (sum(map(len, noted.values())) for noted in (clerk.acknowledged, clerk.unknown))
         print(f"through {clerk.name}: {acknowledged} acknowledged, {unknown} unknown")
     until(copies_agree)
-    judge(client(members[0], "acme/shop~quorum"), clerks)
+    judge(client(voter, "acme/shop~quorum"), clerks)
     for member in members:
         judge(client(member), clerks)
         assert "a batch was dropped" not in member.log.read_text()
@@ -235,14 +286,17 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
         (("HDEL", "txn/hash", "a-1"), "transaction: there in part"),
         (("LPOP", "queue/waiting"), "queue: lost"),
         (("RPUSH", "queue/waiting", BALLAST[0]), "queue: doubled"),
+        (("XTRIM", "stream", "MAXLEN", len(BALLAST)), "stream: lost"),
+        (("XGROUP", "DELCONSUMER", "stream", "workers", "a"), "deliver: not pending"),
+        (("XREADGROUP", "GROUP", "workers", "a", "COUNT", 1, "STREAMS", "stream", ">"), "deliver: doubled"),
     ],
     ids=lambda value: value if isinstance(value, str) else value[0],
 )
 def test_the_oracle_finds_faults(node: Node, fault: tuple[str | int, ...], verdict: str) -> None:
     with node.serving():
         lay_ballast(node)
-        clerk = Clerk("a", node)
-        for turn, kind in itertools.product(range(2), (*WRITES, *TAKES)):
+        clerk = Clerk("a", node, [*TURN, "hot", *TAKES])
+        for turn, kind in itertools.product(range(2), clerk.kinds):
             clerk.attempt(kind, f"a-{turn}")
         judge(clerk.client, [clerk])
         clerk.client.execute_command(*fault)
