@@ -12,7 +12,7 @@ skipChecks: false
 
 image:
   repository: outrigger
-  # Empty: the chart's appVersion.
+  # Empty: the chart's appVersion, so a newer chart brings a newer image. Tag an image with the version that its program prints.
   tag: ""
   # sha256:...; where set, it counts and not the tag.
   digest: ""
@@ -127,7 +127,7 @@ identity:
 scaling:
   # false: pods beyond the founders only hold a copy, and nothing is done before pods go. All is up to you and `outrigger cluster`.
   enabled: true
-  # true: Helm hooks change the voters instead, for images before 0.2.0 and pods that cannot reach the API server. Empty: true if
+  # true: Helm hooks change the voters instead, for images that print 0.1.0 and pods that cannot reach the API server. Empty: true if
   # the image's tag is such a version or none at all, or if the pods run with hooks and keep their image. So say false for a newer
   # image that goes by a digest or a commit. The three values below are for hooks.
   hooks: null

@@ -1,7 +1,9 @@
 {{/*
 How votes follow pods. The nodes see to it: each reads the StatefulSet's replicas from the API (rbac.yaml).
 
-Images before 0.2.0 cannot. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image whose tag
+A tag is taken for what the program prints: 0.1.0 for the releases 0.1.0 and 0.2.0, and 0.2.0 for the release 0.3.0.
+
+Images that print 0.1.0 cannot read the API. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image whose tag
 is no version may be old, and without hooks its pods would go with their votes.
 */}}
 {{- define "outrigger.usesHooks" -}}

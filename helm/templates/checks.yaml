@@ -14,7 +14,7 @@
 {{- fail (printf "workload.name: got %q, want the name of the pods that founded this cluster: %s" $workload $founding.data.voters) }}
 {{- end }}
 {{- if and $usesHooks (or (.Values.observers).enabled (.Values.injection).enabled) }}
-{{- fail (printf "image: got %s, which runs with scaling.hooks; observers and injection want 0.2.0 or later. If it is that, set scaling.hooks=false" (include "outrigger.image" .)) }}
+{{- fail (printf "image: got %s, which runs with scaling.hooks; observers and injection want one whose --version prints 0.2.0 or later. If this one does, set scaling.hooks=false" (include "outrigger.image" .)) }}
 {{- end }}
 
 {{- if not .Values.skipChecks }}

@@ -11,7 +11,7 @@ import yaml
 
 KINDS = {
     "v1": [("ConfigMap", "configmaps"), ("Secret", "secrets"), ("Service", "services"), ("ServiceAccount", "serviceaccounts"), ("Pod", "pods"), ("PersistentVolumeClaim", "persistentvolumeclaims")],
-    "apps/v1": [("StatefulSet", "statefulsets")],
+    "apps/v1": [("StatefulSet", "statefulsets"), ("Deployment", "deployments")],
     "batch/v1": [("Job", "jobs")],
     "policy/v1": [("PodDisruptionBudget", "poddisruptionbudgets")],
     "networking.k8s.io/v1": [("NetworkPolicy", "networkpolicies")],

@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 import yaml
-from conftest import CHART, OLD_IMAGE, ROOT, merged, render
+from conftest import CHART, ROOT, merged, render
 from test_chart import CASES, case, check, is_upgrade
 
+# The tag that users have given each release's image: the version that its program prints.
+TAGS = {"a84aa74": "0.1.0", "2a3430ef": "0.1.0", "486adcdb": "0.2.0"}
 of_releases = pytest.mark.parametrize(
-    "release", [ROOT / "tests/released" / commit for commit in ("a84aa74", "2a3430ef")], ids=lambda path: path.name
+    "release", [ROOT / "tests/released" / commit for commit in TAGS], ids=lambda path: path.name
 )
 
 
@@ -41,7 +43,7 @@ def test_values_of_a_release_are_taken(release: Path, tmp_path: Path) -> None:
 def commands(objects: list[dict[str, Any]], image: str) -> list[list[str]]:
     """The arguments of every start of the program."""
     pods = [made["spec"] for made in objects if made["kind"] == "Pod"]
-    pods += [made["spec"]["template"]["spec"] for made in objects if made["kind"] in ("StatefulSet", "Job")]
+    pods += [made["spec"]["template"]["spec"] for made in objects if made["kind"] in ("StatefulSet", "Deployment", "Job")]
     found = []
     for container in (one for pod in pods for one in pod.get("initContainers", []) + pod["containers"]):
         words = container.get("command", []) + container.get("args", [])
@@ -57,15 +59,17 @@ def commands(objects: list[dict[str, Any]], image: str) -> list[list[str]]:
 def test_the_image_of_a_release_knows_all_that_is_asked_of_it(release: Path, name: str) -> None:
     """The liveness probe had a flag that the image before did not know, so its pods were killed every minute."""
     values = yaml.safe_load((release / "values.yaml").read_text()) if name == "its own" else case(name)
-    values = merged(values, OLD_IMAGE)
+    values = merged(values, {"image": {"tag": TAGS[release.name]}})
     manifests = render(values, upgrade=is_upgrade(values))
     sidecar = manifests.sidecar()
+    assert sidecar["image"] in manifests.notes
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
         assert sidecar[probe]["httpGet"]["path"] in ("/livez", "/livez?socket", "/readyz")
 
     flags = json.loads((release / "flags.json").read_text())
     started = commands(manifests.objects, sidecar["image"])
-    assert {"serve", "health"} <= {words[0] for words in started}
+    has_hooks = TAGS[release.name] == "0.1.0" or values.get("scaling", {}).get("hooks")
+    assert {"serve", "health" if has_hooks else "cluster"} <= {words[0] for words in started}
     for words in started:
         command = " ".join(words[: 2 if words[0] == "cluster" else 1])
         assert {word.partition("=")[0] for word in words if word.startswith("--")} <= set(flags[command]), words
@@ -74,5 +78,9 @@ def test_the_image_of_a_release_knows_all_that_is_asked_of_it(release: Path, nam
         return {f"{section}__{key}" for section, table in tomllib.loads(toml).items() for key in table}
 
     known = keys((release / "outrigger.toml").read_text()) | {"cluster__key_file", "cluster__tls", "peer__advertise"}
+    if TAGS[release.name] != "0.1.0":
+        known.add("socket__tls")
+        for made in manifests.of("ConfigMap"):
+            assert keys(made["data"].get("observer.toml", "")) <= known
     variables = {variable["name"].partition("OUTRIGGER__")[2].lower() for variable in sidecar["env"]} - {""}
     assert keys(manifests.toml()) | variables <= known

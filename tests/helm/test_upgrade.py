@@ -3,9 +3,10 @@
 import base64
 import copy
 import json
+import shutil
 
 import pytest
-from conftest import CHART, OLD_IMAGE
+from conftest import CHART, OLD_IMAGE, ROOT, render
 from helm_python.config import Config
 from helm_python.errors import HelmError
 from kubernetes import Kubernetes
@@ -205,3 +206,25 @@ def test_a_scale_down_deletes_no_object(helm, cluster):
     helm.upgrade(CHART, "app", {"replicas": 1})
     assert not [entry for entry in cluster.log if entry[0] == "DELETE"]
     assert cluster.get("PodDisruptionBudget", "app-outrigger")["spec"]["maxUnavailable"] == "100%"
+
+
+def test_an_installation_of_0_3_0_keeps_its_image_if_the_tag_is_set(helm, cluster, tmp_path):
+    def pods():
+        return [copy.deepcopy(cluster.get(*key)["spec"]["template"]) for key in (STATEFUL_SET, ("Deployment", "app-outrigger-app"))]
+
+    def images():
+        return {one["image"] for pod in pods() for one in pod["spec"].get("initContainers", []) + pod["spec"]["containers"]}
+
+    shutil.unpack_archive(ROOT / "tests/released/486adcdb/chart.tar.xz", tmp_path, filter="data")
+    helm.install(tmp_path / "helm", "app", {"replicas": 5, "observers": {"enabled": True}})
+    assert images() == {"outrigger:0.2.0"}
+    before = pods()
+    helm.upgrade(CHART, "app", {}, reuse_values=True)
+    assert images() == {render().sidecar()["image"]} != {"outrigger:0.2.0"}
+    helm.rollback("app")
+    assert pods() == before
+    for values in ({"image": {"tag": "0.2.0"}}, {"replicas": 3}):
+        helm.upgrade(CHART, "app", values, reuse_values=True)
+        assert images() == {"outrigger:0.2.0"}
+    # That image follows the StatefulSet, so no hook takes votes away.
+    assert "OUTRIGGER_STATEFUL_SET" in json.dumps(pods()[0]) and taken_away(cluster) is None

@@ -26,3 +26,18 @@ fn program_client_chart_and_changelog_agree() {
         assert_eq!(first(file, prefix).as_deref(), Some(VERSION), "{file}: {prefix}");
     }
 }
+
+/// The chart pulls the tag of its own version, so the manual has to push that one.
+#[test]
+fn the_manual_tags_images_with_this_version() {
+    for (file, prefix) in [
+        ("README.md", "registry.example/outrigger:"),
+        ("docs/kubernetes.md", "registry.example/outrigger:"),
+        ("docs/upgrading.md", "--reset-then-reuse-values --set image.tag="),
+    ] {
+        let text = fs::read_to_string(root().join(file)).unwrap();
+        let mut tags: Vec<_> = text.split(prefix).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect();
+        tags.dedup();
+        assert_eq!(tags, [VERSION], "{file}: {prefix}");
+    }
+}

@@ -19,7 +19,7 @@ spec:
   {{- include "outrigger.nonVoterScheduling" . | nindent 2 }}
   {{- if and .Values.replicas (include "outrigger.usesHooks" .) }}
   containers:
-    # All that an image before 0.2.0 can ask: is every node ready?
+    # All that an image that prints 0.1.0 can ask: is every node ready?
     {{- range until (int .Values.replicas) }}
     - name: node-{{ . }}
       image: {{ include "outrigger.image" $ }}

@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -23,9 +23,9 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.4.0
     grafana_dashboard: '1'
-    helm.sh/chart: outrigger-0.2.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-dashboard
   namespace: prod
@@ -44,8 +44,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-founding
   namespace: prod
@@ -57,8 +57,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -115,8 +115,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -135,8 +135,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
     release: prometheus
   name: shop
@@ -159,8 +159,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
     release: prometheus
   name: shop-observers
@@ -181,8 +181,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -486,8 +486,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -503,8 +503,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -538,8 +538,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -562,8 +562,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -648,8 +648,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-key
   namespace: prod
@@ -662,8 +662,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-peers
   namespace: prod
@@ -694,8 +694,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -708,8 +708,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop-observer
   namespace: prod
@@ -721,8 +721,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
