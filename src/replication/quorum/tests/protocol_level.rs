@@ -165,18 +165,21 @@ impl NetworkModel for Race {
 /// reached them without its lineage, so they could not tell that their own write had lost.
 #[tokio::test(start_paused = true)]
 async fn nodes_that_raise_the_level_together_all_succeed() {
-    for seed in 0..12 {
+    for seed in 0..6 {
         let random = StdRng::seed_from_u64(seed).into();
         let race = Arc::new(Race { random, drops_lineages: seed % 3 != 0, sent_without_lineage: 0.into() });
         let mut cluster = Cluster::start_on(Network::with_model(race.clone())).await;
-        for name in ["d", "e", "f"] {
-            let observer = cluster.join(name, &NAMES).await;
+        for number in 0..2 + 2 * seed {
+            let observer = cluster.join(&format!("observer-{number}"), &NAMES).await;
             cluster.nodes[observer].wait_ready().await;
         }
         let raise_all = async |node: &Node| {
             for level in [LEVEL, ProtocolLevel::TYPED_VALUES, ProtocolLevel::PAGED_VALUES, ProtocolLevel::STREAMS] {
-                let raised = node.replicator.raise_protocol(level).await;
-                assert!(raised.is_ok() && node.replicator.protocol_level() >= level, "seed {seed}: {raised:?}");
+                let raised = tokio::time::timeout(Duration::from_secs(1), node.replicator.raise_protocol(level)).await;
+                assert!(
+                    matches!(raised, Ok(Ok(()))) && node.replicator.protocol_level() >= level,
+                    "seed {seed}: {raised:?}"
+                );
             }
         };
         futures_util::future::join_all(cluster.nodes.iter().map(|node| raise_all(node))).await;

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -85,6 +85,7 @@ pub(in crate::replication::quorum) async fn request_raise(
 
 /// Serves the requests. Those that wait together share one attempt. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut queue: mpsc::Receiver<RaiseRequest>, handles: Handles) {
+    let (mut installed, mut reported) = (handles.membership.subscribe(), handles.handshake.protocol_level());
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, QUEUED_MAX).await > 0 {
         let mut by_level = BTreeMap::<_, Vec<_>>::new();
@@ -92,7 +93,16 @@ pub(in crate::replication::quorum) async fn serve(mut queue: mpsc::Receiver<Rais
             by_level.entry(level).or_default().push(reply);
         }
         for (level, replies) in by_level {
-            let raised = raise(&handles, level).await;
+            // In a new fleet every node tries at once. The first to succeed has done it for all.
+            let raised = tokio::select! {
+                biased;
+                true = installed.wait_for(|next| next.protocol_level() >= level).map(|seen| seen.is_ok()) => Ok(()),
+                raised = raise(&handles, level) => raised,
+            };
+            if raised.is_ok() && reported < level {
+                reported = level;
+                tracing::info!(%level, "the protocol level is raised for good: builds that do not know it can no longer run here");
+            }
             for reply in replies {
                 // A client that has gone needs no answer.
                 let _ = reply.send(raised.clone());
@@ -123,7 +133,6 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
             return check_members(&updated);
         }
     }
-    tracing::info!(%level, "the protocol level is raised for good: builds that do not know it can no longer run here");
     Ok(())
 }
 
