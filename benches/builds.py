@@ -8,14 +8,15 @@ Prints each build's median rate, and the median of its ratios to the first build
 
 import sys
 from contextlib import ExitStack
+from operator import truediv
 from pathlib import Path
 from statistics import median
 
 import queues
 
 
-def rate(row: str, target: str, turn: int, nodes: dict[str, int]) -> float:
-    result, wrong = queues.measure(row, target, f"{row}-{target}-{turn}:", nodes)
+def rate(row: str, target: str, nodes: dict[str, int]) -> float:
+    result, wrong = queues.measure(row, target, f"{row}-{target}:", nodes)
     if wrong or result.errors:
         sys.exit(f"FAILED: {row}, {target}: {wrong}; errors: {result.errors}")
     queues.rest(nodes)
@@ -26,19 +27,21 @@ def main() -> None:
     programs = [Path(argument).resolve() for argument in sys.argv[1:]]
     if len(programs) < 2:
         sys.exit(__doc__)
-    with ExitStack() as servers:
-        clusters = []
-        for program in programs:
-            queues.install(program)
-            clusters.append(servers.enter_context(queues.outrigger(program)))
-        for row in queues.ROWS:
-            for target in (target for target in queues.TARGETS if target != "redis"):
-                rounds = [[rate(row, target, turn, nodes) for nodes in clusters] for turn in range(queues.ROUNDS)]
-                cells = (
-                    f"{median(rates[n] for rates in rounds):10.0f} {median(rates[n] / rates[0] for rates in rounds):.2f}"
-                    for n in range(len(clusters))
-                )
-                print(f"{row:12}{target:6}", *cells, flush=True)
+    for program in programs:
+        queues.install(program)
+    rows = [(row, target) for row in queues.ROWS for target in queues.TARGETS if target != "redis"]
+    rates: dict[tuple[str, str], list[list[float]]] = {row: [[] for _ in programs] for row in rows}
+    for turn in range(queues.ROUNDS):
+        print(f"round {turn + 1} of {queues.ROUNDS}", file=sys.stderr)
+        # Two clusters of one build differ too, so each round has new ones, and the other order.
+        with ExitStack() as servers:
+            clusters = list(enumerate(servers.enter_context(queues.outrigger(program)) for program in programs))
+            for row in rows:
+                for build, nodes in clusters[:: -1 if turn % 2 else 1]:
+                    rates[row][build].append(rate(*row, nodes))
+    for (name, target), builds in rates.items():
+        cells = (f"{median(own):10.0f} {median(map(truediv, own, builds[0])):.2f}" for own in builds)
+        print(f"{name:12}{target:6}", *cells)
 
 
 if __name__ == "__main__":
