@@ -75,6 +75,7 @@ def missing():
     sweep()
     tried = subprocess.run(["ip", "netns", "add", f"og-pods-{os.getpid()}-try"], capture_output=True, text=True)
     if tried.returncode:
+        assert "not permitted" in tried.stderr or "Permission denied" in tried.stderr, tried.stderr
         return f"namespaces: this system allows none for networks: {tried.stderr.strip()}"
     ip("netns", "delete", f"og-pods-{os.getpid()}-try")
     return None

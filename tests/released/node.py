@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import sqlite3
 import subprocess
 import time
@@ -13,6 +12,8 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+from ports import free_port
 
 HERE = Path(__file__).resolve().parent
 RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb"]
@@ -171,22 +172,13 @@ class Member(Node):
         return bool(status) and not status["unready"] and not status["degraded"]
 
 
-def free_addresses(names: str) -> dict[str, str]:
-    # All are held at once, so that no two are the same.
-    with contextlib.ExitStack() as held:
-        probes = {name: held.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for name in names}
-        for probe in probes.values():
-            probe.bind(("127.0.0.1", 0))
-        return {name: f"127.0.0.1:{probe.getsockname()[1]}" for name, probe in probes.items()}
-
-
 def cluster(node: Node, observers: str = "") -> list[Member]:
     """Configures the voters a, b and c, and an observer for each letter, below the node's directory."""
     key = node.directory / "key"
     key.touch(0o600)
     key.write_text(os.urandom(32).hex())
     voters = "abc"
-    addresses = free_addresses(voters + observers)
+    addresses = {name: f"127.0.0.1:{free_port()}" for name in voters + observers}
     for name, address in addresses.items():
         (node.directory / name).mkdir()
         (node.directory / name / "outrigger.toml").write_text(
