@@ -182,7 +182,7 @@ async fn nodes_that_raise_the_level_together_all_succeed() {
                 );
             }
         };
-        futures_util::future::join_all(cluster.nodes.iter().map(|node| raise_all(node))).await;
+        futures_util::future::join_all(cluster.nodes.iter().map(raise_all)).await;
         assert!(race.drops_lineages || race.sent_without_lineage.load(Ordering::Relaxed) == 0, "seed {seed}");
         cluster.stop_all().await;
     }
