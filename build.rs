@@ -25,8 +25,8 @@ fn main() {
         .compile("string_hash");
 
     // The simulation brings its own `getrandom` (tests/sim/random.rs). Those who look the symbol up while the program runs
-    // find it only if it is exported.
-    if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
+    // find it only if it is exported. The packaged crate has no tests, and cargo refuses the instruction there.
+    if Path::new("tests/sim").exists() && env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
         println!("cargo::rustc-link-arg-tests=-rdynamic");
     }
 }
