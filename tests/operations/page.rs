@@ -11,7 +11,7 @@ use crate::operator::done;
 const PAGES: [&str; 4] = ["docs/operations.md", "docs/kubernetes.md", "docs/upgrading.md", "docs/alerts.md"];
 
 /// Procedures that need Kubernetes, and the tests of tests/helm and tests/kubernetes that do what they say.
-const BY_THE_CHART: [(&str, &[&str]); 6] = [
+const BY_THE_CHART: [(&str, &[&str]); 7] = [
     (
         "Install",
         &["test_pods_find_each_other_by_name_wherever_they_are_started", "test_a_chart_of_ones_own_adds_the_sidecar"],
@@ -31,6 +31,7 @@ const BY_THE_CHART: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Change the configuration or the volumes", &["test_an_upgrade_keeps_the_key_and_the_voters"]),
+    ("From 0.3.0", &["test_an_installation_of_0_3_0_keeps_its_image_if_the_tag_is_set"]),
     ("Uninstall", &["test_uninstall_and_start_over_from_rendered_manifests"]),
     ("Replace a node", &["test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing"]),
 ];
