@@ -168,20 +168,15 @@ fn unseen(reports: &[Report]) -> Vec<&'static str> {
     sometimes::DECLARED.iter().copied().filter(is_unseen).collect()
 }
 
-/// Lives through further worlds until every state was seen. A change of the program changes what a seed reaches, so the pinned ones only
-/// come first.
+/// Lives through further worlds until every state was seen, since a change of the program changes what a seed reaches.
 fn look_for_rare_states(reports: &mut Vec<Report>) {
-    for seed in sometimes::PINNED_SEEDS.iter().copied().chain(0..RARE_SEEDS_MAX) {
+    for seed in 0..RARE_SEEDS_MAX {
         let wanted = unseen(reports);
         if wanted.is_empty() || reports.iter().any(|report| report.seed == seed) {
             continue;
         }
-        for report in children::live_through(&[seed], Until::End) {
-            for state in wanted.iter().filter(|state| report.sometimes.contains_key(**state)) {
-                println!("seed {seed} belongs in PINNED_SEEDS: {state}");
-            }
-            reports.push(report);
-        }
+        println!("seed {seed} is added, to look for {wanted:?}");
+        reports.extend(children::live_through(&[seed], Until::End));
     }
 }
 

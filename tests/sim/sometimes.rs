@@ -85,9 +85,6 @@ pub(crate) const DECLARED: &[&str] = &[
     "a shipment was taken back",
 ];
 
-/// Seeds that reach states which the first 40 do not. A run that has to look further names the seeds to put here.
-pub(crate) const PINNED_SEEDS: &[u64] = &[];
-
 static SEEN: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
 
 /// Counts `state`, which is a declared one.

@@ -54,6 +54,16 @@ pub(crate) fn befall(world: &mut World, machine: usize) {
     world.changes = Some(random);
 }
 
+/// Pins a shard to a voter, if voters change and not all replicate everything. Among the faults, few such orders are ever carried out.
+pub(crate) fn move_a_shard(world: &World) {
+    if world.is_changing && world.factor.is_some_and(|factor| factor < world.first_voters) {
+        let (machine, shard) = (&world.machines[0], clients::addresses().swap_remove(0).1.shard);
+        let change = VoterChange::Move { shard, to: vec![machine.host.name.clone()] };
+        tell!("{} is asked to {change}", machine.host.name);
+        machine.shared.order(change);
+    }
+}
+
 fn lose_disk(world: &mut World, machine: usize) {
     if !world.may_harm(machine) || world.machines[machine].harmed {
         return;
