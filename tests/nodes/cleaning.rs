@@ -19,17 +19,21 @@ async fn collections_that_an_observer_deletes_do_not_pile_up() {
 
 /// On the last of so many nodes. The first one votes.
 async fn make_and_delete_lists(nodes: usize) {
-    const ROUNDS: u64 = 30;
+    const ROUNDS_MIN: u64 = 30;
     let mut cluster = Cluster::prepare_voters(nodes, 1);
     start_all(&mut cluster.nodes).await;
     let (node, elements) = (&cluster.nodes[nodes - 1], vec!["e".repeat(1_000); 18].join(" "));
     let (mut redis, keys) = (Redis::at(&node.socket()).await, (0..100).map(|n| format!("list{n}")).collect::<Vec<_>>());
-    for _ in 0..ROUNDS {
+    // The sweep begins within a second or two. A faster build writes more until then, so it has to go on for longer.
+    let (mut rounds, mut unthrottled) = (0, 0);
+    while rounds < ROUNDS_MIN.max(3 * unthrottled.min(ROUNDS_MIN)) {
+        rounds += 1;
+        unthrottled += u64::from(!node.has_counted("outrigger_throttled_writes_total").await);
         redis.all(keys.iter().map(|key| format!("RPUSH {key} {elements}"))).await;
         assert_eq!(redis.number(&format!("DEL {}", keys.join(" "))).await, 100);
     }
     let (written, kept) =
-        (ROUNDS * 100 * 18_000, std::fs::metadata(cluster.nodes[0].data().join("_/default.db")).unwrap().len());
+        (rounds * 100 * 18_000, std::fs::metadata(cluster.nodes[0].data().join("_/default.db")).unwrap().len());
     assert!(
         node.has_counted("outrigger_throttled_writes_total").await || kept < written / 4,
         "{kept} of {written} bytes"
