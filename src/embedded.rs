@@ -11,7 +11,7 @@ use crate::replication::writes::{self, AckBy};
 use crate::replication::{Proposal, Replicator};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update, Verdict};
-use crate::store::{Error, Shard, Store};
+use crate::store::{Error, Rejection, Shard, Store};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 impl Shard {
@@ -36,7 +36,9 @@ impl Shard {
     /// write is in the shard file and synced on return.
     pub async fn update(&self, key: &Key, update: Update, timeout: Option<Duration>) -> Result<Outcome, Error> {
         let proposal = Proposal { shard: self.id().clone(), key: key.clone(), update, timeout };
-        writes::update(&*self.decider(), self, proposal, AckBy::Quorum).await
+        Ok(writes::update(&*self.decider(), self, proposal, AckBy::Quorum(OnConflict::Retry))
+            .await?
+            .map_err(Rejection::from)?)
     }
 
     /// Proposes a transaction over keys of this shard. It writes everything or nothing. See [`Shard::update`].
@@ -45,7 +47,9 @@ impl Shard {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, Error> {
-        writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry).await
+        Ok(writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry)
+            .await?
+            .map_err(Rejection::from)?)
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone. On return it is on this disk and visible to this node's clients.
@@ -54,7 +58,7 @@ impl Shard {
     /// Without a replicator, or with one that has no peers, this is an ordinary write.
     pub async fn write_local(&self, key: &Key, update: Update, timeout: Option<Duration>) -> Result<Outcome, Error> {
         let proposal = Proposal { shard: self.id().clone(), key: key.clone(), update, timeout };
-        writes::update(&*self.decider(), self, proposal, AckBy::ThisNode).await
+        Ok(writes::update(&*self.decider(), self, proposal, AckBy::ThisNode).await?.map_err(Rejection::from)?)
     }
 
     /// The replicator, or without one a stand-in that evaluates updates on this shard alone.

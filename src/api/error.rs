@@ -12,6 +12,7 @@ use axum::http::StatusCode;
 use serde::Serialize;
 
 use crate::cluster::change::ChangeError;
+use crate::replication::register::Contended;
 use crate::store::Rejection;
 use crate::store::error::Error as StoreError;
 use crate::types::{Ballot, Expiry, InvalidInput};
@@ -360,6 +361,12 @@ impl From<ChangeError> for ApiError {
             ChangeError::Refused(..) | ChangeError::NotLost(_) => Self::ChangeRefused(why.to_string()),
             ChangeError::Unavailable(why) => Self::Unhealthy(why),
         }
+    }
+}
+
+impl From<Contended> for ApiError {
+    fn from(contended: Contended) -> Self {
+        Rejection::from(contended).into()
     }
 }
 

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::{Decision, Proposal, Replicator};
-use crate::replication::register::OnConflict;
+use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
@@ -19,9 +19,7 @@ use crate::store::{Error, Rejection, Shard};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckBy {
     /// A majority of the shard's replicas.
-    Quorum,
-    /// A majority, but a write that keeps losing to other nodes' writes is rejected as busy, so that the caller can forward it.
-    QuorumUnlessContended,
+    Quorum(OnConflict),
     /// This node alone; the others get it later. See [`Replicator::accept`].
     ThisNode,
 }
@@ -32,7 +30,7 @@ pub(crate) async fn update(
     shard: &Shard,
     proposal: Proposal,
     by: AckBy,
-) -> Result<Outcome, Error> {
+) -> Result<Result<Outcome, Contended>, Error> {
     let _reservation = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
     // The file is needed if no other node or no journal keeps the write: a file that cannot be opened has to fail it now. It is also needed
@@ -48,17 +46,19 @@ pub(crate) async fn update(
     };
     // A local write is journalled and answered at once, and waits in the outbox for a quorum. Without an outbox it is proposed as usual.
     if by == AckBy::ThisNode && replicator.has_outbox() {
-        return result(replicator.accept(proposal).await);
+        return result(replicator.accept(proposal).await).map(Ok);
     }
     let timeout = proposal.timeout;
-    let outcome = result(match by {
-        AckBy::QuorumUnlessContended => replicator.propose_unless_contended(proposal).await,
-        AckBy::Quorum | AckBy::ThisNode => replicator.propose(proposal).await,
-    })?;
+    let decision = match by {
+        AckBy::Quorum(OnConflict::ReturnToCaller) => replicator.try_propose(proposal).await,
+        AckBy::Quorum(OnConflict::Retry) | AckBy::ThisNode => Ok(replicator.propose(proposal).await),
+    };
+    let Ok(decision) = decision else { return Ok(Err(Contended)) };
+    let outcome = result(decision)?;
     if !replicator.is_durable() && outcome.verdict == Verdict::Written {
         Box::pin(shard.wait_for_applier_async(timeout)).await?;
     }
-    Ok(outcome)
+    Ok(Ok(outcome))
 }
 
 /// Proposes a transaction over keys of `shard`. What it wrote is durable on return.
@@ -68,20 +68,22 @@ pub(crate) async fn transact(
     transaction: Transaction,
     timeout: Option<Duration>,
     on_conflict: OnConflict,
-) -> Result<TransactionOutcome, Error> {
+) -> Result<Result<TransactionOutcome, Contended>, Error> {
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = shard.opened().await?;
     let is_read = transaction.is_read();
-    let transacted = result(match on_conflict {
-        OnConflict::Retry => replicator.transact(shard.id(), transaction, timeout).await,
-        OnConflict::ReturnToCaller => replicator.transact_unless_contended(shard.id(), transaction, timeout).await,
-    })?;
+    let decision = match on_conflict {
+        OnConflict::Retry => Ok(replicator.transact(shard.id(), transaction, timeout).await),
+        OnConflict::ReturnToCaller => replicator.try_transact(shard.id(), transaction, timeout).await,
+    };
+    let Ok(decision) = decision else { return Ok(Err(Contended)) };
+    let transacted = result(decision)?;
     if !replicator.is_durable() && !is_read {
         shard.wait_for_applier_async(timeout).await?;
     }
-    Ok(transacted)
+    Ok(Ok(transacted))
 }
 
 /// Refuses a write while the shard has too large a backlog. Reads pass, as does everything if the replicator checks this itself.

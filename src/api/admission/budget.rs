@@ -120,6 +120,8 @@ pub(in crate::api) enum Stop {
     WaitTimedOut,
     /// The command lists keys, and must run again once this node's copy has caught up.
     NeedsCatchUp,
+    /// Only the proposer can evaluate the command, within its round.
+    NeedsProposer,
     /// The command uses many undeclared keys, and must run again with the timeout of a large transaction.
     NeedsLongTimeout,
     /// The command did not find these pages, and must run again after an attempt to fetch them.
@@ -154,6 +156,7 @@ impl Stop {
             )),
             Self::WaitTimedOut
             | Self::NeedsCatchUp
+            | Self::NeedsProposer
             | Self::NeedsLongTimeout
             | Self::NeedsPages(_)
             | Self::NeedsProtocolLevel => ApiError::Busy(format!(

@@ -11,7 +11,9 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
 use super::command::{Address, Batch, BatchOp, Get, Write};
+use super::executor::Executor;
 use super::service::Service;
+use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{READ_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
@@ -36,8 +38,13 @@ impl Service {
     pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
         match self.this.upgrade() {
             Some(this) => {
-                this.batch_with_reservation(batch, &mut self.pools.large_responses.reservation(), Replaced::Values)
-                    .await
+                this.batch_with_reservation(
+                    batch,
+                    &mut self.pools.large_responses.reservation(),
+                    Replaced::Values,
+                    None,
+                )
+                .await
             }
             None => {
                 vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
@@ -52,6 +59,7 @@ impl Service {
         mut batch: Batch,
         reservation: &mut Reservation,
         replaced: Replaced,
+        router: Option<(&Arc<Executor>, &Caller)>,
     ) -> Vec<Result<Outcome, ApiError>> {
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
         let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
@@ -62,6 +70,7 @@ impl Service {
             service: self,
             batch,
             replaced,
+            router,
             reads: Mutex::new(BatchReads { bytes: 0, reservation, refusal: None }),
             assembling: tokio::sync::Mutex::new(()),
         };
@@ -92,6 +101,7 @@ struct BatchRun<'a> {
     service: &'a Arc<Service>,
     batch: Batch,
     replaced: Replaced,
+    router: Option<(&'a Arc<Executor>, &'a Caller)>,
     reads: Mutex<BatchReads<'a>>,
     /// Only one paged collection is assembled at a time, because its size is known only afterwards.
     assembling: tokio::sync::Mutex<()>,
@@ -105,7 +115,10 @@ impl BatchRun<'_> {
         match op {
             BatchOp::Write(key, update) => {
                 let write = Write { at: at(key), update, consistency: writes, timeout };
-                let mut outcome = self.service.write(write).await?;
+                let mut outcome = match self.router {
+                    Some((executor, caller)) => executor.write_admitted(caller, write).await?,
+                    None => self.service.write(write).await?,
+                };
                 if self.replaced == Replaced::Versions {
                     // If a condition failed, `after` is the old value too.
                     outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.value = Value::default());

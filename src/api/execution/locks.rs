@@ -20,6 +20,7 @@ use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Holder, Written};
+use crate::api::execution::executor::Executor;
 use crate::api::listening::presence::client_disconnected;
 use crate::clock::nanos;
 use crate::store::feed::{Watch, WatchEnd};
@@ -67,6 +68,7 @@ impl Caller {
     /// Acquires a lock for `ttl` as soon as it is free. After `wait`, fails with an error that names its holder.
     pub(in crate::api) async fn take_lock(
         &self,
+        executor: &Arc<Executor>,
         at: &Address,
         holder: Value,
         ttl: Duration,
@@ -95,9 +97,9 @@ impl Caller {
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
             // Try to create the key.
-            let mut holder_row = match self.write_lock(at, Condition::Absent, change).await? {
+            let mut holder_row = match self.write_lock(executor, at, Condition::Absent, change).await? {
                 LockWrite::Written(token) if is_disconnected() => {
-                    self.release_lock(at, token).await?;
+                    self.release_lock(executor, at, token).await?;
                     return Err(client_disconnected());
                 }
                 LockWrite::Written(token) => return Ok(self.taken_lock(token, lease, began)),
@@ -149,27 +151,39 @@ impl Caller {
     /// Extends a lock, for a caller that presents its latest token.
     pub(in crate::api) async fn renew_lock(
         &self,
+        executor: &Arc<Executor>,
         at: &Address,
         token: Ballot,
         ttl: Duration,
     ) -> Result<TakenLock, ApiError> {
         let lease = self.lease(at, ttl)?;
-        match self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await? {
+        match self.write_lock(executor, at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await? {
             LockWrite::Written(new_token) => Ok(self.taken_lock(new_token, lease, lease.since)),
             LockWrite::Conflict(current_row) => Err(ApiError::LockLost(self.describe_holder(at, current_row.as_ref()))),
         }
     }
 
     /// Releases a lock, for a caller that presents its latest token.
-    pub(in crate::api) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
-        match self.write_lock(at, Condition::UpdIs(token), Change::Del).await? {
+    pub(in crate::api) async fn release_lock(
+        &self,
+        executor: &Arc<Executor>,
+        at: &Address,
+        token: Ballot,
+    ) -> Result<(), ApiError> {
+        match self.write_lock(executor, at, Condition::UpdIs(token), Change::Del).await? {
             LockWrite::Written(_) => Ok(()),
             LockWrite::Conflict(current_row) => Err(ApiError::LockLost(self.describe_holder(at, current_row.as_ref()))),
         }
     }
 
     /// Writes the lock's key on a condition. After a timeout, reads the key to find out whether the write has taken effect.
-    async fn write_lock(&self, at: &Address, condition: Condition, change: Change) -> Result<LockWrite, ApiError> {
+    async fn write_lock(
+        &self,
+        executor: &Arc<Executor>,
+        at: &Address,
+        condition: Condition,
+        change: Change,
+    ) -> Result<LockWrite, ApiError> {
         let expires = match &change {
             Change::Put(value) => value.expires(),
             Change::Expire(expires) => *expires,
@@ -177,13 +191,13 @@ impl Caller {
         };
         let update = Update { condition, change };
         let write = Write { at: at.clone(), update, consistency: Consistency::Quorum, timeout: None };
-        match self.write(write).await {
+        match executor.write(self, write).await {
             Ok(Outcome { verdict: Verdict::ConditionFailed, before, .. }) => Ok(LockWrite::Conflict(before)),
             Ok(Outcome { after, .. }) => Ok(LockWrite::Written(after.map(|row| row.upd).unwrap_or_default())),
             Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
                 // The expiry identifies our write: no other client's lock expires at the same nanosecond.
                 let get = Get { at: at.clone(), consistency: Consistency::Quorum, timeout: None };
-                let current_row = self.get(get).await.ok().flatten();
+                let current_row = executor.get(self, get).await.ok().flatten();
                 let our_row = current_row.filter(|row| expires.is_some() && row.value.expires() == expires);
                 our_row.map(|row| LockWrite::Written(row.upd)).ok_or(unknown)
             }

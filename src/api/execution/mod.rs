@@ -3,6 +3,7 @@
 //!
 //! | for | files |
 //! | --- | --- |
+//! | the way of a write | `executor/`: batches, hot keys and their home |
 //! | one key | `reads.rs`, `writes.rs` |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
@@ -20,6 +21,7 @@ mod behind;
 mod catalog;
 mod clear;
 pub mod command;
+pub(super) mod executor;
 pub(super) mod key_locks;
 pub mod list;
 pub(super) mod local_copy;

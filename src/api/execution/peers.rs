@@ -99,7 +99,7 @@ impl Peers {
     }
 
     /// The longest round trip to any peer, but only if a peer of an older release, which does not forward commands, is connected. The
-    /// executor then pauses at times, so that such peers can write too (`api/resp/executor/runner.rs`).
+    /// executor then pauses at times, so that such peers can write too (`executor/older_nodes.rs`).
     pub(in crate::api) fn max_round_trip_if_old_peer(&self) -> Option<Duration> {
         if self.handshake.older_than(VERSION_WITH_FORWARDING).is_empty() {
             return None;

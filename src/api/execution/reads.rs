@@ -13,6 +13,7 @@ use super::service::Service;
 use super::writes::demand;
 use crate::api::admission::load::LoadPermit;
 use crate::api::error::{ApiError, Written};
+use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::AckBy;
 use crate::store::Rejection;
 use crate::store::error::Error as StoreError;
@@ -67,17 +68,23 @@ impl Service {
         self.read_quorum_admitted(&load_permit, at, load_permit.timeout).await
     }
 
-    /// A quorum read that first waits for admission. It fails with a contention error if it keeps losing rounds to other nodes.
+    /// A quorum read that first waits for admission. It is `Contended` if it keeps losing rounds to other nodes.
     pub(in crate::api) async fn read_quorum_unless_contended(
         &self,
         at: Address,
         timeout: Option<Duration>,
-    ) -> Result<Option<Row>, ApiError> {
+    ) -> Result<Result<Option<Row>, Contended>, ApiError> {
         let load_permit = self.load.admit(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         Ok(self
-            .propose_update(at, Update::read(), AckBy::QuorumUnlessContended, load_permit.timeout, Written::No)
+            .propose_update(
+                at,
+                Update::read(),
+                AckBy::Quorum(OnConflict::ReturnToCaller),
+                load_permit.timeout,
+                Written::No,
+            )
             .await?
-            .after)
+            .map(|outcome| outcome.after))
     }
 
     /// A quorum read on behalf of a command that is already admitted.
@@ -87,7 +94,10 @@ impl Service {
         at: Address,
         timeout: Duration,
     ) -> Result<Option<Row>, ApiError> {
-        Ok(self.propose_update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
+        Ok(self
+            .propose_update(at, Update::read(), AckBy::Quorum(OnConflict::Retry), timeout, Written::No)
+            .await??
+            .after)
     }
 
     /// The row of a key in a shard whose file is not open, if it is in memory. That happens with new shards, and when more
@@ -98,7 +108,7 @@ impl Service {
 
     /// A guess at the key's row, from the open file or from memory. It blocks if it has to read a slow file. A row whose size was just
     /// looked up is in the row cache, and needs no such read.
-    pub(super) fn peek_row(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+    pub(in crate::api) fn peek_row(&self, shard: &ShardId, key: &Key) -> Option<Row> {
         match self.shard_if_open(shard) {
             Some(open) => open.read(key).ok().flatten(),
             None => self.peek_row_in_memory(shard, key),

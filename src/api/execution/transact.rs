@@ -17,11 +17,10 @@ use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::OnConflict;
+use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes;
 use crate::store::transaction::{
-    InvalidTransaction, SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX,
-    TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
+    InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
 use crate::types::{Key, ShardId};
 
@@ -37,14 +36,6 @@ impl Service {
         config.timeout_default.saturating_add(extra_time).min(config.timeout_max)
     }
 
-    /// The most keys and bytes of a transaction that does not raise the protocol level.
-    pub(in crate::api) fn transaction_bounds(&self) -> (usize, usize) {
-        if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
-            return (SMALL_KEYS_MAX, SMALL_BYTES_MAX);
-        }
-        (TRANSACTION_KEYS_MAX, self.memory_bounds().transaction)
-    }
-
     /// Proposes a transaction over keys of `shard`. A failed condition is an outcome, not an error.
     pub async fn transact(
         &self,
@@ -52,17 +43,17 @@ impl Service {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, ApiError> {
-        self.transact_with_conflict_policy(shard, transaction, timeout, OnConflict::Retry).await
+        Ok(self.try_transact(shard, transaction, timeout, OnConflict::Retry).await??)
     }
 
-    /// Like `transact`. `on_conflict` says whether to retry or to return an error if the round keeps losing to other nodes.
-    pub(in crate::api) async fn transact_with_conflict_policy(
+    /// Like `transact`. `on_conflict` says whether to retry or to return if the round keeps losing to other nodes.
+    pub(in crate::api) async fn try_transact(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
         on_conflict: OnConflict,
-    ) -> Result<TransactionOutcome, ApiError> {
+    ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         // The reservation is held until the transaction has ended.
@@ -103,7 +94,7 @@ impl Service {
         transaction: Transaction,
         timeout: Duration,
         on_conflict: OnConflict,
-    ) -> Result<TransactionOutcome, ApiError> {
+    ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.
         if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {

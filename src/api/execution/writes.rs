@@ -10,7 +10,7 @@ use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service, local_write_needs_quoru
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::error::{ApiError, Written};
 use crate::replication::Proposal;
-use crate::replication::register::OnConflict;
+use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::{self, AckBy};
 use crate::store::update::{Outcome, Update};
 use crate::types::ShardId;
@@ -18,15 +18,16 @@ use crate::types::ShardId;
 impl Service {
     /// Executes one update. A failed condition is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        self.write_with_known_size(write, None).await
+        Ok(self.try_write(write, None, OnConflict::Retry).await??)
     }
 
-    /// [`Service::write`] for a caller that may already know how many bytes the key holds.
-    pub(in crate::api) async fn write_with_known_size(
+    /// [`Service::write`] for a caller that may know how many bytes the key holds, and may handle contention itself.
+    pub(in crate::api) async fn try_write(
         &self,
         write: Write,
         current_bytes: Option<usize>,
-    ) -> Result<Outcome, ApiError> {
+        on_conflict: OnConflict,
+    ) -> Result<Result<Outcome, Contended>, ApiError> {
         let Write { at, update, consistency, timeout } = write;
         // A local write must be blind: independent of the key's current value.
         if consistency == Consistency::Local && update.blind().is_none() {
@@ -40,7 +41,7 @@ impl Service {
             self.load.admit_with_known_size(demand(&at, &update, consistency, timeout), current_bytes).await?;
         // The write counts as in flight only after the wait, so that a node that shuts down refuses the writes that still wait.
         let _token = self.track_request_unless_draining()?;
-        let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
+        let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum(on_conflict) };
         self.propose_update(at, update, ack_by, load_permit.timeout, Written::Unknown).await
     }
 
@@ -52,20 +53,20 @@ impl Service {
         update: Update,
         timeout: Duration,
         on_conflict: OnConflict,
-    ) -> Result<Outcome, ApiError> {
+    ) -> Result<Result<Outcome, Contended>, ApiError> {
         if update.change.carries_collection() {
             self.check_value_type(&update.change, Consistency::Quorum).await?;
         }
         self.load.readmit_if_larger(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.track_request_unless_draining()?;
-        let ack_by =
-            if on_conflict == OnConflict::ReturnToCaller { AckBy::QuorumUnlessContended } else { AckBy::Quorum };
-        self.propose_update(at, update, ack_by, timeout, Written::Unknown).await
+        self.propose_update(at, update, AckBy::Quorum(on_conflict), timeout, Written::Unknown).await
     }
 
     /// A quorum write of one of the node's internal rows, for a request in flight. It is allowed while the node drains.
     pub(in crate::api) async fn write_internal_row(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
-        self.propose_update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
+        Ok(self
+            .propose_update(at, update, AckBy::Quorum(OnConflict::Retry), self.timeout(None), Written::Unknown)
+            .await??)
     }
 
     /// Proposes an update that is already admitted. `ack_by` says which nodes must have it before the answer. `on_failure` is what an error
@@ -77,7 +78,7 @@ impl Service {
         ack_by: AckBy,
         timeout: Duration,
         on_failure: Written,
-    ) -> Result<Outcome, ApiError> {
+    ) -> Result<Result<Outcome, Contended>, ApiError> {
         let shard = self.store().shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);

@@ -34,6 +34,9 @@
 //! current version as `upd` if its condition failed on an existing value. If any operation is malformed, or has a key or value that is too
 //! large, the whole request is refused before anything is done.
 
+use std::sync::Arc;
+
+use axum::Extension;
 use axum::extract::Request;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
@@ -47,6 +50,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::execution::command::{Batch, BatchOp, Consistency};
+use crate::api::execution::executor::Executor;
 use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::clock::ClockOffset;
 use crate::messagepack::{TOO_LONG, at_most};
@@ -137,7 +141,11 @@ impl ListEntry for ResultBody {
     }
 }
 
-pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(
+    caller: Caller,
+    Extension(executor): Extension<Arc<Executor>>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
     let (reads, writes) = (options.read_consistency()?, options.write_consistency()?);
     let timeout = options.timeout(&caller)?;
@@ -157,7 +165,8 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     }
     // The memory reservation for the response. It grows by the values that are read.
     let mut reservation = caller.reply_reservation(&shard.org);
-    let run = caller.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
+    let run =
+        caller.batch(Some(&executor), Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
     // Only a batch without writes is cancelled if its client disconnects.
     let mut results =
         if is_get.contains(&false) { run.await } else { caller.client_probe().unless_disconnected(run).await? };

@@ -9,8 +9,10 @@
 //! `POST` takes the lock, and waits up to `wait` if it is held. `DELETE` releases it. A lock is a key, and its *token* is that key's
 //! version, so the tokens of one lock only rise.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -22,6 +24,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
+use crate::api::execution::executor::Executor;
 use crate::api::execution::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
@@ -60,7 +63,11 @@ struct TakenBody {
 }
 
 /// Every request under `/v1/locks`.
-pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(
+    caller: Caller,
+    Extension(executor): Extension<Arc<Executor>>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
     let at = address(&caller, head.uri.path())?;
     match head.method {
@@ -70,15 +77,15 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
             let wait = duration("wait", wait.as_deref(), Duration::ZERO, Duration::ZERO..=WAIT_MAX)?;
             caller.check(Permission::Write(&at.shard))?;
             let holder = request::body(&caller, body, HOLDER_BYTES_MAX, "the holder's name").await?;
-            Ok(taken(caller.take_lock(&at, Value::from(holder.bytes.clone()), ttl, wait).await?))
+            Ok(taken(caller.take_lock(&executor, &at, Value::from(holder.bytes.clone()), ttl, wait).await?))
         }
         Method::PUT => {
             let Renew { token, ttl } = request::query(&head.uri)?;
-            Ok(taken(caller.renew_lock(&at, version(&token)?, ttl_of(ttl.as_deref())?).await?))
+            Ok(taken(caller.renew_lock(&executor, &at, version(&token)?, ttl_of(ttl.as_deref())?).await?))
         }
         Method::DELETE => {
             let Release { token } = request::query(&head.uri)?;
-            caller.release_lock(&at, version(&token)?).await?;
+            caller.release_lock(&executor, &at, version(&token)?).await?;
             Ok(StatusCode::NO_CONTENT.into_response())
         }
         ref method => Ok(method_not_allowed(method, "a lock", "POST,PUT,DELETE")),

@@ -50,8 +50,8 @@ use self::heads::{ErrorRewritingStream, Traffic, counted};
 use super::access::caller::Caller;
 use super::admission::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
+use super::execution::executor::Executor;
 use super::metrics::Class;
-use super::resp::Shared;
 use crate::token::TokenDigest;
 use crate::traces;
 
@@ -82,7 +82,7 @@ pub(super) enum HttpEnd {
 }
 
 /// Serves one connection until either side ends it.
-pub(super) async fn serve<S>(stream: &mut S, caller: Caller, shared: Arc<Shared>, backlog: Arc<Backlog>) -> HttpEnd
+pub(super) async fn serve<S>(stream: &mut S, caller: Caller, executor: Arc<Executor>, backlog: Arc<Backlog>) -> HttpEnd
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -91,7 +91,7 @@ where
     let mut tap = ErrorRewritingStream::new(stream, Arc::clone(&traffic), caller.input_reservation());
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.
-        request.extensions_mut().insert(Arc::clone(&shared));
+        request.extensions_mut().insert(Arc::clone(&executor));
         counted(Arc::clone(&traffic), measure(caller.clone(), Arc::clone(&backlog), request))
     });
     let connection = hyper::server::conn::http1::Builder::new()

@@ -40,8 +40,8 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::batch::check_reply_size;
 use crate::api::execution::command::Consistency;
+use crate::api::execution::executor::Executor;
 use crate::api::execution::pages::VersionAssembler;
-use crate::api::resp::Shared;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
@@ -157,7 +157,7 @@ struct TransactedBody {
 
 pub(super) async fn handle(
     caller: Caller,
-    Extension(executor): Extension<Arc<Shared>>,
+    Extension(executor): Extension<Arc<Executor>>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;

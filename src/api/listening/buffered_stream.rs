@@ -56,6 +56,8 @@ pub(in crate::api) struct ReplyBufferedStream<S> {
     /// The bytes read and discarded during shutdown. Reading stops at the limit, or at the end of the input.
     discarded: usize,
     is_broken: bool,
+    /// Sending has failed because the client has closed. What it sent before can still be read.
+    is_closed: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
@@ -71,6 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
             unread_timer: None,
             discarded: 0,
             is_broken: false,
+            is_closed: false,
         }
     }
 
@@ -123,6 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     /// Marks the connection as failed, discards its queue, and returns `why`.
     fn fail(&mut self, why: io::Error) -> io::Error {
         self.is_broken = true;
+        self.is_closed = is_closed_by_client(&why);
         self.queue = VecDeque::new();
         self.backlog.release(self.backlog.queued());
         why
@@ -184,6 +188,10 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     }
 }
 
+pub(in crate::api) fn is_closed_by_client(why: &io::Error) -> bool {
+    matches!(why.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof)
+}
+
 impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncRead for ReplyBufferedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.replay.is_empty() {
@@ -192,7 +200,9 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncRead for ReplyBufferedSt
             self.replay.advance(count);
             return Poll::Ready(Ok(()));
         }
-        self.send_queued(context)?;
+        if !self.is_closed {
+            self.send_queued(context)?;
+        }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(context, buf);
         if buf.filled().len() > before {

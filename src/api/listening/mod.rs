@@ -8,7 +8,7 @@
 //! `socket.rs` is a connection of either kind. `presence.rs` detects that its client has left, and `cancel.rs` that the node
 //! stops. `in_memory.rs` serves Redis clients without a socket, for simulations.
 
-mod buffered_stream;
+pub(super) mod buffered_stream;
 pub(super) mod cancel;
 mod dialect;
 mod graceful_stream;

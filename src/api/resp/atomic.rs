@@ -1,6 +1,6 @@
 //! Commands that take effect atomically: a transaction, a script, `RENAME` and the like.
 //!
-//! The [executor](super::executor) runs them on a copy of the rows, and repeats that until the resulting write is agreed on.
+//! The [executor](crate::api::execution::executor) runs them on a copy of the rows, and repeats that until the resulting write is agreed on.
 
 use std::sync::Arc;
 

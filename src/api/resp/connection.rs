@@ -3,18 +3,13 @@
 //! A command is either answered at once, or becomes a future in `running`. If it has to wait for earlier commands (see `Order`), it becomes
 //! the `waiting_request`, and nothing after it is parsed. Nothing starts while too much is in flight or unread (`must_pause_commands`).
 //!
-//! - An *edit* is a read-modify-write command on one key, such as `HSET`.
-//! - The *sequence* is the connection's scripts, transactions and atomic multi-key commands (such as `RENAME`) that are in flight. They
-//!   need not wait for each other, because the executor keeps them in order.
-//!
 //! [`Connection::dispatch`] starts commands and never waits. The rest of the connection's work is in other files:
 //!
 //! - `serve.rs` waits for input, output and timers.
 //! - `next_request.rs` parses the input.
-//! - `dispatch.rs` decides when a request may start, and routes it.
+//! - `way.rs` decides when and how a request starts, and `dispatch.rs` starts it.
 //! - `running.rs` starts asynchronous commands, and collects their replies.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,14 +25,13 @@ use super::clients::{Activity, Client};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::input::ReadBuffer;
+use super::order::{Order, OrderState};
 use super::parse::{ARGS_MANY, Parser};
 use super::pubsub::Subscriptions;
 use super::replies::Replies;
 use super::reply::Reply;
 use super::request::Request;
-use super::sequence::Sequence;
 use super::session::Session;
-use super::shard_counts::CountGuard;
 use super::slow_log::CommandPrefix;
 use super::spans;
 use super::statistics::CommandCounters;
@@ -49,10 +43,10 @@ use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFligh
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
+use crate::api::execution::executor::{CountGuard, Sequence};
 use crate::api::messages::TopicKind;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::traces::TraceSpan;
-use crate::types::{KeyMap, Seeded};
 
 /// No further command starts while this many bytes of replies wait for an earlier reply, or to be handed to the stream.
 pub(super) const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
@@ -62,16 +56,6 @@ const IDLE_BUFFER_BYTES_MAX: usize = 256 * 1024;
 pub(super) const COMMAND_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A command of this size takes milliseconds to parse, so another thread serves the other connections meanwhile.
 const LARGE_COMMAND_BYTES: usize = 4 * 1024 * 1024;
-
-/// Which later commands of its connection wait for a command.
-pub(super) enum Order {
-    /// Those on this key.
-    Key(Address),
-    /// All of them, except further commands of the sequence, and commands with a constant reply, such as `PING`.
-    Sequence,
-    /// All of them.
-    Exclusive,
-}
 
 /// The result of an asynchronous command that has finished.
 pub(super) struct FinishedCommand {
@@ -84,6 +68,8 @@ pub(super) struct FinishedCommand {
     pub(super) name: &'static str,
     pub(super) slow_log_args: CommandPrefix,
     pub(super) response: CommandResponse,
+    /// It has failed, and may take effect all the same.
+    pub(super) is_unknown: bool,
 }
 
 /// Why the connection ended.
@@ -123,6 +109,8 @@ pub(super) struct Connection {
 
     // ---- Output ----
     pub(super) replies: Replies,
+    /// The client has closed. What it has sent is still carried out, and the replies are dropped.
+    pub(super) is_client_gone: bool,
     /// Counts the bytes of replies that the client has not read yet, against a limit.
     pub(super) backlog: Arc<Backlog>,
 
@@ -130,12 +118,7 @@ pub(super) struct Connection {
     pub(super) running: FuturesUnordered<BoxFuture<'static, FinishedCommand>>,
     /// Counts the commands in `running` and their sizes, against the limits of the connection and of its org.
     pub(super) in_flight: ConnectionInFlight,
-    /// The keys that have a command of this connection in flight.
-    pub(super) busy_keys: HashSet<Address, Seeded>,
-    /// How many edits are in flight on a busy key. A further edit of such a key starts at once, because the executor keeps edits in order.
-    pub(super) queued_edits: KeyMap<Address, usize>,
-    /// An exclusive command is running: one that all later commands wait for.
-    pub(super) is_exclusive_running: bool,
+    pub(super) order: OrderState,
     pub(super) sequence: Sequence,
 
     // ---- CPU time and memory ----
@@ -145,6 +128,8 @@ pub(super) struct Connection {
     pub(super) input_memory: Reservation,
     /// The memory that is reserved for the largest reply, until the client has read all replies.
     pub(super) reply_memory: Option<Reservation>,
+    /// The reservations of the replies that arrived while the client was not reading. They bound the cost of a wrong estimate.
+    pub(super) unread_reservations: Vec<Reservation>,
 
     // ---- What earlier commands have set up ----
     pub(super) subscriptions: Option<Box<Subscriptions>>,
@@ -158,6 +143,8 @@ pub(super) struct Connection {
     pub(super) worker: Option<CountGuard>,
     /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
     pub(super) is_loading: bool,
+    /// A command's outcome is unknown. The writes that were received by then are refused, because they could overtake it.
+    pub(super) is_after_unknown: bool,
 
     // ---- The command that was read last ----
     last_command_at: Duration,
@@ -190,6 +177,7 @@ impl Connection {
         Self {
             caller,
             in_flight: ConnectionInFlight::new(&shared.pipeline_limit),
+            sequence: Sequence::new(&shared.executor, client.session().id),
             shared,
             session: client.session(),
             client,
@@ -205,15 +193,15 @@ impl Connection {
             input_memory,
             reply_memory: None,
             discard_reason: None,
-            busy_keys: HashSet::default(),
-            queued_edits: KeyMap::default(),
+            order: OrderState::default(),
+            unread_reservations: Vec::new(),
+            is_after_unknown: false,
+            is_client_gone: false,
             subscriptions: None,
             waits_for_peers: false,
             multi_and_login: MultiAndLogin::default(),
             watched: SharedWatched::default(),
-            is_exclusive_running: false,
             reads_ahead: false,
-            sequence: Sequence::default(),
             worker: None,
             is_loading: false,
             waiting_request: None,
@@ -284,8 +272,8 @@ impl Connection {
         self.reply_memory.take_if(|_| is_all_sent());
         self.backlog.hold(self.replies.bytes());
         // The replies of the sequence keep their own reservations only while the output is paused.
-        if !self.sequence.unread_reservations.is_empty() && !self.must_pause_replies() {
-            self.sequence.unread_reservations.clear();
+        if !self.unread_reservations.is_empty() && !self.must_pause_replies() {
+            self.unread_reservations.clear();
         }
     }
 
@@ -315,6 +303,7 @@ impl Connection {
             (self.span, self.raw_args) = (None, None);
         }
         self.fit_input_to_memory();
+        self.sequence.flush();
     }
 
     /// Starts commands until one has to wait, the input is used up, or the connection is full.

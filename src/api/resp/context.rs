@@ -5,15 +5,14 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::Shared;
-use super::executor::EvaluatedTransaction;
 use super::inline::OwnedArgs;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
-use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
+pub(super) use crate::api::execution::executor::CommandResponse;
 use crate::store::update::Row;
 use crate::traces::SpanParent;
 use crate::types::Key;
@@ -37,24 +36,6 @@ pub(super) struct Context {
     pub(super) raw_args: Option<Arc<OwnedArgs>>,
 }
 
-/// A finished reply.
-#[derive(Default)]
-pub(super) struct CommandResponse {
-    pub(super) encoded_reply: BytesMut,
-    /// The error's label, if the reply is an error.
-    pub(super) error: Option<&'static str>,
-    /// The reply's share of the memory budget for replies, if the reply may be large.
-    pub(super) reservation: Option<Reservation>,
-    /// The database that the connection has selected after a transaction.
-    pub(super) selected_database: Option<u8>,
-    /// The command has waited for an element, so its duration says nothing about this node's speed.
-    pub(super) has_blocked: bool,
-    /// No later command of the connection runs.
-    pub(super) closes_connection: bool,
-    /// The result of an HTTP transaction, in place of `out`.
-    pub(super) transaction: Option<Box<EvaluatedTransaction>>,
-}
-
 impl CommandResponse {
     pub(super) fn new(version: Version, write: impl FnOnce(&mut Reply<'_>)) -> Self {
         let mut out = BytesMut::new();
@@ -75,7 +56,7 @@ impl CommandResponse {
 }
 
 impl Context {
-    /// A context for commands that come from another node, or over HTTP.
+    /// A context for commands that come from another node.
     pub(super) fn without_connection(caller: Caller, shared: Arc<Shared>) -> Self {
         Self {
             caller,

@@ -1,35 +1,31 @@
-//! Decides when a connection's next request may start, and routes it to the code that runs it.
+//! Starts a connection's next request, by the way that `way.rs` has chosen.
 //!
-//! - A command on one key waits only for earlier commands on that key.
-//! - Most other commands are *exclusive*: they run after all earlier commands, and before all later ones.
-//! - Scripts, transactions and atomic multi-key commands (such as `RENAME`) need not wait for each other, because the executor keeps them
-//!   in order. Those in flight are the connection's *sequence*.
-//!
-//! An *edit* is a read-modify-write command on one key, such as `HSET`. A `Job` is a command without keys that has to wait for the node,
-//! such as `SCAN`.
+//! A `Job` is a command without keys that has to wait for the node, such as `SCAN`.
 
 use std::sync::Arc;
 
 use super::admission::MultiAndLogin;
 use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
-use super::connection::{Connection, Order, StartResult};
+use super::connection::{Connection, StartResult};
 use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
+use super::order::{Order, ReplySize};
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
-use super::sequence::{SequenceTag, can_overtake_sequence, fits_sequence};
 use super::views::ReplyNeeds;
 use super::wait::BlockingPop;
 use super::watched::Watched;
+use super::way::Way;
 use crate::api::access::Permission;
 use crate::api::access::caller::RESTORING_MESSAGE;
-use crate::api::admission::budget::LARGE_ITEM_STEPS;
+use crate::api::admission::budget::{LARGE_ITEM_STEPS, READ_STEPS};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::executor::{CommandKind, after_unknown_error};
 use crate::api::metrics::Class;
 
 /// While a command or transaction of at least this size is being queued, another thread serves the other connections.
@@ -38,61 +34,47 @@ const LONG_COMMAND_BYTES: usize = 256 * 1024;
 impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> StartResult {
-        let is_sequenced = fits_sequence(&request, bytes) && self.allows_sequence();
-        if self.is_blocked_by_exclusive_or_sequence(&request, is_sequenced) {
-            return StartResult::Deferred(request);
+        if self.is_client_gone && request.is_read() {
+            return StartResult::Started;
         }
+        let Some(way) = self.way_of(&request, bytes) else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         if needs_data && self.refuses_as_loading() {
-            self.answer_while_loading(request);
+            self.refuse_request(request, &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy" });
+            return StartResult::Started;
+        }
+        if self.is_after_unknown && request.may_have_effect() {
+            self.refuse_request(request, &after_unknown_error().into());
             return StartResult::Started;
         }
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
-                Ok(address) if self.is_key_busy(&address) && !self.is_edit_after_edits(&address, &single_key_op) => {
-                    return StartResult::Deferred(Request::OnKey(address.key, single_key_op));
-                }
-                Ok(address) => self.begin_on_key(address, single_key_op, bytes),
+                Ok(address) => self.begin_on_key(address, single_key_op, bytes, way),
                 Err(error) => self.fail(&error),
             },
             Request::Immediate(immediate) => self.answer_immediately(immediate),
-            // These three kinds wait for every command in flight.
-            Request::Exclusive(_) | Request::SubscriptionChange(_) | Request::Publish(_)
-                if !self.running.is_empty() && !self.extends_sequence(is_sequenced) =>
-            {
-                return StartResult::Deferred(request);
-            }
             Request::SubscriptionChange(change) => return self.change_subscriptions(change),
-            Request::Publish(publish) => self.publish(publish),
-            Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, is_sequenced),
+            Request::Publish(publish) if way == Way::Alone => self.publish(publish),
+            Request::Publish(publish) => {
+                let (group, shard) =
+                    (AtomicGroup::of(AtomicItem::Publish(publish)), self.session.keyspace.shard.clone());
+                let job = self.context().queue_group(
+                    CommandKind::Publish,
+                    group,
+                    Watched::default(),
+                    Some(&mut self.sequence),
+                );
+                self.start(Order::Sequence(shard, ReplySize::Known), Class::Write, bytes, job);
+            }
+            Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, way),
         }
         StartResult::Started
     }
 
-    /// Whether the request has to wait for a running exclusive command, or for the sequence. `is_sequenced`: it belongs in the sequence.
-    fn is_blocked_by_exclusive_or_sequence(&self, request: &Request, is_sequenced: bool) -> bool {
-        if self.is_exclusive_running {
-            return true;
-        }
-        if self.sequence.is_empty() {
-            return false;
-        }
-        !self.extends_sequence(is_sequenced) && !can_overtake_sequence(request)
-    }
-
-    /// Whether a request can be added to a sequence whose earlier commands are still in flight.
-    fn extends_sequence(&self, is_sequenced: bool) -> bool {
-        is_sequenced && !self.sequence.is_empty() && self.sequence.has_capacity()
-    }
-
     /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.
     fn track_keys(&mut self, request: &Request) {
-        if !self.session.is_tracking {
-            return;
-        }
-        // An exclusive request waits while other commands are running. Its keys are recorded when it is tried again.
-        if self.running.is_empty() || matches!(request, Request::OnKey(..)) {
+        if self.session.is_tracking {
             let Self { session, caller, shared, client, .. } = self;
             let command_number = session.command_count;
             HandlerContext { session, caller, shared, client }.track(request, command_number);
@@ -108,8 +90,8 @@ impl Connection {
         self.is_loading
     }
 
-    /// Refuses a request with `LOADING`, unless it is a job that can answer without the data.
-    fn answer_while_loading(&mut self, request: Request) {
+    /// Refuses a request, unless it is a job that can answer without the data.
+    fn refuse_request(&mut self, request: Request, refusal: &Refusal) {
         if let Request::Exclusive(Exclusive::Job(Job { fallback: Some(handler), .. })) = request {
             return self.run_handler(handler);
         }
@@ -117,66 +99,42 @@ impl Connection {
         if matches!(request, Request::Exclusive(Exclusive::Exec(_) | Exclusive::ExecWithArguments)) {
             *self.watched.lock() = Watched::default();
         }
-        self.refuse(&Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy" });
-    }
-
-    /// Whether commands may join the sequence. The executor keeps order only within one shard. A connection with key tracking records
-    /// its keys only once all earlier commands have ended.
-    fn allows_sequence(&self) -> bool {
-        self.session.keyspace.single_shard().is_some()
-            && !self.session.is_tracking
-            && self.session.write_consistency == Consistency::Quorum
-    }
-
-    /// Whether an earlier command of this connection is still running on the key.
-    fn is_key_busy(&self, address: &Address) -> bool {
-        !self.busy_keys.is_empty() && self.busy_keys.contains(address)
-    }
-
-    /// Whether the command may start although its key is busy. An edit may follow earlier edits, because the executor keeps them in order.
-    fn is_edit_after_edits(&self, address: &Address, single_key_op: &SingleKeyOp) -> bool {
-        matches!(single_key_op, SingleKeyOp::Edit { .. }) && self.queued_edits.contains_key(address)
+        self.refuse(refusal);
     }
 
     /// Starts a command on one key. `start` takes which later commands wait for it, its class for metrics, its cost and its future.
-    fn begin_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
-        match single_key_op {
-            SingleKeyOp::Read(read_command) => self.begin_read(address, read_command, bytes),
-            SingleKeyOp::Write(..) if self.must_go_through_executor(&address) => {
-                self.begin_edit(address, single_key_op, bytes);
-            }
-            // A write whose reply needs the previous value, such as `GETSET`.
-            SingleKeyOp::Write(update, outcome_reply) if outcome_reply.needs == ReplyNeeds::ValueBefore => {
-                let cost = self.cost_with_reply(&address, bytes);
-                let job = self.context().write_returning_old(address.clone(), update, outcome_reply);
-                self.start(Order::Key(address), Class::Write, cost, job);
-            }
-            SingleKeyOp::Write(update, outcome_reply) => {
+    fn begin_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize, way: Way) {
+        match (way, single_key_op) {
+            (Way::Alone, SingleKeyOp::Read(read_command)) => self.begin_read(address, read_command, bytes),
+            (Way::Alone, SingleKeyOp::Write(update, outcome_reply)) => {
                 let stored_bytes = self.caller.value_bytes(&address);
                 let job = self.context().propose_write(address.clone(), stored_bytes, update, outcome_reply);
                 self.start(Order::Key(address), Class::Write, CommandCost::of_row(bytes, stored_bytes, None), job);
             }
-            SingleKeyOp::Edit { .. } => self.begin_edit(address, single_key_op, bytes),
+            (_, single_key_op) => self.queue_on_key(address, single_key_op, bytes),
         }
     }
 
-    /// Whether a plain write has to go through the executor, because batches are using its key or the key is hot.
-    fn must_go_through_executor(&self, address: &Address) -> bool {
-        self.session.write_consistency == Consistency::Quorum
-            && self.shared.executor.must_queue_write(address, self.caller.service())
-    }
-
-    /// Queues a command on one key in the executor.
-    fn begin_edit(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
-        let queued = self.queued_edits.entry(address.clone()).or_default();
-        *queued += 1;
-        // Edits of one key share its row, so only the first counts the row's size. A short command may still create a large value.
-        let is_first = *queued == 1;
-        let stored_bytes = if is_first { self.caller.value_bytes(&address) } else { Some(0) };
-        let cost =
-            CommandCost::of_row(bytes, stored_bytes, None).at_least(single_key_op.growth().min(self.value_bytes_max));
-        let job = self.context().edit(address.clone(), stored_bytes.filter(|_| is_first), single_key_op);
-        self.start(Order::Key(address), Class::Write, cost, job);
+    fn queue_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
+        let (class, sends_value) = match &single_key_op {
+            SingleKeyOp::Read(_) => (Class::Read, true),
+            SingleKeyOp::Write(_, outcome_reply) => (Class::Write, outcome_reply.needs == ReplyNeeds::ValueBefore),
+            SingleKeyOp::Edit { .. } => (Class::Write, false),
+        };
+        // A sequence runs one batch at a time, and a batch bounds its rows. So a row counts only if a reply may hold it.
+        let stored_bytes = if sends_value || self.order.is_idle() { self.caller.value_bytes(&address) } else { None };
+        let cost = if sends_value {
+            CommandCost::of_row(bytes, stored_bytes, None).at_least(self.order.largest_bytes)
+        } else {
+            // A short command may still create a large value.
+            CommandCost::from(bytes).at_least(single_key_op.growth().min(self.value_bytes_max))
+        };
+        if matches!(class, Class::Read) {
+            self.shared.statistics.record_lookup(stored_bytes != Some(0));
+        }
+        let order = Order::Sequence(address.shard.clone(), ReplySize::Known);
+        let job = self.context().queue_on_key(address, stored_bytes, single_key_op, Some(&mut self.sequence));
+        self.start(order, class, cost, job);
     }
 
     /// Answers a command about the connection or the server, which needs no key.
@@ -261,20 +219,21 @@ impl Connection {
         self.multi_and_login.on_login(logged_in.is_ok());
         (self.caller, self.session.keyspace) = logged_in?;
         self.reapply_tracking();
-        if login.wants_quorum_reads {
-            self.session.read_consistency = Consistency::Quorum;
+        if let Some(consistency) = login.consistency {
+            self.session.read_consistency = consistency;
+            self.session.is_ordered_by_key = consistency == Consistency::Local;
         }
         Ok(())
     }
 
-    /// Starts an exclusive command, which joins the sequence if `is_sequenced`.
-    fn begin_exclusive(&mut self, exclusive: Exclusive, bytes: usize, is_sequenced: bool) {
-        self.time_slice.spend(LARGE_ITEM_STEPS);
-        let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
+    fn begin_exclusive(&mut self, exclusive: Exclusive, bytes: usize, way: Way) {
+        // A queued command is charged to the task of its batch.
+        self.time_slice.spend(if way == Way::Alone { LARGE_ITEM_STEPS } else { READ_STEPS });
+        let context = self.context();
         match exclusive {
-            Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, sequence),
+            Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, way),
             Exclusive::Script(call) => match context.find_script(call) {
-                Ok(call) => self.begin_script(context, call, bytes, sequence),
+                Ok(call) => self.begin_script(context, call, bytes, way),
                 Err(refusal) => self.refuse(&refusal),
             },
             Exclusive::Job(job) if job.may_write => {
@@ -285,7 +244,7 @@ impl Connection {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
                 self.start(Order::Exclusive, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
             }
-            Exclusive::Exec(queue) => self.begin_exec(context, queue, bytes, sequence),
+            Exclusive::Exec(queue) => self.begin_exec(context, queue, bytes, way),
             Exclusive::ExecWithArguments => {
                 *self.watched.lock() = Watched::default();
                 let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
@@ -295,13 +254,7 @@ impl Connection {
     }
 
     /// Starts a command on several keys, or one that may block.
-    fn begin_on_keys(
-        &mut self,
-        context: Context,
-        multi_key_op: MultiKeyOp,
-        bytes: usize,
-        sequence: Option<Arc<SequenceTag>>,
-    ) {
+    fn begin_on_keys(&mut self, context: Context, multi_key_op: MultiKeyOp, bytes: usize, way: Way) {
         match multi_key_op {
             MultiKeyOp::Blocking(pop) => {
                 self.count_as_worker(&pop);
@@ -310,22 +263,30 @@ impl Connection {
                 let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
                 self.start(Order::Exclusive, class, bytes, context.pop(pop, self.session.id));
             }
-            MultiKeyOp::PutEach(pairs) if sequence.is_none() => {
+            MultiKeyOp::PutEach(pairs) if way == Way::Alone => {
                 self.start(Order::Exclusive, Class::Write, bytes, context.put_each(pairs));
             }
-            MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) => {
-                let (order, group) = (order_of(sequence.as_deref()), AtomicGroup::of(multi_key_op));
+            MultiKeyOp::DeleteEach(keys)
+                if way == Way::Alone || context.check_edit(&context.keyspace.shard).is_err() =>
+            {
+                self.start(self.order_of(way), Class::Write, bytes, context.delete_each(keys));
+            }
+            MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) | MultiKeyOp::DeleteEach(_) => {
+                let (group, sequence) =
+                    (AtomicGroup::of(multi_key_op), (way == Way::InSequence).then_some(&mut self.sequence));
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
-                self.start(order, Class::Write, bytes, job);
+                self.start(self.order_of(way), Class::Write, bytes, job);
+            }
+            MultiKeyOp::ReadEach(..) if way == Way::InSequence => {
+                let (kind, group) = (context.read_kind(&context.keyspace.shard), AtomicGroup::of(multi_key_op));
+                let job = context.queue_group(kind, group, Watched::default(), Some(&mut self.sequence));
+                self.start(self.order_of(way), Class::Read, bytes, job);
             }
             MultiKeyOp::Query(keys, program) => {
                 self.start_cancellable(Class::Read, bytes, context.query(keys, program));
             }
             MultiKeyOp::ReadEach(keys, reply_kind) => {
                 self.start_cancellable(Class::Read, bytes, context.read_each(keys, reply_kind));
-            }
-            MultiKeyOp::DeleteEach(keys) => {
-                self.start(Order::Exclusive, Class::Write, bytes, context.delete_each(keys));
             }
             MultiKeyOp::InvalidArguments(key, invalid) => {
                 self.start_cancellable(Class::Read, bytes, context.reply_to_invalid(key, invalid));
@@ -341,12 +302,12 @@ impl Connection {
         if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard)
             && self.caller.may(Permission::Write(&shard))
         {
-            self.worker = Some(self.shared.workers.add(shard.into_owned()));
+            self.worker = Some(self.shared.executor.workers.add(shard.into_owned()));
         }
     }
 
-    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
-        let order = order_of(sequence.as_deref());
+    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, way: Way) {
+        let (order, sequence) = (self.order_of(way), (way == Way::InSequence).then_some(&mut self.sequence));
         let (may_write, group) = (call.may_write(), AtomicGroup::of(AtomicItem::Script(call)));
         let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
         if may_write {
@@ -357,14 +318,15 @@ impl Connection {
         self.start(order, Class::Write, bytes, async move { presence.unless_disconnected(job).await? });
     }
 
-    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
+    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, way: Way) {
         let watched = std::mem::take(&mut *self.watched.lock());
         // A command was refused while it was being queued.
         if queue.is_aborted {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let (order, bytes, session) = (order_of(sequence.as_deref()), bytes + queue.bytes, self.session.clone());
+        let (order, bytes, session) = (self.order_of(way), bytes + queue.bytes, self.session.clone());
         self.time_slice.spend(queue.bytes);
+        let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
         let job = without_stalling_others(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }
@@ -380,10 +342,13 @@ impl Connection {
         let (presence, job) = (self.caller.client_probe().clone(), Box::pin(job));
         self.start(Order::Exclusive, class, bytes, async move { presence.unless_disconnected(job).await? });
     }
-}
 
-fn order_of(sequence: Option<&SequenceTag>) -> Order {
-    if sequence.is_some() { Order::Sequence } else { Order::Exclusive }
+    fn order_of(&self, way: Way) -> Order {
+        match way {
+            Way::Alone => Order::Exclusive,
+            Way::InSequence => Order::Sequence(self.session.keyspace.shard.clone(), ReplySize::Unknown),
+        }
+    }
 }
 
 /// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.

@@ -3,20 +3,8 @@
 //! Words are split and quoted as in Redis. Within `"…"` the escapes are `\n`, `\r`, `\t`, `\b`, `\a`, `\xHH` and `\` before any other
 //! character. Within `'…'` the only escape is `\'`. A quote may begin within a word, and its end is the end of the word.
 
-use std::ops::Range;
-
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
 use super::args::Args;
-
-/// An owned list of arguments: the words of an inline command, or a copy of the arguments of any other command.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct OwnedArgs {
-    /// The words, concatenated and without their quotes.
-    text: Vec<u8>,
-    /// The range of each word in `text`.
-    ranges: Vec<Range<usize>>,
-}
+pub(super) use crate::api::execution::executor::OwnedArgs;
 
 impl OwnedArgs {
     /// Splits a line into words. `None` if a quote is not closed, or if the closing quote is directly followed by more text.
@@ -39,44 +27,9 @@ impl OwnedArgs {
         words
     }
 
-    /// Adds a word at the end.
-    pub(super) fn push(&mut self, word: &[u8]) {
-        let start = self.text.len();
-        self.text.extend_from_slice(word);
-        self.ranges.push(start..self.text.len());
-    }
-
-    /// The approximate size in memory, in bytes.
-    pub(super) fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.text.len() + self.ranges.len() * size_of::<Range<usize>>()
-    }
-
     /// The words as the arguments of a command.
     pub(super) fn args(&self) -> Args<'_> {
         Args::new(&self.text, &self.ranges)
-    }
-}
-
-/// Serialized as a list of byte strings.
-impl Serialize for OwnedArgs {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        struct Word<'a>(&'a [u8]);
-
-        impl Serialize for Word<'_> {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.serialize_bytes(self.0)
-            }
-        }
-
-        serializer.collect_seq(self.ranges.iter().map(|range| Word(self.text.get(range.clone()).unwrap_or_default())))
-    }
-}
-
-impl<'de> Deserialize<'de> for OwnedArgs {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut words = Self::default();
-        Vec::<&[u8]>::deserialize(deserializer)?.into_iter().for_each(|word| words.push(word));
-        Ok(words)
     }
 }
 

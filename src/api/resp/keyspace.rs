@@ -8,12 +8,11 @@
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
-
 use super::args::{DATABASES, Refusal};
 use super::key_encoding::encoded_prefix;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, parse_org};
+use crate::api::execution::executor::ForwardedKeyspace;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
 use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 
@@ -21,7 +20,7 @@ use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 const ANY_NAMESPACE: &str = "*";
 
 /// How a connection's keys map to shards.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Keyspace {
     /// The shard of the keys that name no namespace, in the selected database.
     pub(super) shard: ShardId,
@@ -30,7 +29,17 @@ pub(super) struct Keyspace {
     database: u8,
 }
 
+impl From<ForwardedKeyspace> for Keyspace {
+    fn from(ForwardedKeyspace { shard, is_org_wide, database }: ForwardedKeyspace) -> Self {
+        Self { shard, is_org_wide, database }
+    }
+}
+
 impl Keyspace {
+    pub(super) fn pack(&self) -> ForwardedKeyspace {
+        ForwardedKeyspace { shard: self.shard.clone(), is_org_wide: self.is_org_wide, database: self.database }
+    }
+
     /// Before a login: the shard `_/default`. `_` is the *sentinel* org, which stands in while no org is named.
     pub(super) fn before_login() -> Self {
         Self {

@@ -8,14 +8,11 @@
 //!
 //! `commands` has everything that is specific to a command. The other files know only the kinds of `request` and of `operation`.
 //!
-//! Ordering: replies are sent in the order of their commands. Commands of one connection on the same key take effect in order, reads
-//! included. Commands on different keys run concurrently. Scripts, transactions and moves enter the executor in order (`sequence`). Any
-//! other command on several keys or on the whole keyspace runs *exclusively* on its connection, and so does a command that changes
-//! subscriptions. Published messages are sent between replies.
+//! Ordering: a connection's commands take effect in order, and are answered in order. Those that have arrived together go to the executor
+//! as one *sequence*, and share its writes (`way`, `order`). Published messages are sent between replies.
 //!
 //! Atomicity: the commands between `MULTI` and `EXEC` are queued in `admission`. They run on a copy of the rows (`transaction`,
-//! `atomic`), and so do scripts and commands that write several keys. Read-modify-write commands (*edits*) and blocking pops take the
-//! same path. `DEL` of several keys is a separate update of each key.
+//! `atomic`), as every command in the executor does (`queued`).
 //!
 //! Long work: each command accounts for its cost. A connection yields to other tasks after each time slice of work. Work that exceeds
 //! one slice and cannot pause runs outside the async worker threads, on a [`budget`](super::admission::budget).
@@ -23,14 +20,15 @@
 mod admission;
 mod args;
 mod atomic;
+mod blocking;
 mod clients;
 mod commands;
 mod connection;
 mod context;
 mod delivery;
 mod dispatch;
-mod executor;
 mod fast_paths;
+mod forwarded;
 mod inline;
 mod input;
 mod invalid_arguments;
@@ -41,9 +39,11 @@ mod next_request;
 mod notifications;
 mod numbers;
 mod operation;
+mod order;
 mod paging;
 mod parse;
 mod pubsub;
+mod queued;
 mod reads;
 mod replies;
 mod reply;
@@ -51,10 +51,8 @@ mod request;
 mod rows;
 mod running;
 mod script;
-mod sequence;
 mod serve;
 mod session;
-mod shard_counts;
 mod slow_log;
 mod spans;
 mod statistics;
@@ -64,23 +62,23 @@ mod transaction;
 mod views;
 mod wait;
 mod watched;
-mod workers;
+mod way;
 mod workspace;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use self::blocking::BlockedClients;
 use self::clients::Clients;
-use self::executor::Executor;
 use self::keyspace_info::KeyCountCache;
 use self::script::Scripts;
-use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
 use self::tracking::Trackers;
 use super::admission::org_in_flight::PipelineLimit;
+use super::execution::executor::Executor;
 use super::execution::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
@@ -88,7 +86,7 @@ pub(super) use serve::serve;
 /// The Redis version whose commands these are; clients look at it to decide what they may send.
 const REDIS_VERSION: &str = "7.2.0";
 
-/// What all RESP connections of a node share. Transactions over HTTP use its executor too.
+/// What all RESP connections of a node share.
 #[derive(Debug)]
 pub(super) struct Shared {
     /// The number of open connections, HTTP and RESP together, as `INFO` reports it.
@@ -109,16 +107,15 @@ pub(super) struct Shared {
     scripts: Scripts,
     /// The state of client-side caching (`CLIENT TRACKING`).
     trackers: Trackers,
-    executor: Executor,
-    /// Counts, per shard, the connections that are [`workers`]: job queue consumers, known by their blocking pops.
-    workers: Arc<ShardCounts>,
+    pub(super) executor: Arc<Executor>,
+    blocked_clients: BlockedClients,
 }
 
 impl Shared {
     /// Creates the state for the socket at `path`. From now on the node also runs commands that other nodes forward to it.
     pub(super) fn new(path: &Path, connections_max: usize, service: &Arc<Service>) -> Arc<Self> {
         let (path, started) = (path.display().to_string(), service.monotonic());
-        let shared = Arc::new(Self {
+        Arc::new_cyclic(|this: &Weak<Self>| Self {
             connections: AtomicUsize::new(0),
             connections_max,
             clients: Clients::new(&path),
@@ -132,22 +129,20 @@ impl Shared {
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
             scripts: Scripts::new(service.memory_bounds().script_cache),
             trackers: Trackers::default(),
-            executor: Executor::default(),
-            workers: Arc::default(),
-        });
-        executor::accept_forwarded_commands(&shared, service);
-        shared
+            executor: Executor::start(service, Weak::<Self>::clone(this)),
+            blocked_clients: BlockedClients::default(),
+        })
     }
 
     /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.
     pub(super) fn withhold_jobs(&self) -> bool {
-        self.executor.blocked_clients.pause_pops();
-        self.workers.has_any()
+        self.blocked_clients.pause_pops();
+        self.executor.workers.has_any()
     }
 
     /// Ends the connections of clients that are blocked, or block later, without an answer.
     pub(super) fn dismiss_blocked(&self) {
-        self.executor.blocked_clients.end_all_waits();
+        self.blocked_clients.end_all_waits();
     }
 }
 

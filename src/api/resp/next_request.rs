@@ -10,16 +10,15 @@ use super::admission::MultiAndLogin;
 use super::args::{Args, Limits, Refusal};
 use super::commands::{parse_steps, spec_named};
 use super::connection::Connection;
-use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::OwnedArgs;
 use super::input::READ_BYTES;
 use super::operation::SingleKeyOp;
 use super::parse::Step;
 use super::request::{Exclusive, Request};
 use super::spans;
-use super::views::ReplyNeeds;
 use crate::api::admission::budget::ITEM_STEPS;
 use crate::api::error::ApiError;
+use crate::api::execution::executor::FORWARDED_BYTES_MAX;
 use crate::types::Key;
 
 /// How much input is read ahead during a blocking pop. Over TCP, only the end of the input shows that the client has left, and it comes
@@ -51,6 +50,7 @@ impl Connection {
                     if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
                         self.is_loading = false;
                     }
+                    self.is_after_unknown = false;
                     self.needs_input = true;
                     return None;
                 }
@@ -143,19 +143,12 @@ impl Connection {
 
     /// Whether the executor may send this request to another node, which needs a copy of its arguments.
     fn may_be_forwarded(&self, request: &Request) -> bool {
-        let service = self.caller.service();
-        service.peers.get().is_some()
-            && match request {
-                Request::OnKey(_, SingleKeyOp::Write(_, outcome_reply)) => {
-                    // A plain write goes through the executor only if it has to check the old value's type, as `GETSET` does, or if its
-                    // key is hot.
-                    outcome_reply.needs == ReplyNeeds::ValueBefore || self.shared.executor.has_hot_keys(service)
-                }
-                // Read-modify-write commands, scripts, and commands on several keys.
-                Request::OnKey(_, SingleKeyOp::Edit { .. })
-                | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
-                _ => false,
-            }
+        let is_queued = match request {
+            Request::Publish(_) | Request::OnKey(_, SingleKeyOp::Read(_)) => self.order.has_sequence(),
+            Request::OnKey(..) | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
+            _ => false,
+        };
+        is_queued && self.caller.service().peers.get().is_some()
     }
 
     fn too_large_error(&self) -> ApiError {

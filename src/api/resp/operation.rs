@@ -26,7 +26,7 @@ pub(super) enum Operation {
     MultiKey(MultiKeyOp),
 }
 
-/// A command on one key. It runs concurrently with commands on other keys.
+/// A command on one key.
 pub(super) enum SingleKeyOp {
     Read(Box<dyn ReadCommand>),
     /// An update that is evaluated within a single Paxos round, and how its outcome becomes the reply.

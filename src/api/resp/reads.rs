@@ -9,8 +9,9 @@
 //!
 //! CPU work is counted in *steps* of about a nanosecond, so that the connection yields to other tasks after each time slice.
 
-use super::connection::{Connection, Order};
+use super::connection::Connection;
 use super::operation::SingleKeyOp;
+use super::order::Order;
 use super::request::Request;
 use super::views::{ReadCommand, needs_pages};
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
@@ -203,7 +204,6 @@ impl Connection {
     /// True if `key` lives in `shard`, and no command on it is in flight.
     fn is_idle_key_of_shard(&self, shard: &ShardId, key: &Key) -> bool {
         self.session.keyspace.shard_of(key.as_str()).is_ok_and(|key_shard| *key_shard == *shard)
-            && (self.busy_keys.is_empty()
-                || !self.busy_keys.contains(&Address { shard: shard.clone(), key: key.clone() }))
+            && (self.order.is_idle() || !self.order.is_busy(&Address { shard: shard.clone(), key: key.clone() }))
     }
 }

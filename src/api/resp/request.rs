@@ -23,23 +23,22 @@ use super::workspace::Workspace;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
+use crate::api::execution::command::Consistency;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::store::update::Update;
 use crate::token::TokenDigest;
 use crate::types::{Key, Value};
 
-/// A command, classified by how it is ordered with the other commands of its connection.
+/// A command, classified by how it is ordered with the other commands of its connection (`way.rs`).
 pub(super) enum Request {
-    /// Waits for earlier commands on this key.
     OnKey(Key, SingleKeyOp),
-    /// Uses no key, and is answered on the spot. It does not wait for earlier `OnKey` commands.
+    /// Uses no key, and is answered on the spot.
     Immediate(Immediate),
-    /// Waits for all earlier commands, and all later ones wait for it. As an exception, consecutive scripts, transactions and atomic
-    /// commands on several keys do not wait for each other, because the executor keeps them in order (`sequence.rs`).
+    /// Runs after all earlier commands and before all later ones, alone or in the connection's sequence.
     Exclusive(Exclusive),
     /// Subscribes or unsubscribes. Waits for all earlier commands, and then runs synchronously.
     SubscriptionChange(SubscriptionChange),
-    /// Ordered like `SubscriptionChange`, because a message may announce the writes before it.
+    /// Ordered like `Exclusive`, because a message may announce the writes before it.
     Publish(Publish),
 }
 
@@ -206,6 +205,24 @@ impl Request {
         })
     }
 
+    /// Whether the request only reads keys that it names.
+    pub(super) fn is_read(&self) -> bool {
+        matches!(
+            self,
+            Self::OnKey(_, SingleKeyOp::Read(_))
+                | Self::Exclusive(Exclusive::Keys(MultiKeyOp::ReadEach(..) | MultiKeyOp::Query(..)))
+        )
+    }
+
+    /// Whether the request may write or publish.
+    pub(super) fn may_have_effect(&self) -> bool {
+        match self {
+            Self::Immediate(_) | Self::SubscriptionChange(_) | Self::Exclusive(Exclusive::Watch(_)) => false,
+            Self::Exclusive(Exclusive::Job(job)) => job.may_write,
+            _ => !self.is_read(),
+        }
+    }
+
     /// Whether the request may be part of a transaction.
     pub(super) fn fits_transaction(&self) -> bool {
         match self {
@@ -271,7 +288,8 @@ pub(super) struct Login {
     /// Where the user's keys live. `None` for Redis' user `default`, which leaves the connection's keyspace as it is.
     pub(super) keyspace: Option<Keyspace>,
     pub(super) token: TokenDigest,
-    pub(super) wants_quorum_reads: bool,
+    /// What the suffix of the user's name asks for: `~quorum` or `~local`.
+    pub(super) consistency: Option<Consistency>,
 }
 
 /// The commands after `MULTI`, kept as they were sent, because their meaning may depend on when they run.

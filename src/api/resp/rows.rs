@@ -1,22 +1,23 @@
-//! A command's reads and plain writes of one row. In a shard with [workers](super::workers) (job queue consumers, which would exit on an
+//! A command's reads and plain writes of one row. In a shard with *workers* (job queue consumers, which would exit on an
 //! error), they are retried during an *outage*, a time in which this node reaches no majority.
 
 use std::time::Duration;
 
 use super::context::Context;
-use super::workers::retry_in_outage;
 use crate::api::access::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, Consistency, Get, Write};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::api::execution::executor::retry_in_outage;
+use crate::replication::register::Contended;
+use crate::store::update::{Outcome, Row, Update};
 use crate::types::ShardId;
 
 impl Context {
     pub(super) async fn get_at(&self, address: Address) -> Result<Option<Row>, ApiError> {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.get(&self.caller, Get { at: address, consistency, timeout })
+            self.shared.executor.get(&self.caller, Get { at: address, consistency, timeout })
         })
         .await
     }
@@ -25,7 +26,7 @@ impl Context {
     pub(super) async fn get_with_reservation(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.get_to_send(&self.caller, Get { at: address, consistency, timeout })
+            self.shared.executor.get_to_send(&self.caller, Get { at: address, consistency, timeout })
         })
         .await
     }
@@ -42,32 +43,29 @@ impl Context {
         self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_before_listing(shard)).await
     }
 
-    /// Applies an update to one row. `stored_bytes` is the size of the key's value, if it is known.
-    pub(super) async fn update(
+    /// Gives an update a round of its own. `stored_bytes` is the size of the key's value, if it is known.
+    pub(super) async fn update_alone(
         &self,
-        address: Address,
-        update: Update,
+        address: &Address,
+        update: &Update,
         stored_bytes: Option<usize>,
-    ) -> Result<Outcome, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&address.shard), self.write_consistency);
-        let write = |(address, update), timeout| {
-            self.caller.write_with_known_size(Write { at: address, update, consistency, timeout }, stored_bytes)
+    ) -> Result<Result<Outcome, Contended>, ApiError> {
+        self.caller.admit_write(&address.shard, &address.key, &update.change).await?;
+        let write = |(), timeout| {
+            let write =
+                Write { at: address.clone(), update: update.clone(), consistency: self.write_consistency, timeout };
+            self.shared.executor.write_alone(write, stored_bytes)
         };
-        self.with_retry(wait, (address, update), write).await
+        self.with_retry(self.outage_wait(&address.shard), (), write).await
     }
 
-    /// Deletes a key. Returns true if it had a value.
-    pub(super) async fn delete(&self, address: Address) -> Result<bool, ApiError> {
-        if !self.shared.is_hot(&self.caller, &address, self.write_consistency) {
-            return Ok(self.update(address, Update::always(Change::Del), None).await?.before.is_some());
-        }
+    /// Applies an update by whichever way suits its key. Only the outcome's verdict is meaningful, unless the write is local.
+    pub(super) async fn update(&self, address: Address, update: Update) -> Result<Outcome, ApiError> {
         let (wait, consistency) = (self.outage_wait(&address.shard), self.write_consistency);
-        // A hot key is written through the executor. The condition makes the verdict say whether there was a value.
-        let update = || Update { condition: Condition::Present, change: Change::Del };
-        let write = |address, timeout| {
-            self.shared.write(&self.caller, Write { at: address, update: update(), consistency, timeout })
+        let write = |(at, update), timeout| {
+            self.shared.executor.write(&self.caller, Write { at, update, consistency, timeout })
         };
-        Ok(Box::pin(self.with_retry(wait, address, write)).await?.verdict == Verdict::Written)
+        self.with_retry(wait, (address, update), write).await
     }
 
     /// Retries `attempt` during an outage, for up to `wait`. `attempt` gets the request, and a timeout if the usual one does not apply.
@@ -84,6 +82,6 @@ impl Context {
     }
 
     fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
-        self.shared.outage_wait(shard, self.caller.service())
+        self.shared.executor.outage_wait(shard)
     }
 }

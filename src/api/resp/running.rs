@@ -2,32 +2,25 @@
 //!
 //! Commands may finish in any order. Each reserves an index in the queue of replies when it starts, so that replies are sent in the order
 //! of the commands.
-//!
-//! A command's `Order` says which later commands wait for it:
-//!
-//! - `Key`: those on the same key. Only *edits* (read-modify-write commands, such as `HSET`) may be in flight on one key together.
-//! - `Exclusive`: all of them.
-//! - `Sequence`: nearly all, but scripts, transactions and atomic multi-key commands may follow each other. Those in flight are the
-//!   connection's *sequence*.
 
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::StreamExt;
 
-use super::connection::{Connection, Ended, FinishedCommand, Order};
+use super::connection::{Connection, Ended, FinishedCommand};
 use super::context::CommandResponse;
+use super::order::Order;
 use super::slow_log::{SLOW_LOG_THRESHOLD, SlowCommand};
 use super::spans;
 use crate::api::admission::budget::{READ_STEPS, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::admission::pool::Reservation;
-use crate::api::error::ApiError;
-use crate::api::execution::command::Address;
+use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
 
 impl Connection {
-    /// Called when the client is gone. Completes the writes that it has started, including those that are still queued.
+    /// Called when the client is given up. Completes the writes that it has started, including those that are still queued.
     pub(super) async fn finish_writes(&mut self) -> Ended {
         while self.in_flight.writes > 0
             && let Some(finished) = self.running.next().await
@@ -49,16 +42,13 @@ impl Connection {
         let reply_index = self.replies.reserve();
         let cost = cost.into();
         self.in_flight.add(&self.session.keyspace.shard.org, cost, class);
-        match &order {
-            Order::Key(key) => drop(self.busy_keys.insert(key.clone())),
-            Order::Sequence => self.sequence.add(),
-            Order::Exclusive => self.is_exclusive_running = true,
-        }
+        self.order.add(&order, cost.bytes);
         let (started, version) = (self.caller.monotonic(), self.session.version);
         let (name, slow_log_args) = (self.session.last_command, self.slow_log_args.clone());
         let finished = job.map(move |result| {
+            let is_unknown = result.as_ref().is_err_and(|why| why.row().written == Written::Unknown);
             let response = result.unwrap_or_else(|why| CommandResponse::new(version, |reply| reply.failure(&why)));
-            FinishedCommand { reply_index, order, cost, class, started, name, slow_log_args, response }
+            FinishedCommand { reply_index, order, cost, class, started, name, slow_log_args, response, is_unknown }
         });
         self.running.push(spans::around(self.span.take(), finished.boxed(), |finished| finished.response.error));
     }
@@ -76,23 +66,22 @@ impl Connection {
             self.waiting_request = None;
             self.session.is_closing = true;
         }
-        match &finished.order {
-            Order::Key(key) => self.release_key(key),
-            Order::Sequence => self.sequence.remove(finished.response.encoded_reply.len(), finished.started + took),
-            Order::Exclusive => {
-                self.is_exclusive_running = false;
-                // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.
-                self.reads_ahead = false;
-            }
+        self.order.remove(&finished.order, finished.response.encoded_reply.len());
+        self.sequence.on_reply(finished.started + took);
+        if finished.is_unknown {
+            self.is_after_unknown = !self.is_ordered_by_key();
+            self.sequence.resume();
         }
+        // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.
+        self.reads_ahead = false;
         self.in_flight.remove(finished.cost, finished.class);
         // Charge the time slice: the command may never have yielded, because its result can be ready at the first poll.
         self.time_slice.spend(READ_STEPS + copy_steps(finished.response.encoded_reply.len().max(finished.cost.bytes)));
         // The reply's memory stays reserved until the client has read it. Usually only the largest reservation is kept. But the size of a
         // sequence's replies was only estimated when its commands started. So while the output is paused, each keeps its reservation.
         if let Some(reservation) = finished.response.reservation {
-            if matches!(finished.order, Order::Sequence) && reservation.taken() > 0 && self.must_pause_replies() {
-                self.sequence.unread_reservations.push(reservation);
+            if matches!(finished.order, Order::Sequence(..)) && reservation.taken() > 0 && self.must_pause_replies() {
+                self.unread_reservations.push(reservation);
             } else {
                 self.keep_reply_memory(reservation);
             }
@@ -120,7 +109,7 @@ impl Connection {
     fn log_as_slow(&self, finished: &FinishedCommand, took: Duration) {
         let (shard, words_max) = match (&finished.order, self.session.keyspace.single_shard()) {
             (Order::Key(key), _) => (&key.shard, usize::MAX),
-            (_, Some(shard)) => (shard, usize::MAX),
+            (Order::Sequence(shard, _), _) | (_, Some(shard)) => (shard, usize::MAX),
             // Log only the command's name. Its keys may belong to shards that readers of this shard must not see.
             (_, None) => (&self.session.keyspace.shard, 1),
         };
@@ -134,18 +123,6 @@ impl Connection {
             client_name: self.session.name.clone(),
         };
         self.shared.slow_log.lock().add(command);
-    }
-
-    /// Records that one command on the key has ended. The key stays busy while further edits of it are in flight.
-    fn release_key(&mut self, key: &Address) {
-        if let Some(queued) = self.queued_edits.get_mut(key) {
-            *queued -= 1;
-            if *queued > 0 {
-                return;
-            }
-            self.queued_edits.remove(key);
-        }
-        self.busy_keys.remove(key);
     }
 
     /// Keeps the memory reservation of the largest reply until all replies are sent. Smaller ones are released, because unread replies also

@@ -26,6 +26,7 @@ use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::Backlog;
 use crate::api::admission::budget::copy_steps;
 use crate::api::error::ApiError;
+use crate::api::listening::buffered_stream::is_closed_by_client;
 use crate::api::listening::cancel::Cancellation;
 
 /// How long a client may take to send the rest of a command.
@@ -96,12 +97,17 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 connection.finish(finished);
                 connection.finish_all_ready();
             }
-            written = send_replies(&mut writer, &mut connection.replies.output, backlog),
+            written = send_replies(&mut writer, &mut connection.replies.output, backlog, connection.is_client_gone),
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
-                let Ok(bytes) = written else { return connection.finish_writes().await };
-                connection.time_slice.spend(copy_steps(bytes));
-                connection.shared.statistics.output_bytes.add(bytes);
-                connection.shrink_output();
+                match written {
+                    Ok(bytes) => {
+                        connection.time_slice.spend(copy_steps(bytes));
+                        connection.shared.statistics.output_bytes.add(bytes);
+                        connection.shrink_output();
+                    }
+                    Err(why) if is_closed_by_client(&why) && !connection.is_client_gone => connection.is_client_gone = true,
+                    Err(_) => return connection.finish_writes().await,
+                }
             }
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
@@ -109,6 +115,10 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                     // The input may now hold a complete command.
                     connection.needs_input = false;
                     connection.shared.statistics.input_bytes.add(bytes);
+                }
+                // The stream sends before it reads, so input may remain after its first error.
+                Err(why) if is_closed_by_client(&why) => {
+                    connection.input_ended = std::mem::replace(&mut connection.is_client_gone, true);
                 }
                 Err(_) => return connection.finish_writes().await,
             },
@@ -163,9 +173,14 @@ async fn send_replies(
     writer: &mut (impl AsyncWrite + Unpin),
     output: &mut BytesMut,
     backlog: &Backlog,
+    is_client_gone: bool,
 ) -> std::io::Result<usize> {
     if output.is_empty() {
         return wait_for_drain(writer, backlog).await.map(|()| 0);
+    }
+    if is_client_gone {
+        output.clear();
+        return Ok(0);
     }
     // `write_buf` is avoided because it calls `writev`, which takes a longer path through the kernel.
     let count = writer.write(output.get(..WRITE_BYTES_MAX).unwrap_or(output)).await?;

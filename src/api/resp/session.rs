@@ -16,6 +16,8 @@ pub(super) struct Session {
     pub(super) read_consistency: Consistency,
     /// The consistency of the connection's writes.
     pub(super) write_consistency: Consistency,
+    /// The client needs no order between writes of different keys.
+    pub(super) is_ordered_by_key: bool,
     pub(super) version: Version,
     pub(super) name: Bytes,
     /// The client library, as the client reports it.
@@ -38,6 +40,7 @@ impl Session {
             keyspace: Keyspace::before_login(),
             read_consistency: Consistency::Local,
             write_consistency: Consistency::Quorum,
+            is_ordered_by_key: false,
             version: Version::Resp2,
             name: Bytes::new(),
             library_name: Bytes::new(),

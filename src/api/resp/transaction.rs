@@ -10,17 +10,17 @@ use super::atomic::{AtomicGroup, AtomicItem};
 use super::clients::Client;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{CommandResponse, Context};
-use super::executor::FORWARDED_BYTES_MAX;
 use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_databases_error};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Queue, Request};
-use super::sequence::SequenceTag;
 use super::session::Session;
 use super::timed::parse_item;
 use super::watched::Watched;
 use crate::api::error::ApiError;
+use crate::api::execution::executor::FORWARDED_BYTES_MAX;
+use crate::api::execution::executor::Sequence;
 
 /// The parsed commands of a transaction.
 struct ParsedQueue {
@@ -48,7 +48,7 @@ impl Context {
         watched: Watched,
         mut session: Session,
         client: &Client,
-        sequence: Option<Arc<SequenceTag>>,
+        sequence: Option<&mut Sequence>,
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let mut handler_context =
             HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };

@@ -1,6 +1,6 @@
 //! Describes a blocking command, such as `BLPOP` or `XREAD BLOCK`: what it waits for, and what it runs once that is there. Pure.
 //!
-//! The waiting itself is done in `executor/blocking.rs`.
+//! The waiting itself is done in `blocking/`.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

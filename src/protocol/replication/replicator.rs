@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
+use super::register::Contended;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update};
@@ -45,10 +46,15 @@ pub trait Replicator: Send + Sync + 'static {
     /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
     async fn propose(&self, proposal: Proposal) -> Decision;
 
-    /// Like [`Replicator::propose`], but rejected as busy once it keeps losing to other nodes; see [`Replicator::transact_unless_contended`].
+    /// Like [`Replicator::propose`], for a caller that handles contention itself, by forwarding the work to a single node.
+    async fn try_propose(&self, proposal: Proposal) -> Result<Decision, Contended> {
+        Ok(self.propose(proposal).await)
+    }
+
+    /// [`Replicator::try_propose`], with contention as a rejection.
     #[doc(hidden)]
     async fn propose_unless_contended(&self, proposal: Proposal) -> Decision {
-        self.propose(proposal).await
+        self.try_propose(proposal).await.unwrap_or_else(|contended| Decision::Reject(contended.into()))
     }
 
     /// Proposes a transaction over keys of one shard and waits for its outcome, as [`Replicator::propose`] does.
@@ -61,8 +67,17 @@ pub trait Replicator: Send + Sync + 'static {
         Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
     }
 
-    /// Like [`Replicator::transact`], but rejected as busy once it keeps losing to the rounds of other nodes. It is for a caller that
-    /// handles contention itself, by forwarding the work to a single node.
+    /// Like [`Replicator::transact`], for a caller that handles contention itself.
+    async fn try_transact(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Result<Decision<TransactionOutcome>, Contended> {
+        Ok(self.transact(shard, transaction, timeout).await)
+    }
+
+    /// [`Replicator::try_transact`], with contention as a rejection.
     #[doc(hidden)]
     async fn transact_unless_contended(
         &self,
@@ -70,7 +85,9 @@ pub trait Replicator: Send + Sync + 'static {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
-        self.transact(shard, transaction, timeout).await
+        self.try_transact(shard, transaction, timeout)
+            .await
+            .unwrap_or_else(|contended| Decision::Reject(contended.into()))
     }
 
     /// Makes a local write: accepts a blind update ([`Update::blind`]), one that does not depend on the key's current value, on this node

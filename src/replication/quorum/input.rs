@@ -15,13 +15,14 @@ use tokio::sync::oneshot;
 use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::OnConflict;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::update::Outcome;
 use crate::traces::{self, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -29,14 +30,13 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 #[derive(Debug)]
 pub(super) enum Input {
     /// A single-key update that needs a quorum.
-    Propose { proposal: Proposal, on_conflict: OnConflict, reply: oneshot::Sender<Decision> },
+    Propose { proposal: Proposal, reply: DecisionSender<Outcome> },
     /// A multi-key transaction.
     Transact {
         shard: ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_conflict: OnConflict,
-        reply: oneshot::Sender<Decision<TransactionOutcome>>,
+        reply: DecisionSender<TransactionOutcome>,
     },
     /// A local write: journalled and answered here, and proposed later.
     WriteLocally { proposal: Proposal, reply: oneshot::Sender<Decision> },

@@ -43,6 +43,7 @@ mod idle;
 mod input;
 mod lag;
 mod peer_client;
+mod reply;
 mod scrub;
 mod serve;
 mod startup;
@@ -53,6 +54,7 @@ mod traced;
 mod voters;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +70,7 @@ pub use self::handshake::NodeHandshake;
 pub(crate) use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::LagWatch;
+use self::reply::DecisionSender;
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
@@ -77,7 +80,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::OnConflict;
+use crate::replication::register::Contended;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -161,29 +164,29 @@ impl QuorumReplicator {
         }
     }
 
-    async fn submit_transaction(
-        &self,
-        shard: &ShardId,
-        transaction: Transaction,
-        timeout: Option<Duration>,
-        on_conflict: OnConflict,
-    ) -> Decision<TransactionOutcome> {
-        if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
-            && transaction.is_large()
-            && let Err(why) = self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await
-        {
-            return Decision::Reject(why);
+    async fn admit_transaction(&self, shard: &ShardId, transaction: &Transaction) -> Result<(), Rejection> {
+        if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS && transaction.is_large() {
+            self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await?;
         }
         self.note_use(shard);
-        let (reply, decision) = oneshot::channel();
-        self.submit(Input::Transact { shard: shard.clone(), transaction, timeout, on_conflict, reply }, decision).await
+        Ok(())
     }
 
     /// Sends the input to the driver and waits for the decision.
     async fn submit<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
+        let Ok(decision) = self.try_submit(input, async { decision.await.map(Ok::<_, Infallible>) }).await;
+        decision
+    }
+
+    /// Like `submit`, for an input that may come back undecided.
+    async fn try_submit<T, E>(
+        &self,
+        input: Input,
+        decision: impl Future<Output = Result<Result<Decision<T>, E>, oneshot::error::RecvError>>,
+    ) -> Result<Decision<T>, E> {
         let (input, span) = input.traced();
         let decision = match self.inputs.try_send(input) {
-            Ok(()) => decision.await.unwrap_or(Decision::Timeout),
+            Ok(()) => decision.await.unwrap_or(Ok(Decision::Timeout))?,
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Decision::Reject(Rejection::Busy(format!("{INPUTS_MAX} updates wait already; try again soon")))
             }
@@ -194,7 +197,7 @@ impl QuorumReplicator {
         if let Some(mut span) = span {
             traced::note_decision(&mut span, &decision);
         }
-        decision
+        Ok(decision)
     }
 
     /// Queues a scrub of one shard, or of all shards of this node. It runs after the scrubs that were requested
@@ -292,13 +295,13 @@ impl Replicator for QuorumReplicator {
     async fn propose(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Propose { proposal, on_conflict: OnConflict::Retry, reply }, decision).await
+        self.submit(Input::Propose { proposal, reply: DecisionSender::Retrying(reply) }, decision).await
     }
 
-    async fn propose_unless_contended(&self, proposal: Proposal) -> Decision {
+    async fn try_propose(&self, proposal: Proposal) -> Result<Decision, Contended> {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.submit(Input::Propose { proposal, on_conflict: OnConflict::ReturnToCaller, reply }, decision).await
+        self.try_submit(Input::Propose { proposal, reply: DecisionSender::UnlessContended(reply) }, decision).await
     }
 
     async fn transact(
@@ -307,16 +310,26 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
-        self.submit_transaction(shard, transaction, timeout, OnConflict::Retry).await
+        if let Err(why) = self.admit_transaction(shard, &transaction).await {
+            return Decision::Reject(why);
+        }
+        let (reply, decision) = oneshot::channel();
+        let reply = DecisionSender::Retrying(reply);
+        self.submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 
-    async fn transact_unless_contended(
+    async fn try_transact(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-    ) -> Decision<TransactionOutcome> {
-        self.submit_transaction(shard, transaction, timeout, OnConflict::ReturnToCaller).await
+    ) -> Result<Decision<TransactionOutcome>, Contended> {
+        if let Err(why) = self.admit_transaction(shard, &transaction).await {
+            return Ok(Decision::Reject(why));
+        }
+        let (reply, decision) = oneshot::channel();
+        let reply = DecisionSender::UnlessContended(reply);
+        self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

@@ -12,7 +12,8 @@ use crate::api::access::rules::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::batch::Replaced;
-use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get, Write};
+use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get};
+use crate::api::execution::executor::Executor;
 use crate::api::execution::service::Service;
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{Page, PageQuery, ROW_OVERHEAD_BYTES, Shard};
@@ -34,18 +35,7 @@ impl Caller {
         self.admit(Permission::Read(&get.at.shard), &get.at.shard.org)
     }
 
-    pub(crate) async fn get(&self, mut get: Get) -> Result<Option<Row>, ApiError> {
-        self.admit_get(&mut get)?;
-        self.service.get(get).await
-    }
-
-    /// Reads a key, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
-    pub(crate) async fn get_with_reservation(&self, mut get: Get) -> Result<(Option<Row>, Reservation), ApiError> {
-        self.admit_get(&mut get)?;
-        self.read_within_budget(&get, || self.service.get(get.clone())).await
-    }
-
-    /// [`Caller::get_with_reservation`] with a custom `read` function.
+    /// Reads a key with `read`, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
     pub(crate) async fn read_within_budget<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
         get: &Get,
@@ -63,20 +53,6 @@ impl Caller {
             let deadline = deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)));
             reservation.resize_with_deadline(bytes, deadline).await?;
         }
-    }
-
-    pub(crate) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        self.write_with_known_size(write, None).await
-    }
-
-    /// A write for a caller that has already looked up the key's [size](Self::value_bytes).
-    pub(crate) async fn write_with_known_size(
-        &self,
-        write: Write,
-        current_bytes: Option<usize>,
-    ) -> Result<Outcome, ApiError> {
-        self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
-        self.service.write_with_known_size(write, current_bytes).await
     }
 
     /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
@@ -138,9 +114,11 @@ impl Caller {
     }
 
     /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
-    /// outcomes of writes have versions but no values. `reservation` grows by the values that are read.
+    /// outcomes of writes have versions but no values. `reservation` grows by the values that are read. With an `executor`, writes of
+    /// contended keys queue there, and their outcomes lack `before`.
     pub(crate) async fn batch(
         &self,
+        executor: Option<&Arc<Executor>>,
         mut batch: Batch,
         reservation: &mut Reservation,
     ) -> Vec<Result<Outcome, ApiError>> {
@@ -153,7 +131,10 @@ impl Caller {
                 self.service.wait_while_throttled(&batch.shard).await;
                 self.service.store().throttles().spend(&batch.shard, added_bytes);
             }
-            return self.service.batch_with_reservation(batch, reservation, Replaced::Versions).await;
+            return self
+                .service
+                .batch_with_reservation(batch, reservation, Replaced::Versions, executor.zip(Some(self)))
+                .await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;
         // `refusals` gets one entry for each operation: its error, or `None` if it is admitted.
@@ -170,8 +151,11 @@ impl Caller {
             refusals.push(admission.err());
         }
         let admitted = Batch { shard, ops: admitted, reads, writes, timeout };
-        let mut results =
-            self.service.batch_with_reservation(admitted, reservation, Replaced::Versions).await.into_iter();
+        let mut results = self
+            .service
+            .batch_with_reservation(admitted, reservation, Replaced::Versions, executor.zip(Some(self)))
+            .await
+            .into_iter();
         let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
         let refusal_or_next_result = |refusal| match refusal {
             Some(error) => Err(error),

@@ -38,7 +38,7 @@ use futures_util::FutureExt;
 
 use self::propose::ProposalResult;
 pub(in crate::api) use self::propose::is_refused;
-use super::command::Consistency;
+use super::command::{Address, Consistency, Get};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
 use super::service::Service;
@@ -48,7 +48,7 @@ use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::replication::register::{OnConflict, contention_error};
+use crate::replication::register::OnConflict;
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
@@ -176,6 +176,22 @@ impl Attempts<'_> {
                 time_slice.spend_and_yield(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
                 buffer.load(key, row);
                 buffer.check_size()?;
+                self.resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Loads what a local read of each key gives. No condition will check these rows, so a guess as in `load` would not do.
+    pub(in crate::api) async fn load_for_local_read(
+        &self,
+        keys: &[Key],
+        buffer: &mut TransactionBuffer,
+    ) -> Result<(), Stop> {
+        for key in keys {
+            if !self.rows.contains_key(key) && buffer.unload_if_unused(key) {
+                let at = Address { shard: self.copy.shard.clone(), key: key.clone() };
+                buffer.load(key, self.service.get(Get { at, consistency: Consistency::Local, timeout: None }).await?);
                 self.resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
             }
         }
@@ -348,18 +364,15 @@ impl Attempts<'_> {
             return Err(give_up_error(self.proposals, &self.deadline));
         }
         self.proposals += 1;
-        // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
+        // The first few lost rounds are returned to the caller. Later ones are retried by the driver.
         let on_conflict =
             if self.lost_rounds < LOST_ROUNDS_MAX { OnConflict::ReturnToCaller } else { OnConflict::Retry };
-        let result = match self.propose_with_grace(transaction, &keys, on_conflict).await {
-            Err(why) if on_conflict == OnConflict::ReturnToCaller && why == contention_error().into() => {
+        match self.propose_with_grace(transaction, &keys, on_conflict).await? {
+            ProposalResult::Contended => {
                 self.lost_rounds += 1;
                 self.discard_rows();
-                return Ok(CommitResult::LostRound);
+                Ok(CommitResult::LostRound)
             }
-            result => result?,
-        };
-        match result {
             ProposalResult::Applied { version, overwritten } => {
                 Ok(CommitResult::Done { version, changed_by_others: keys_changed_by_others(buffer, &overwritten) })
             }

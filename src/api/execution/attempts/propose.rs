@@ -22,6 +22,8 @@ pub(super) enum ProposalResult {
     Applied { version: Ballot, overwritten: RowsByKey },
     /// It was refused, or only read. `snapshot` has the current rows of all its keys.
     NotApplied { snapshot: RowsByKey },
+    /// Its round lost to those of other nodes.
+    Contended,
 }
 
 impl Attempts<'_> {
@@ -88,6 +90,7 @@ impl Attempts<'_> {
         } else {
             let outcome =
                 self.service.write_admitted(&mut self.load_permit, address, update, timeout, on_conflict).await?;
+            let Ok(outcome) = outcome else { return Ok(ProposalResult::Contended) };
             let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
             (version, outcome.before)
         };
@@ -124,7 +127,7 @@ impl Attempts<'_> {
         transact::check(&transaction)?;
         let proposing =
             self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_conflict);
-        let result = Box::pin(proposing).await?;
+        let Ok(result) = Box::pin(proposing).await? else { return Ok(ProposalResult::Contended) };
         let version = version_of(&result.outcomes);
         // There is one outcome for each operation of the branch that ran, in order.
         let rows_before = result.outcomes.into_iter().map(|outcome| outcome.before);

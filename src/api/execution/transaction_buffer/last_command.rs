@@ -55,6 +55,7 @@ impl CommandUsage {
 impl TransactionBuffer {
     /// Resets everything that is tracked for each command.
     pub(in crate::api) fn begin_command(&mut self) {
+        self.earlier_rows = self.key_rows();
         self.undo.command += 1;
         self.undo.entries.clear();
         self.undo.wrote_frozen_key = false;
@@ -89,8 +90,14 @@ impl TransactionBuffer {
 
     /// Forbids later commands of the batch to write the key. An HTTP transaction needs this: its response has the version of each row that
     /// it wrote, so exactly that row must be stored.
-    pub(in crate::api) fn freeze(&mut self, key: &Key) {
-        self.entry_to_use(key).is_frozen = true;
+    pub(in crate::api) fn freeze(&mut self, key: &Key, is_blind_put: bool) {
+        let entry = self.entry_to_use(key);
+        entry.is_frozen = true;
+        entry.is_blind_put |= is_blind_put;
+    }
+
+    pub(in crate::api) fn is_frozen_by_blind_put(&self, key: &Key) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.is_blind_put)
     }
 
     /// Whether the last command has written a key after it was frozen. If so, the command has to be undone.

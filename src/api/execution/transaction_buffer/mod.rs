@@ -59,7 +59,7 @@ fn bytes_of(row: Option<&Row>) -> usize {
 /// The state of one key in the buffer.
 #[derive(Debug, Clone, Default)]
 struct BufferedKey {
-    loaded_version: RowVersion,
+    loaded: Option<Row>,
     /// `None` unless the loaded value is a paged collection.
     loaded_generation: Option<Generation>,
     /// The row after the commands so far. `None` if the key has no value.
@@ -71,6 +71,8 @@ struct BufferedKey {
     keeps_expiry: bool,
     /// No later command may write the key, because an HTTP transaction has written it, and its response names that row's version.
     is_frozen: bool,
+    /// That transaction was a put and nothing else.
+    is_blind_put: bool,
     /// The keyspace events to report for this write, such as `expire`.
     keyspace_events: KeyspaceEvents,
     /// The number of the last command that used the key. Commands are numbered from 1.
@@ -82,7 +84,17 @@ struct BufferedKey {
 impl BufferedKey {
     fn loaded(row: Option<Row>) -> Self {
         let loaded_generation = row.as_ref().and_then(|row| generation_of(&row.value));
-        Self { loaded_version: row.as_ref().map(|row| row.upd), loaded_generation, current: row, ..Self::default() }
+        Self { loaded: row.clone(), loaded_generation, current: row, ..Self::default() }
+    }
+
+    fn loaded_version(&self) -> RowVersion {
+        self.loaded.as_ref().map(|row| row.upd)
+    }
+
+    /// The rows that the key adds to the transaction at most: its own, and an anchor if it has pages.
+    fn rows(&self) -> usize {
+        let is_head = self.is_written && self.current.as_ref().is_some_and(|row| row.value.is_paged());
+        usize::from(self.is_used()) + usize::from(is_head)
     }
 
     fn is_used(&self) -> bool {
@@ -90,7 +102,7 @@ impl BufferedKey {
     }
 
     fn condition(&self) -> Option<Condition> {
-        self.is_read.then(|| unchanged_since(self.loaded_version))
+        self.is_read.then(|| unchanged_since(self.loaded_version()))
     }
 
     fn change(&self) -> Option<Change> {
@@ -113,6 +125,10 @@ pub(in crate::api) struct TransactionBuffer {
     entries: BTreeMap<Key, BufferedKey>,
     /// The total size of the entries' current values.
     held_bytes: usize,
+    /// The total size of their loaded values.
+    loaded_bytes: usize,
+    /// The sum of `BufferedKey::rows` before the last command.
+    earlier_rows: usize,
     /// The last command's pub/sub messages, to be published once the transaction has taken effect.
     messages: Vec<Publication>,
     message_bytes: usize,
@@ -144,6 +160,8 @@ impl TransactionBuffer {
         }
         Self {
             held_bytes,
+            loaded_bytes: held_bytes,
+            earlier_rows: 0,
             time,
             clock_offset,
             value_bytes_max,
@@ -184,6 +202,7 @@ impl TransactionBuffer {
     /// Adds a key that is not in the buffer yet.
     pub(super) fn load(&mut self, key: &Key, row: Option<Row>) {
         self.held_bytes += bytes_of(row.as_ref());
+        self.loaded_bytes += bytes_of(row.as_ref());
         self.entries.insert(key.clone(), BufferedKey::loaded(row));
     }
 
@@ -206,10 +225,34 @@ impl TransactionBuffer {
 
     /// How many rows its transaction has at most: keys, pages, and an anchor row for each paged collection.
     pub(in crate::api) fn rows(&self) -> usize {
-        let is_head =
-            |entry: &BufferedKey| entry.is_written && entry.current.as_ref().is_some_and(|row| row.value.is_paged());
-        let keys = self.entries.values().map(|entry| usize::from(entry.is_used()) + usize::from(is_head(entry)));
-        keys.sum::<usize>() + self.pages.rows()
+        self.key_rows() + self.pages.rows()
+    }
+
+    fn key_rows(&self) -> usize {
+        let rows_now = |key| self.entries.get(key).map_or(0, BufferedKey::rows);
+        self.undo.entries.iter().fold(self.earlier_rows, |rows, (key, before)| rows + rows_now(key) - before.rows())
+    }
+
+    pub(in crate::api) fn loaded_bytes(&self) -> usize {
+        self.loaded_bytes
+    }
+
+    /// Removes a key that the transaction neither depends on nor writes. Returns false if it does.
+    pub(super) fn unload_if_unused(&mut self, key: &Key) -> bool {
+        if self.entries.get(key).is_some_and(BufferedKey::is_used) {
+            return false;
+        }
+        let bytes = bytes_of(self.entries.remove(key).and_then(|entry| entry.loaded).as_ref());
+        self.held_bytes -= bytes;
+        self.loaded_bytes -= bytes;
+        true
+    }
+
+    /// The key's row before all commands. The transaction depends on it from now on.
+    pub(in crate::api) fn loaded_row(&mut self, key: &Key) -> Option<Row> {
+        let entry = self.entry_to_use(key);
+        entry.is_read = true;
+        entry.loaded.clone()
     }
 
     /// The total size of the buffer's values and pages.
@@ -219,13 +262,13 @@ impl TransactionBuffer {
 
     /// The version that the key had when it was loaded into the buffer.
     pub(super) fn loaded_version(&self, key: &Key) -> RowVersion {
-        self.entries.get(key)?.loaded_version
+        self.entries.get(key)?.loaded_version()
     }
 
     /// Whether the key still has this version, which also means that no command in this buffer has written it.
     pub(in crate::api) fn has_version(&mut self, key: &Key, version: RowVersion) -> bool {
         let entry = self.entry_to_read(key);
-        !entry.is_written && entry.loaded_version == version
+        !entry.is_written && entry.loaded_version() == version
     }
 
     /// The type of the key's current value, without making the transaction depend on it.

@@ -6,7 +6,7 @@
 //! A key takes `GET`, `HEAD`, `PUT` and `DELETE`, and its version (`upd`) is its `ETag`. Strings travel as raw bytes, and collections as
 //! JSON. A large collection is *paged*: its parts are in further rows, which have to be assembled before it is sent.
 //!
-//! Requests go through `Shared`, the state of all connections, which hands those on hot (contended) keys to the executor.
+//! Requests go through the executor, which queues those on contended keys.
 
 mod list;
 
@@ -32,9 +32,9 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, date};
 use crate::api::execution::command::{Address, Consistency, Get, Scope, Write};
+use crate::api::execution::executor::Executor;
 use crate::api::execution::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
 use crate::api::execution::service::local_write_needs_quorum_error;
-use crate::api::resp::Shared;
 use crate::collections;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Org, ShardId, Value, ValueType};
@@ -46,7 +46,7 @@ const KEY_PATH: &str = "/v1/kv/{org}/{namespace}/{key}";
 /// Every request under `/v1/kv`.
 pub(super) async fn handle(
     caller: Caller,
-    Extension(shared): Extension<Arc<Shared>>,
+    Extension(executor): Extension<Arc<Executor>>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
@@ -64,7 +64,7 @@ pub(super) async fn handle(
             let Some(key) = key else { return list(&caller, Scope::Shard(shard), &parts).await };
             let key = request::decoded(key)?;
             let key = Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)?;
-            one_key(&caller, &shared, Address { shard, key }, &parts, body).await
+            one_key(&caller, &executor, Address { shard, key }, &parts, body).await
         }
     }
 }
@@ -72,15 +72,15 @@ pub(super) async fn handle(
 /// Dispatches a request for one key by its method.
 async fn one_key(
     caller: &Caller,
-    shared: &Arc<Shared>,
+    executor: &Arc<Executor>,
     at: Address,
     parts: &Parts,
     body: Body,
 ) -> Result<Response, ApiError> {
     match parts.method {
-        Method::GET | Method::HEAD => get(caller, shared, at, parts).await,
-        Method::PUT => put(caller, shared, at, parts, body).await,
-        Method::DELETE => delete(caller, shared, at, parts).await,
+        Method::GET | Method::HEAD => get(caller, executor, at, parts).await,
+        Method::PUT => put(caller, executor, at, parts, body).await,
+        Method::DELETE => delete(caller, executor, at, parts).await,
         ref method => Ok(method_not_allowed(method, "a key", "GET,HEAD,PUT,DELETE")),
     }
 }
@@ -97,7 +97,7 @@ pub(super) fn method_not_allowed(method: &Method, what: &str, allowed: &'static 
     response
 }
 
-async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) -> Result<Response, ApiError> {
+async fn get(caller: &Caller, executor: &Arc<Executor>, at: Address, parts: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&parts.uri)?;
     let (consistency, timeout) = (options.read_consistency()?, options.timeout(caller)?);
     let conditions = Conditions::of(&parts.headers)?;
@@ -106,7 +106,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
     let get = Get { at, consistency, timeout };
     // The reservation counts the value's bytes in the memory pool for replies. A string keeps it until it is sent. The JSON of a
     // collection gets a reservation of its own from the `JsonConverter`.
-    let (mut row, mut reservation) = shared.get_to_send(caller, get.clone()).await?;
+    let (mut row, mut reservation) = executor.get_to_send(caller, get.clone()).await?;
     // Read a paged collection's pages only if its value will be sent. Reserve the memory for it first.
     let needs_pages = |row: &mut Row| {
         row.value.is_paged()
@@ -147,7 +147,7 @@ async fn get(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) 
 
 async fn put(
     caller: &Caller,
-    shared: &Arc<Shared>,
+    executor: &Arc<Executor>,
     at: Address,
     parts: &Parts,
     body: Body,
@@ -179,7 +179,7 @@ async fn put(
         return write_response(&Box::pin(caller.upload_whole(&upload, value, &destination)).await?);
     }
     let update = Update { condition, change: ttl_options.to_change(value, expires) };
-    let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
+    let outcome = executor.write(caller, Write { at, update, consistency, timeout }).await?;
     write_response(&outcome)
 }
 
@@ -198,13 +198,13 @@ async fn read_value(caller: &Caller, body: Body, kind: ValueType) -> Result<requ
     })
 }
 
-async fn delete(caller: &Caller, shared: &Arc<Shared>, at: Address, parts: &Parts) -> Result<Response, ApiError> {
+async fn delete(caller: &Caller, executor: &Arc<Executor>, at: Address, parts: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&parts.uri)?;
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
     let condition = Conditions::of(&parts.headers)?.write_condition();
     check_local_write(consistency, &condition)?;
     let update = Update { condition, change: Change::Del };
-    let outcome = shared.write(caller, Write { at, update, consistency, timeout }).await?;
+    let outcome = executor.write(caller, Write { at, update, consistency, timeout }).await?;
     write_response(&outcome)
 }
 

@@ -86,7 +86,8 @@ impl AcceptContext {
                 ended => ended == resp::Ended::Aborted,
             }
         } else {
-            http::serve(&mut buffered, caller, self.shared, backlog).await == http::HttpEnd::Unread
+            http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog).await
+                == http::HttpEnd::Unread
         };
         // Pending replies are sent first.
         if buffered.shutdown().await.is_ok() && has_unread_input {

@@ -137,7 +137,7 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         return Err(syntax());
     }
     Ok(Request::server_query(move |handler_context, reply| {
-        let is_blocked = |id| handler_context.shared.executor.blocked_clients.is_blocked(id);
+        let is_blocked = |id| handler_context.shared.blocked_clients.is_blocked(id);
         reply.verbatim(&handler_context.shared.clients.list(
             &filter,
             handler_context.client,
@@ -184,9 +184,7 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let id = integer(args.at(2))?;
     Ok(Request::action(move |handler_context, reply| {
-        reply.count(
-            handler_context.shared.executor.blocked_clients.unblock(id, is_error, handler_context.caller).into(),
-        );
+        reply.count(handler_context.shared.blocked_clients.unblock(id, is_error, handler_context.caller).into());
     }))
 }
 

@@ -57,15 +57,16 @@ fn read_from(consistency: Consistency) -> Request {
     Request::setting(move |session| session.read_consistency = consistency)
 }
 
-/// As a suffix of a user name, this has the effect of `READWRITE`. No name contains a `~`, and a URL need not escape one.
-const QUORUM_SUFFIX: &[u8] = b"~quorum";
+/// The suffixes of a user name. No name contains a `~`, and a URL need not escape one.
+const SUFFIXES: [(&[u8], Consistency); 2] = [(b"~quorum", Consistency::Quorum), (b"~local", Consistency::Local)];
 
 /// Parses the credentials of `AUTH` or `HELLO`. The user name selects the shard, and the password is the token. They are checked when the
 /// request runs.
 fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
-    let without_suffix = name.strip_suffix(QUORUM_SUFFIX);
+    let (without_suffix, consistency) =
+        SUFFIXES.iter().find_map(|(suffix, consistency)| Some((name.strip_suffix(*suffix)?, *consistency))).unzip();
     let keyspace = Keyspace::of_user(without_suffix.unwrap_or(name))?;
-    Ok(Login { keyspace, wants_quorum_reads: without_suffix.is_some(), token: TokenDigest::of(password) })
+    Ok(Login { keyspace, consistency, token: TokenDigest::of(password) })
 }
 
 fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {

@@ -125,11 +125,11 @@ fn clients(shared: &Shared) -> Vec<String> {
     let connected = shared.connections.load(Ordering::Relaxed);
     let max = shared.connections_max;
     // The keys that blocked clients wait for, and how many of those an `XREADGROUP` waits for.
-    let (keys, of_groups) = shared.executor.blocked_clients.keys();
+    let (keys, of_groups) = shared.blocked_clients.keys();
     vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
-        format!("blocked_clients:{}", shared.executor.blocked_clients.count()),
+        format!("blocked_clients:{}", shared.blocked_clients.count()),
         format!("tracking_clients:{}", shared.clients.tracking()),
         format!("total_blocking_keys:{keys}"),
         format!("total_blocking_keys_on_nokey:{of_groups}"),

@@ -1,4 +1,4 @@
-//! Fast paths for `MSET` and `DEL` of several keys. Keys that are not written in one transaction are written one by one, many at a time.
+//! `MSET` and `DEL` of keys that may be too many or too large for one transaction. They are then written one by one, many at a time.
 //!
 //! CPU work is counted in *steps* of about a nanosecond, so that a long command yields to other tasks after each time slice.
 
@@ -8,22 +8,21 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::FAN_OUT_MAX;
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
 use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
 use crate::api::resp::watched::Watched;
-use crate::store::transaction::SMALL_KEYS_MAX;
-use crate::store::update::{Change, Outcome, Update};
+use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Key, Value};
 
 /// The cost in steps of writing one of many keys.
 const KEY_STEPS: usize = 8 * ITEM_STEPS;
 
 impl Context {
-    /// `MSET`. Writes the pairs atomically if the connection uses quorum writes, and the pairs are in one shard and fit into a transaction.
-    /// Otherwise writes them one by one.
+    /// `MSET`.
     pub(in crate::api::resp) async fn put_each(
         mut self,
         pairs: Vec<(Key, Value)>,
@@ -31,20 +30,13 @@ impl Context {
         // Charge all keys to the org's rate limit at once.
         self.caller.prepay(&self.keyspace.shard, pairs.len())?;
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
-        // These are the bounds of the current protocol level. A larger transaction would raise the level, and so prevent a rollback to the
-        // previous release.
-        let (keys_max, bytes_max) = self.caller.service().transaction_bounds();
-        let fits = pairs.len() <= keys_max && bytes <= bytes_max;
-        let is_atomic = self.write_consistency == Consistency::Quorum
-            && fits
-            && self.check_same_shard(pairs.iter().map(|(key, _)| key).collect()).is_ok();
-        if is_atomic {
-            let group = AtomicGroup::of(MultiKeyOp::PutEach(pairs.clone()));
-            match self.clone().atomically(group, Watched::default(), None).await {
-                // The old values are larger than a transaction may read, so write the pairs one by one. An `MSET` of up to
-                // `SMALL_KEYS_MAX` keys never gives up its atomicity in this way: it gets the error.
-                Err(ApiError::TooLarge(_)) if pairs.len() > SMALL_KEYS_MAX => {}
-                result => return result,
+        if bytes <= self.caller.service().memory_bounds().transaction
+            && self.fits_transaction(pairs.iter().map(|(key, _)| key))
+        {
+            let result = self.try_atomically(MultiKeyOp::PutEach(pairs.clone())).await;
+            // A small `MSET` never gives up its atomicity: it gets the error.
+            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !is_refused_as_a_whole(&result) {
+                return result;
             }
         }
         // If a key is given twice, the last value wins, as if the keys were set in order.
@@ -60,38 +52,74 @@ impl Context {
     /// `DEL`. Replies with the number of keys that had a value.
     pub(in crate::api::resp) async fn delete_each(mut self, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
+        if self.fits_transaction(keys.iter()) {
+            let result = self.try_atomically(MultiKeyOp::DeleteEach(keys.clone())).await;
+            if !is_refused_as_a_whole(&result) {
+                return result;
+            }
+        }
         let count = self.change_all(keys.into_iter().map(|key| (key, Change::Del))).await?;
         Ok(self.answer(|reply| reply.count(count)))
     }
 
-    /// Applies the changes, and returns how many of the keys had a value before. Once one has failed and the request timeout has
-    /// passed, no more are started: without a quorum, each would wait for its own timeout. The first failure is returned, and the other
-    /// writes remain in effect.
+    /// Whether the connection may write these keys in one transaction, as far as their names tell.
+    fn fits_transaction<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Key>) -> bool {
+        keys.len() <= TRANSACTION_KEYS_MAX
+            && self.shard_and_keys(keys.collect(), false).and_then(|(shard, _)| self.check_edit(&shard)).is_ok()
+    }
+
+    async fn try_atomically(&self, multi_key_op: MultiKeyOp) -> Result<CommandResponse, ApiError> {
+        self.clone().atomically(AtomicGroup::of(multi_key_op), Watched::default(), None).await
+    }
+
+    /// Applies the changes, and returns how many have changed their key. Once one has failed and the request timeout has passed, no
+    /// more are started: without a quorum, each would wait for its own timeout.
     async fn change_all(&self, changes: impl Iterator<Item = (Key, Change)>) -> Result<usize, ApiError> {
         let write = |(key, change)| async move {
-            match change {
-                Change::Del => self.delete(self.keyspace.address(key)?).await,
-                change => Ok(self.update_key(key, Update::always(change)).await?.before.is_some()),
-            }
+            let (is_deletion, is_local) = (change == Change::Del, self.write_consistency == Consistency::Local);
+            // The condition makes the verdict say whether there was a value. A local write can have none.
+            let condition = if is_deletion && !is_local { Condition::Present } else { Condition::Always };
+            let outcome = self.update(self.keyspace.address(key)?, Update { condition, change }).await?;
+            Ok::<_, ApiError>(if is_deletion && is_local {
+                outcome.before.is_some()
+            } else {
+                outcome.verdict == Verdict::Written
+            })
         };
         let mut waiting = changes.map(write);
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
         let deadline = self.caller.deadline(self.caller.timeout(None));
-        let (mut had_value_count, mut first_error, mut slice) = (0, None, TimeSlice::default());
+        let (mut changed, mut error, mut slice) = (0, None, TimeSlice::default());
         while let Some(result) = writes.next().await {
             match result {
-                Ok(had_value) => had_value_count += usize::from(had_value),
-                Err(error) => first_error = first_error.or(Some(error)),
+                Ok(has_changed) => changed += usize::from(has_changed),
+                // An unknown outcome must not hide behind a refusal.
+                Err(why) if why.row().written == Written::Unknown => error = Some(why),
+                Err(why) => error = error.or(Some(why)),
             }
-            if first_error.is_none() || !deadline.left().is_zero() {
+            if error.is_none() || !deadline.left().is_zero() {
                 writes.extend(waiting.next());
             }
             slice.spend_and_yield(KEY_STEPS).await;
         }
-        first_error.map_or(Ok(had_value_count), Err)
+        match error {
+            None => Ok(changed),
+            Some(why) if changed == 0 => Err(why),
+            // The cause's own text would say that nothing was written.
+            Some(why) => Err(ApiError::Internal {
+                detail: format!(
+                    "the command does not fit into one transaction, and was carried out in part: it changed at least {changed} keys, \
+                     and others failed with {} ({}). Send it again",
+                    why.row().resp,
+                    why.row().title
+                ),
+                written: Written::Unknown,
+            }),
+        }
     }
+}
 
-    pub(super) async fn update_key(&self, key: Key, update: Update) -> Result<Outcome, ApiError> {
-        self.update(self.keyspace.address(key)?, update, None).await
-    }
+/// Whether a transaction was refused although each of its keys may get through: they hold too much, or a member of the cluster is too old.
+fn is_refused_as_a_whole(result: &Result<CommandResponse, ApiError>) -> bool {
+    matches!(result, Err(ApiError::TooLarge(_) | ApiError::Rejected(_)))
 }

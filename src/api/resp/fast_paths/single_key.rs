@@ -9,13 +9,12 @@ use std::collections::BTreeMap;
 use super::value_of;
 use crate::api::admission::budget::{Budget, SMALL_STEPS_MAX};
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, Consistency};
-use crate::api::execution::service::local_write_needs_quorum_error;
+use crate::api::execution::command::Address;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::invalid_arguments::InvalidArguments;
 use crate::api::resp::operation::SingleKeyOp;
-use crate::api::resp::views::{OutcomeReply, ReadCommand, needs_pages, value_before};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::api::resp::views::{OutcomeReply, ReadCommand, needs_pages};
+use crate::store::update::{Row, Update};
 use crate::types::{Ballot, Key, Value};
 
 impl Context {
@@ -83,55 +82,19 @@ impl Context {
         Ok(CommandResponse { reservation: Some(reservation), ..response })
     }
 
-    /// Proposes one update, and replies from its outcome. `stored_bytes` is the size of the key's current value, if it is known.
+    /// Proposes one update, or queues it if its round loses. `stored_bytes` is the size of the key's current value, if it is known.
     pub(in crate::api::resp) async fn propose_write(
         self,
         address: Address,
         stored_bytes: Option<usize>,
         update: Update,
-        outcome_reply: &OutcomeReply,
-    ) -> Result<CommandResponse, ApiError> {
-        let outcome = self.update(address, update, stored_bytes).await?;
-        Ok(self.answer(|reply| outcome_reply.write(&outcome, reply)))
-    }
-
-    /// An update that replies with the previous string, as `GETSET` does. It must not change a collection.
-    pub(in crate::api::resp) async fn write_returning_old(
-        self,
-        address: Address,
-        update: Update,
         outcome_reply: &'static OutcomeReply,
     ) -> Result<CommandResponse, ApiError> {
-        // Only a quorum knows the previous value.
-        if self.write_consistency == Consistency::Local {
-            return Err(local_write_needs_quorum_error());
-        }
-        // A collection fails each of these conditions, so the update cannot change one.
-        if matches!(update.condition, Condition::Absent | Condition::ValueIs(_) | Condition::ValueIsNot(_)) {
-            let stored_bytes = None;
-            return self.propose_write(address, stored_bytes, update, outcome_reply).await;
-        }
-        if update.condition == Condition::Always
-            && let Some(outcome) = self.try_write_unless_collection(&address.key, &update.change).await?
-        {
+        if let Ok(outcome) = self.update_alone(&address, &update, stored_bytes).await? {
             return Ok(self.answer(|reply| outcome_reply.write(&outcome, reply)));
         }
-        // The slow path: a read-modify-write command, which checks the value's type itself.
-        let stored_bytes = None;
-        self.edit(address, stored_bytes, SingleKeyOp::Write(update, outcome_reply)).await
-    }
-
-    /// Applies a change in one round, unless the key holds a collection. `None` if nothing was written, because the key holds the empty
-    /// string.
-    ///
-    /// There is no condition "is not a collection". But every comparison of values fails for a collection, so "is not the empty string"
-    /// serves instead. It is wrong only for the empty string itself.
-    async fn try_write_unless_collection(&self, key: &Key, change: &Change) -> Result<Option<Outcome>, ApiError> {
-        let guarded = Update { condition: Condition::ValueIsNot(Value::default()), change: change.clone() };
-        let outcome = self.update_key(key.clone(), guarded).await?;
-        let is_empty_string =
-            outcome.verdict == Verdict::ConditionFailed && !value_before(&outcome).is_some_and(Value::is_collection);
-        Ok((!is_empty_string).then_some(outcome))
+        let command = self.clone().command_on_key(address, SingleKeyOp::Write(update, outcome_reply));
+        Ok(self.shared.executor.submit(command.prepaid(), None).await?.unwrap_or_default())
     }
 
     /// Replies to a command with wrong arguments, for which Redis looks at the key before it reports the error.

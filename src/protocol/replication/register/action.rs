@@ -43,7 +43,7 @@ pub enum Action {
     },
     /// Answer the client of a single-key update.
     Decide(OpId, Decision),
-    /// This key's rounds keep losing to other nodes. Further updates should be forwarded to the key's home.
+    /// Never emitted: see `Proposer::take_returned`.
     Contended(Address),
     /// Like [`Action::Ask`], for a request about all keys of a transaction.
     AskAll {

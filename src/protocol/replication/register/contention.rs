@@ -14,11 +14,21 @@ use crate::types::ShardId;
 /// What becomes of a write whose round rivals keep outbidding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
-    /// It is retried until its deadline. An update may be forwarded to its key's home.
+    /// It is retried until its deadline.
     Retry,
     /// It is rejected with `contention_error`, so that the caller can forward it to a home. The exception is a write that was sent out
     /// for votes and may still take effect: that is retried.
     ReturnToCaller,
+}
+
+/// A request has lost to the rounds of other nodes, and goes back to its caller. It has written nothing, and never will.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Contended;
+
+impl From<Contended> for Rejection {
+    fn from(Contended: Contended) -> Self {
+        contention_error()
+    }
 }
 
 impl Refusal {

@@ -62,7 +62,7 @@ pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub use bundles::{Claims, check_transaction_size};
-pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
+pub use contention::{Contended, OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
 pub use gaps::{GapSet, GapTracker};
 pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};

@@ -66,6 +66,8 @@ pub struct Proposer {
     pub(super) random: u64,
     pub(super) counts: ProposerCounts,
     pub(super) actions: Vec<Action>,
+    /// See [`Proposer::take_returned`].
+    pub(super) returned: BTreeSet<OpId>,
 }
 
 impl Proposer {
@@ -83,7 +85,13 @@ impl Proposer {
             random,
             counts: ProposerCounts::default(),
             actions: Vec::new(),
+            returned: BTreeSet::new(),
         }
+    }
+
+    /// Whether this request was rejected only because of [`OnConflict::ReturnToCaller`]. To be asked once for each rejection.
+    pub fn take_returned(&mut self, id: OpId) -> bool {
+        self.returned.remove(&id)
     }
 
     /// Takes the effects that the driver has to carry out, in order.

@@ -4,8 +4,7 @@
 //! A *rival* is another round on the same key, or an unfinished transaction that holds the key with a *write intent*. Rivals have two
 //! consequences besides the retry, both only from the round's second failure on:
 //!
-//! - The driver is told that the key is *contended*, so that it forwards further updates to the key's home. A write intent is settled
-//!   instead.
+//! - A write intent is settled.
 //! - Updates that were submitted with `OnConflict::ReturnToCaller` are rejected, so that their caller can forward them.
 //!
 //! One rule holds throughout: a client is rejected only if its update has certainly written nothing. Those updates are in
@@ -77,8 +76,6 @@ impl Proposer {
         round.was_outbid = causes.all_due_to_rivals;
         if causes.any_write_intent {
             self.settle_intent_if_overdue(now, address, round);
-        } else if !causes.all_clock_ahead && round.is_key_contended() {
-            self.actions.push(Action::Contended(address.clone()));
         }
         round.abandon_step();
         if self.reject_non_retrying(round) == RoundStatus::Ended {
@@ -103,6 +100,7 @@ impl Proposer {
         }
         let rejected = round.remove_non_retrying();
         let were_last_clients = !rejected.is_empty() && round.has_no_clients();
+        self.returned.extend(&rejected);
         self.actions.extend(rejected.into_iter().map(|id| Action::Decide(id, Decision::Reject(contention_error()))));
         if were_last_clients { RoundStatus::Ended } else { RoundStatus::Running }
     }

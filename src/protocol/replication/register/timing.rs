@@ -12,9 +12,6 @@ use crate::clock::Now;
 /// The longest back-off doubles with each retry, this many times at most.
 const BACK_OFF_DOUBLINGS_MAX: u32 = 6;
 
-/// A key counts as contended once a round on it has failed after this many retries.
-const CONTENDED_AFTER_RETRIES: u32 = 1;
-
 /// After this many retries, a round that is refused as too far ahead gives its clients an error. If clocks are set while nodes run,
 /// the replicas briefly disagree about the time. With the back-off this is about half a second.
 const CLOCK_AHEAD_RETRIES_MAX: u32 = 9;
@@ -66,11 +63,6 @@ impl Proposer {
 
 /// These are asked when a step has just failed.
 impl Round {
-    /// Whether the round has failed often enough to report its key as contended.
-    pub(super) fn is_key_contended(&self) -> bool {
-        self.retries >= CONTENDED_AFTER_RETRIES
-    }
-
     /// Whether a rival has outbid the round, and this was not the round's first failure.
     pub(super) fn keeps_being_outbid(&self) -> bool {
         self.was_outbid && self.retries > 0

@@ -24,14 +24,14 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
             // Clients' updates. `on_conflict` says whether one that loses to another node's round is retried, or returned to its caller.
-            Input::Propose { proposal, on_conflict, reply } => {
-                requests.propose(now, (proposal, on_conflict), reply, members, rounds, files);
+            Input::Propose { proposal, reply } => {
+                requests.propose(now, proposal, reply, members, rounds, files);
             }
-            Input::Transact { shard, transaction, timeout, on_conflict, reply } => {
+            Input::Transact { shard, transaction, timeout, reply } => {
                 block_in_place_if_costly(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
-                        None => requests.transact(now, shard, (transaction, on_conflict), timeout, reply, rounds),
+                        None => requests.transact(now, shard, transaction, timeout, reply, rounds),
                     }
                 });
             }

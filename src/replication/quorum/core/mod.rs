@@ -380,11 +380,16 @@ impl Core {
                 self.metrics.folded.record(decisions.len() as f64);
                 self.run_task(now, Task::Chosen { address, record, decisions });
             }
+            Action::Decide(id, Decision::Reject(_)) | Action::Transacted(id, Decision::Reject(_))
+                if self.rounds.take_returned(id) =>
+            {
+                self.requests.return_to_caller(id);
+            }
             Action::Decide(id, Decision::Reject(why)) => {
                 self.reply_to_update(now, id, Decision::Reject(self.explain_rejection(now, id, why)), Ballot::ZERO);
             }
             Action::Decide(id, decision) => self.reply_to_update(now, id, decision, Ballot::ZERO),
-            Action::Contended(address) => self.requests.on_contended(now, address),
+            Action::Contended(_) => {}
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => {

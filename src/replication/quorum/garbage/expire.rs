@@ -28,7 +28,7 @@ use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::OnConflict;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::store::FreeSpace;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
@@ -240,8 +240,7 @@ pub(super) async fn delete(
         shard,
         transaction,
         timeout: Some(DELETE_WITHIN),
-        on_conflict: OnConflict::Retry,
-        reply,
+        reply: DecisionSender::Retrying(reply),
     };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);

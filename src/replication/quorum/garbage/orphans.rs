@@ -24,7 +24,7 @@ use crate::clock::Clock as _;
 use crate::collections::paged::{Generation, ROOT_PAGES, children_of, generation_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::OnConflict;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
@@ -282,7 +282,7 @@ impl Sweep<'_> {
         let transaction =
             Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
         let (shard, timeout) = (self.copy.id().clone(), Some(STEP_TIMEOUT));
-        let request = |reply| Input::Transact { shard, transaction, timeout, on_conflict: OnConflict::Retry, reply };
+        let request = |reply| Input::Transact { shard, transaction, timeout, reply: DecisionSender::Retrying(reply) };
         let outcomes = match self.handles.ask(request).await? {
             Some(Decision::Accept(TransactionOutcome { succeeded: true, outcomes })) => outcomes,
             _ => return Err(SweepError::Undecided),
@@ -312,7 +312,7 @@ impl Sweep<'_> {
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
             Proposal { shard: self.copy.id().clone(), key, update: Update::read(), timeout: Some(STEP_TIMEOUT) };
-        match self.handles.ask(|reply| Input::Propose { proposal, on_conflict: OnConflict::Retry, reply }).await? {
+        match self.handles.ask(|reply| Input::Propose { proposal, reply: DecisionSender::Retrying(reply) }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),
         }

@@ -8,7 +8,7 @@ use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
-use crate::replication::register::OnConflict;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, Lineage, Record};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{self, Condition, Op, Update, Verdict};
@@ -133,7 +133,7 @@ async fn propose(handles: &Handles, update: Update) -> Result<Option<update::Out
     let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
     // A round that loses to a concurrent one is retried until the timeout.
     let decision = handles
-        .ask(|reply| Input::Propose { proposal, on_conflict: OnConflict::Retry, reply })
+        .ask(|reply| Input::Propose { proposal, reply: DecisionSender::Retrying(reply) })
         .await
         .map_err(unavailable)?;
     match decision.ok_or_else(|| unavailable(HelperError::Stopping))? {

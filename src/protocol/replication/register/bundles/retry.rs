@@ -81,6 +81,9 @@ impl Proposer {
         let has_open_try = round.tries.iter().any(|attempt| attempt.may_take_effect());
         // The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
         if has_rival && round.job.on_conflict == OnConflict::ReturnToCaller && !has_open_try {
+            if let Purpose::Client(id) = round.job.purpose {
+                self.returned.insert(id);
+            }
             return self.end_job(now, &round, Some(Decision::Reject(contention_error())));
         }
         self.back_off_bundle(now, ballot, round);

@@ -1,33 +1,30 @@
 //! Admission control for clients' updates: whether this node accepts an update now, and whether it proposes the update itself or forwards
-//! it to the key's home (`homes.rs`).
+//! it to another replica (`ahead.rs`).
 //!
 //! The checks read the other parts of the core: `members` has the peers and the configuration, `rounds` the proposer and the acceptor, and
 //! `files` the journal and the shard files. A *fenced* node has stopped voting, for example because its disk failed.
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
+use super::ahead::forward_target;
 use super::clients::{CLIENTS_MAX, ReplyTo};
-use super::homes::ForwardIf;
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::replication::register::OnConflict;
-use crate::replication::register::{Address, OpId, REFUSED_AS_AHEAD, check_transaction_size};
+use crate::replication::quorum::reply::DecisionSender;
+use crate::replication::register::{Address, Contended, OnConflict, OpId, REFUSED_AS_AHEAD, check_transaction_size};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::update::Writes;
+use crate::store::update::{Outcome, Writes};
 use crate::types::{Key, ShardId};
 
 impl Requests {
-    /// Admits a client's update, and proposes it or forwards it to the key's home. `on_conflict` says whether an update whose round loses
-    /// to another node's is retried, or returned to the caller.
+    /// Admits a client's update, and proposes it or forwards it.
     pub(crate) fn propose(
         &mut self,
         now: Now,
-        (proposal, on_conflict): (Proposal, OnConflict),
-        reply: oneshot::Sender<Decision>,
+        proposal: Proposal,
+        reply: DecisionSender<Outcome>,
         members: &mut Members,
         rounds: &mut Rounds,
         files: &Files,
@@ -36,19 +33,12 @@ impl Requests {
         if let Some(rejection) = self.rejection_of_proposal(&shard, update.change.may_write(), members, rounds, files) {
             return self.send_reply(reply, Decision::Reject(rejection));
         }
-        let timeout = timeout.unwrap_or(self.propose_timeout);
+        let (timeout, on_conflict) = (timeout.unwrap_or(self.propose_timeout), reply.on_conflict());
         let (id, deadline) = self.admit(now, ReplyTo::Local(reply), timeout, update.is_read());
         let address = Address { shard, key };
-        // If the peers refuse this node's ballots as ahead of their clocks, any update is forwarded, since the home's ballots may pass.
-        // Contention is a reason only for writes that are retried after a conflict.
-        let forward_if = if update.is_read() || on_conflict == OnConflict::ReturnToCaller {
-            ForwardIf::BallotsAhead
-        } else {
-            ForwardIf::BallotsAheadOrContended
-        };
         // Do not forward while the key has a local write here. The home does not know it, and might give this update a lower version.
         let has_local_write = self.outbox.get(&address).is_some();
-        let home = if has_local_write { None } else { self.forward_target(now, &address, forward_if, members, rounds) };
+        let home = if has_local_write { None } else { forward_target(now, &address, members, rounds) };
         match home {
             Some(home) => members.send(now, home, self.mark_forwarded(home, address, id, update, timeout)),
             None => rounds.propose_with(address, id, update, deadline, on_conflict),
@@ -60,12 +50,16 @@ impl Requests {
         &mut self,
         now: Now,
         shard: ShardId,
-        (transaction, on_conflict): (Transaction, OnConflict),
+        transaction: Transaction,
         timeout: Option<Duration>,
-        reply: oneshot::Sender<Decision<TransactionOutcome>>,
+        reply: DecisionSender<TransactionOutcome>,
         rounds: &mut Rounds,
     ) {
-        let timeout = timeout.unwrap_or(self.propose_timeout);
+        let (timeout, on_conflict) = (timeout.unwrap_or(self.propose_timeout), reply.on_conflict());
+        // The peers would refuse this node's ballots. The caller can have the work done elsewhere, or key by key.
+        if on_conflict == OnConflict::ReturnToCaller && rounds.proposer().excess_skew(now).is_some() {
+            return reply.send(Err(Contended));
+        }
         let (id, deadline) = self.admit(now, ReplyTo::LocalTransaction(reply), timeout, transaction.is_read());
         rounds.transact(now, shard, id, transaction, deadline, on_conflict);
     }

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
-use crate::replication::Decision;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, OpId};
 use crate::store::transaction::TransactionOutcome;
-use crate::store::update::Update;
+use crate::store::update::{Outcome, Update};
 use crate::types::KeyMap;
 
 /// How long after its deadline a client is answered "unknown", whatever is delaying the decision.
@@ -20,9 +18,9 @@ pub(super) const CLIENTS_MAX: usize = 65_536;
 #[derive(Debug)]
 pub(super) enum ReplyTo {
     /// A client of this node.
-    Local(oneshot::Sender<Decision>),
+    Local(DecisionSender<Outcome>),
     /// A client of this node with a multi-key transaction.
-    LocalTransaction(oneshot::Sender<Decision<TransactionOutcome>>),
+    LocalTransaction(DecisionSender<TransactionOutcome>),
     /// Another replica, which forwarded the update to this node. `number` is that replica's own id for the update.
     Peer {
         peer: usize,

@@ -7,8 +7,8 @@
 //! 2. `begin_closing`: the driver ends as soon as `is_finished`, and calls `finish`.
 
 mod admission;
+mod ahead;
 mod clients;
-mod homes;
 mod metrics;
 mod outbox;
 mod stale;
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use self::ahead::SeenForwards;
 use self::clients::{ReplyTo, Requester, Requesters};
-use self::homes::{Contended, SeenForwards};
 use self::metrics::RequestMetrics;
 use super::BOOT_SHIFT;
 use super::files::Files;
@@ -29,7 +29,8 @@ use crate::cluster::status::DecisionCounts;
 use crate::replication::Decision;
 use crate::replication::outbox::Outbox;
 use crate::replication::quorum::QuorumConfig;
-use crate::replication::register::{Address, OpId};
+use crate::replication::quorum::reply::DecisionSender;
+use crate::replication::register::{Address, Contended, OpId};
 use crate::store::transaction::TransactionOutcome;
 use crate::types::{Ballot, KeyMap};
 
@@ -49,8 +50,6 @@ pub(super) struct Requests {
     clients: Requesters,
     outbox: Outbox,
     withheld: KeyMap<Address, Vec<WithheldReplies>>,
-    /// The keys that are marked as contended, whose updates are forwarded to their home.
-    contended: Contended,
     seen_forwards: SeenForwards,
     /// Takes no more updates.
     is_leaving: bool,
@@ -72,7 +71,6 @@ impl Requests {
             clients: Requesters::default(),
             outbox: Outbox::new(config.outbox),
             withheld: KeyMap::default(),
-            contended: Contended::default(),
             seen_forwards: SeenForwards::default(),
             is_leaving: false,
             drain_waiters: Vec::new(),
@@ -130,7 +128,7 @@ impl Requests {
                 self.send_reply(reply, Decision::Timeout);
             }
             ReplyTo::Peer { peer, number, address } => {
-                homes::answer_peer(now, peer, number, address, decision, depends_on, members);
+                ahead::answer_peer(now, peer, number, address, decision, depends_on, members);
             }
         }
     }
@@ -151,10 +149,18 @@ impl Requests {
     }
 
     /// Sends a local client its decision, which may be a rejection before anything was started.
-    pub(crate) fn send_reply<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
+    pub(crate) fn send_reply<T>(&mut self, reply: DecisionSender<T>, decision: Decision<T>) {
         self.metrics.count(&decision);
-        // A client that has gone needs no answer.
-        let _ = reply.send(decision);
+        reply.send(Ok(decision));
+    }
+
+    /// Hands a request that has lost to other nodes back to its caller, undecided.
+    pub(crate) fn return_to_caller(&mut self, id: OpId) {
+        match self.clients.remove(id).map(|client| client.reply) {
+            Some(ReplyTo::Local(reply)) => reply.send(Err(Contended)),
+            Some(ReplyTo::LocalTransaction(reply)) => reply.send(Err(Contended)),
+            Some(ReplyTo::Peer { .. }) | None => {}
+        }
     }
 
     /// Keeps decisions from their clients until the key's record of this ballot is visible here.

@@ -20,6 +20,7 @@ use crate::clock::Now;
 use crate::replication::outbox::{Outbox, SupersededWrite};
 use crate::replication::quorum::core::effect::{Effect, JournalledWrite};
 use crate::replication::quorum::core::files::Task;
+use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::quorum::status::OutboxStatus;
 use crate::replication::register::{Address, Commit, LocalWrite, OpId, Sealed};
 use crate::replication::{Decision, Proposal};
@@ -47,6 +48,7 @@ impl Requests {
             Some(rejection) => Err(rejection),
             None => self.unconditional_op(&address, &update),
         };
+        let reply = DecisionSender::Retrying(reply);
         match checked {
             Ok(op) => {
                 let timeout = timeout.unwrap_or(self.propose_timeout);

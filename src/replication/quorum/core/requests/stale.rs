@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::homes::ForwardIf;
+use super::ahead::forward_target;
 use super::{Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::register::Address;
@@ -59,7 +59,7 @@ impl Requests {
         members: &mut Members,
         rounds: &Rounds,
     ) -> bool {
-        let Some(peer) = self.forward_target(now, address, ForwardIf::BallotsAhead, members, rounds) else {
+        let Some(peer) = forward_target(now, address, members, rounds) else {
             return false;
         };
         let id = self.next_op_id();

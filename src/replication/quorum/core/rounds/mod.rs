@@ -23,7 +23,7 @@ use super::effect::Effect;
 use super::files::Files;
 use crate::clock::Now;
 use crate::cluster::placement::ReplicaSet;
-use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, Proposer, Sealed, SealedQueue};
+use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, OpId, Proposer, Sealed, SealedQueue};
 use crate::telemetry;
 use crate::types::{Ballot, KeyMap, ShardId};
 
@@ -88,6 +88,10 @@ impl Rounds {
 
     pub(crate) fn proposer(&self) -> &Proposer {
         &self.proposer
+    }
+
+    pub(crate) fn take_returned(&mut self, id: OpId) -> bool {
+        self.proposer.take_returned(id)
     }
 
     /// The slots of the shard's replicas, and which of them form a quorum.

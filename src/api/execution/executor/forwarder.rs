@@ -1,0 +1,413 @@
+//! The forwarder: a task that sends this node's commands on hot keys to the shard's *home*, the node that runs them for all nodes. It
+//! merges the batches that wait into one *request*, sends that, and finds out its outcome (rule 18 of `docs/protocol.md`).
+//!
+//! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
+//! copy of the shard, so a client that has its reply can read its own write. `Receipt` is the row's content, and `ReceiptHandle` its key
+//! with the number of the last request that has used it.
+//!
+//! Each request has a number, which is written to the receipt exactly once. If the home falls silent, this node tries to write that
+//! number itself, with no replies. Either that write wins, and the commands can never run, or the home's has won, and lists what ran.
+//!
+//! A command that has not run stays in its batch. After `ForwardResult::try_again` that batch may forward it again, and after
+//! `ForwardResult::run_locally` it runs the first such command on this node.
+//!
+//! The *origin* is the node that forwards, so here it is this node. An *outage* is a time in which it reaches no majority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::TryFutureExt;
+use futures_util::future::try_join_all;
+use metrics::counter;
+
+use super::Executor;
+use super::command::{CommandResult, QueuedCommand};
+use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest};
+use super::liveness::unless_silent;
+use super::outbound::{ForwardResult, OutboundBatch, ReceiptHandle};
+use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
+use super::response::CommandResponse;
+use super::workers::{is_outage, retry_in_outage};
+use crate::api::error::{ApiError, LABELS, Written};
+use crate::api::execution::attempts::is_refused;
+use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::peers::Home;
+use crate::api::execution::service::Service;
+use crate::api::execution::transaction_buffer::unchanged_since;
+use crate::api::listening::presence::ClientProbe;
+use crate::cluster::protocol::ProtocolLevel;
+use crate::store::update::{Change, Row, Update};
+use crate::types::{Ballot, Key, ShardId};
+use crate::{messagepack, telemetry};
+
+pub(super) struct Forwarder {
+    pub(super) service: Arc<Service>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) shard: ShardId,
+}
+
+/// Reports the forwarder as lost if its task is dropped before it has finished.
+struct ForwarderTask {
+    forwarder: Forwarder,
+    is_finished: bool,
+}
+
+impl ForwarderTask {
+    fn finish(&mut self) {
+        self.is_finished = true;
+    }
+}
+
+impl Drop for ForwarderTask {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            self.forwarder.executor.outbound.on_forwarder_lost(&self.forwarder.shard);
+        }
+    }
+}
+
+/// How a call to the home has ended.
+enum CallEnd {
+    /// This node's copy has the request's receipt, with this version.
+    Received(Receipt, Ballot),
+    /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
+    Answered(HomeAnswer),
+    Silent,
+    /// The call has ended without a last answer.
+    Lost,
+}
+
+impl Forwarder {
+    /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
+    pub(super) fn home(&self) -> Option<Home> {
+        let Self { service, executor, shard } = self;
+        // The receipt is read from this node's copy, so there must be one.
+        let has_copy = service.replicator.has_copy(shard);
+        // A home would not see this node's local writes, which are not agreed on yet.
+        let has_local_writes = || service.store().loaded_shard(shard).is_some_and(|shard| shard.has_local_writes());
+        // A receipt is an internal row, like a collection's page. Those need a protocol level that the cluster may have refused.
+        let allows_internal_rows = || service.recent_refusal_of_pages().is_none();
+        if !has_copy || has_local_writes() || service.is_draining() || !allows_internal_rows() {
+            return None;
+        }
+        executor.home(shard)
+    }
+
+    /// The task to spawn when [`Outbound::push`](super::outbound::Outbound::push) asks for one.
+    pub(super) fn start(self) -> impl Future<Output = ()> {
+        let mut task = ForwarderTask { forwarder: self, is_finished: false };
+        async move {
+            task.forwarder.run().await;
+            task.finish();
+        }
+    }
+
+    /// Forwards the shard's queued batches until none is left. Batches that wait together are sent as one request.
+    async fn run(&self) {
+        let (outbound, mut receipt) = (&self.executor.outbound, None);
+        loop {
+            let batches =
+                outbound.take_batches(&self.shard, &mut receipt, FORWARDED_BYTES_MAX, self.service.monotonic());
+            if batches.is_empty() {
+                return;
+            }
+            let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
+            let hot = batches.iter().flat_map(|batch| &batch.hot_keys).cloned().collect();
+            let ForwardResult { results, mut next_runs_locally } =
+                match self.forward(&commands, hot, &mut receipt).await {
+                    Ok(forwarded) => forwarded,
+                    Err(why) => {
+                        // The receipt's state is not known, so it is not used again.
+                        receipt = None;
+                        batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone()))));
+                        continue;
+                    }
+                };
+            // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
+            // command without a result, so only that command's batch gets it.
+            let mut results = results.into_iter();
+            for OutboundBatch { commands, result_tx: done, .. } in batches {
+                let results: Vec<_> = results.by_ref().take(commands.len()).collect();
+                let next_runs_locally = results.len() < commands.len() && std::mem::take(&mut next_runs_locally);
+                let _ = done.send(Ok(ForwardResult { results, next_runs_locally }));
+            }
+        }
+    }
+
+    /// Sends the commands to the home as one request. Creates a receipt if there is none. An error applies to all the commands.
+    async fn forward(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        hot: Vec<Key>,
+        receipt_handle: &mut Option<ReceiptHandle>,
+    ) -> Result<ForwardResult, ApiError> {
+        // Count as a request in flight, or fail if the node is stopping.
+        let _in_flight = self.service.track_request_unless_draining()?;
+        // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
+        if receipt_handle.is_none() {
+            *receipt_handle = match self.create_receipt().await {
+                // A full disk may refuse the receipt and still accept the commands.
+                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
+                // The commands wait for a majority on this node.
+                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
+                created => created?,
+            };
+        }
+        // Meanwhile the home may have gone, or the cluster may have refused the protocol level that receipts need.
+        let (Some(home), Some(receipt), Some(first)) = (self.home(), receipt_handle.as_mut(), commands.first()) else {
+            return Ok(ForwardResult::try_again());
+        };
+        // A command cannot be packed if its arguments were not kept.
+        let Some(forwarded) = commands.iter().map(|command| command.pack()).collect() else {
+            return Ok(ForwardResult::run_locally());
+        };
+
+        // Step 2: send the commands under the receipt's next number.
+        receipt.number += 1;
+        let (key, number) = (&receipt.key.clone(), receipt.number);
+        let batch = ForwardedBatch {
+            // What is left of the quota. The home hands back a command that would exceed it.
+            quota_bytes_left: first.caller.bytes_left(&self.shard).await?,
+            shard: self.shard.clone(),
+            receipt_key: key.clone(),
+            sequence_number: number,
+            hot_keys: hot,
+            scripts: Vec::new(),
+            commands: forwarded,
+        };
+        let end = self.call_with_scripts_if_asked(&home, batch, commands, key).await;
+        let now = self.service.monotonic();
+        match end {
+            CallEnd::Silent => self.executor.on_home_silent(&home.node),
+            CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) => {
+                self.executor.on_home_unfit(&home.node);
+            }
+            _ => {}
+        }
+
+        // Step 3: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
+        let (content, version) = match end {
+            CallEnd::Received(content, version) => (content, version),
+            // The outcome is not known here. Cancelling the request either succeeds, or finds the home's receipt. (`Granted` answers only
+            // requests for a lease, so it does not occur here.)
+            CallEnd::Silent
+            | CallEnd::Lost
+            | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
+                counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
+                self.with_outage_retry(|| self.cancel(key, number))
+                    .await
+                    .map_err(|_| ApiError::Timeout(Written::Unknown))?
+            }
+            // The first command was refused. Its error is its reply.
+            CallEnd::Answered(HomeAnswer::Failed(reply)) => {
+                return Ok(ForwardResult::of(vec![self.result_of_reply(first, reply).await]));
+            }
+            CallEnd::Answered(HomeAnswer::RunAtOrigin | HomeAnswer::NeedsScripts) => {
+                return Ok(ForwardResult::run_locally());
+            }
+            CallEnd::Answered(HomeAnswer::CannotBeHome) => return Ok(ForwardResult::try_again()),
+            CallEnd::Answered(HomeAnswer::ReceiptUnusable) => {
+                // The next request creates a new receipt.
+                *receipt_handle = None;
+                return Ok(ForwardResult::try_again());
+            }
+        };
+        receipt.written_at = now;
+        Ok(self.results_from_receipt(commands, content, version).await)
+    }
+
+    /// Sends the request. Scripts are named by their digests, and their texts are sent only if the home asks for them.
+    async fn call_with_scripts_if_asked(
+        &self,
+        home: &Home,
+        batch: ForwardedBatch,
+        commands: &[&Arc<QueuedCommand>],
+        receipt_key: &Key,
+    ) -> CallEnd {
+        let number = batch.sequence_number;
+        let mut request = PeerRequest::Run(batch);
+        let end = self.call_once(home, &request, commands, receipt_key, number).await;
+        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(batch)) = (&end, &mut request) {
+            batch.scripts = script_texts(commands);
+            return self.call_once(home, &request, commands, receipt_key, number).await;
+        }
+        end
+    }
+
+    /// How long commands may wait for a majority to return. `None` unless job queue workers use the shard.
+    fn outage_wait(&self) -> Option<Duration> {
+        self.executor.outage_wait(&self.shard)
+    }
+
+    /// Retries `attempt` during an outage, if the shard has workers. Only for idempotent steps that find out the outcome of commands.
+    async fn with_outage_retry<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let Some(wait) = self.outage_wait() else { return attempt().await };
+        let retry = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
+        // An in-memory client never counts as having left, so the retries go on whatever the commands' clients do.
+        Box::pin(retry_in_outage(&self.service, &ClientProbe::InMemory, wait, retry)).await
+    }
+
+    /// Creates a receipt's row. `None` if the cluster's protocol level does not allow internal rows yet.
+    async fn create_receipt(&self) -> Result<Option<ReceiptHandle>, ApiError> {
+        // Internal rows need the same protocol level as pages, so ask the cluster to raise its level to that.
+        self.service.raise_protocol_level_for_pages().await?;
+        if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
+            return Ok(None);
+        }
+        let (key, value) =
+            (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
+        match self.service.write_internal_row(self.address(&key), Update::put(value)).await {
+            Ok(_) => Ok(Some(ReceiptHandle { key, number: 0, written_at: self.service.monotonic() })),
+            // None of the commands has left this node.
+            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
+            Err(why) => Err(why),
+        }
+    }
+
+    /// Sends the request, and waits for its `number` to show in the receipt `key`, for a final answer, or until the home falls silent.
+    async fn call_once(
+        &self,
+        home: &Home,
+        request: &PeerRequest,
+        commands: &[&Arc<QueuedCommand>],
+        key: &Key,
+        number: u64,
+    ) -> CallEnd {
+        let receipt_watch = self.executor.outbound.receipt_watches.listen(key);
+        let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
+        let mut answers = match unless_silent(home.round_trip, peers.call(&home.node, request)).await {
+            Some(Ok(answers)) => answers,
+            Some(Err(_)) => return CallEnd::Lost,
+            None => return CallEnd::Silent,
+        };
+        // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
+        let deadline = self.service.deadline(3 * self.service.config().timeout_max);
+        // Set once the home has reported that the request is over, and only its receipt is still awaited.
+        let mut is_receipt_due = false;
+        while !deadline.left().is_zero() {
+            tokio::select! {
+                biased;
+                () = receipt_watch.notifier.notified() => {
+                    if let Some(row) = self.local_row(key).await
+                        && let ForwardOutcome::Ended(receipt) = Receipt::outcome(Some(&row.value), number)
+                    {
+                        return CallEnd::Received(receipt, row.upd);
+                    }
+                }
+                answer = answers.recv(), if !is_receipt_due => {
+                    match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
+                        // A heartbeat. Keep waiting, unless the client of a blocking pop has left.
+                        Some(HomeAnswer::Working) if commands.iter().all(|command| command.check_pop_client().is_ok()) => {}
+                        // The receipt is on its way to this node's copy.
+                        Some(HomeAnswer::SeeReceipt) => is_receipt_due = true,
+                        Some(answer) => return CallEnd::Answered(answer),
+                        None => break,
+                    }
+                }
+                _ = unless_silent(home.round_trip, std::future::pending::<()>()) => {
+                    return if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Silent };
+                }
+            }
+        }
+        if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
+    }
+
+    /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect.
+    async fn cancel(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
+        let mut row = self.local_row(key).await;
+        // Whether `row` comes from a majority, and not just from the local copy.
+        let mut is_from_majority = false;
+        loop {
+            let change = match (Receipt::outcome(row.as_ref().map(|row| &row.value), number), &row) {
+                (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
+                // A receipt without replies cancels the request.
+                (ForwardOutcome::NotYetRun, _) => {
+                    Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
+                }
+                // The row is missing, or has a later number. If a majority says so too, the outcome cannot be known.
+                _ if is_from_majority => return Err(ApiError::Timeout(Written::Unknown)),
+                _ => Change::Read,
+            };
+            let is_write = change != Change::Read;
+            let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
+            let outcome = self.service.write_internal_row(self.address(key), update).await?;
+            // Go on with the row as it is now: the one just written, or else the one that the majority has.
+            row = if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before };
+            is_from_majority = true;
+        }
+    }
+
+    /// Builds the replies from a receipt of this `version`, once this node's copy has everything that the commands have read and
+    /// written.
+    async fn results_from_receipt(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        Receipt { replies, keys, still_hot, .. }: Receipt,
+        version: Ballot,
+    ) -> ForwardResult {
+        let copy = self.service.store().loaded_shard(&self.shard);
+        // The receipt's version is that of the commands' write. A key whose local row is older, or not in memory, gets a quorum read,
+        // which brings the local copy up to date.
+        let is_behind = |key: &&Key| {
+            copy.as_ref().and_then(|copy| copy.committed_in_memory(key)).is_none_or(|row| row.ballot() < version)
+        };
+        let read =
+            |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
+        let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
+        // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
+        let is_visible = self.with_outage_retry(reads).await.is_ok();
+        // Keys that the home still sees other nodes use stay hot here.
+        self.executor.mark_hot(&self.shard, &still_hot);
+        counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
+        let mut results = Vec::with_capacity(replies.len());
+        for (command, mut reply) in commands.iter().zip(replies) {
+            reply.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
+            let result = self.result_of_reply(command, reply).await;
+            results.push(if is_visible { result } else { Err(ApiError::Timeout(Written::Unknown)) });
+        }
+        ForwardResult::of(results)
+    }
+
+    /// Turns a reply of the home into the command's result, and publishes the command's messages. It is too late to refuse the command,
+    /// so the org's limits only record its usage.
+    async fn result_of_reply(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
+        let (caller, org) = (&command.caller, &self.shard.org);
+        caller.charge_forwarded_usage(&self.shard, reply.operations, reply.growth);
+        if !reply.messages.is_empty() {
+            caller.messages().publish_all(reply.messages).await;
+        }
+        // Only a pop that has found nothing has no reply.
+        let Some(encoded_reply) = reply.out else { return Ok(None) };
+        let mut reply_memory = caller.reply_reservation(org);
+        let _ = reply_memory.resize(encoded_reply.len());
+        // The error's label for metrics has arrived as text. Find the same label among the static ones.
+        let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
+        Ok(Some(CommandResponse {
+            encoded_reply: BytesMut::from(encoded_reply),
+            error,
+            reservation: Some(reply_memory),
+            transaction: reply.transaction,
+            ..CommandResponse::default()
+        }))
+    }
+
+    async fn local_row(&self, key: &Key) -> Option<Row> {
+        self.service.peek_row_async(&self.shard, key).await
+    }
+
+    fn address(&self, key: &Key) -> Address {
+        Address { shard: self.shard.clone(), key: key.clone() }
+    }
+}
+
+/// The texts of the commands' scripts, without duplicates.
+fn script_texts(commands: &[&Arc<QueuedCommand>]) -> Vec<Bytes> {
+    let mut texts: Vec<_> = commands.iter().flat_map(|command| command.scripts()).collect();
+    texts.sort_unstable();
+    texts.dedup();
+    texts.into_iter().cloned().collect()
+}

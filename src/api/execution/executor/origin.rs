@@ -1,0 +1,90 @@
+//! The sending side of forwarding. Decides whether a batch on hot keys goes to its shard's *home*, the node that runs such batches for all
+//! nodes, and hands it to the forwarder tasks. The node whose clients sent the commands is their *origin*.
+//!
+//! The rights and limits of this node apply. The home receives only whether a client may write, and how much of its quota remains. No
+//! access token is sent.
+//!
+//! A batch's *entries* are its queued commands, in the order in which they run.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::command::{QueuedCommand, missing_outcome_error};
+use super::forwarded_batch::FORWARDED_BYTES_MAX;
+use super::forwarder::Forwarder;
+use super::outbound::OutboundBatch;
+use super::queue_entry::EntrySource;
+use super::state::RunningBatch;
+use crate::types::Key;
+
+/// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
+fn forwardable(batch: &RunningBatch, index: usize) -> Option<(&Arc<QueuedCommand>, usize)> {
+    let entry = batch.entry(index)?;
+    let EntrySource::Client(command, _) = &entry.source else { return None };
+    (!entry.is_local_only && entry.refusal(&batch.executor).is_none()).then_some(command).zip(command.forwarded_bytes())
+}
+
+/// Whether the batch's first entry can be forwarded, and another node is there to take it.
+pub(super) fn may_forward(batch: &RunningBatch) -> bool {
+    forwardable(batch, 0).is_some() && forwarder(batch).home().is_some()
+}
+
+fn forwarder(batch: &RunningBatch) -> Forwarder {
+    Forwarder { service: Arc::clone(&batch.service), executor: Arc::clone(&batch.executor), shard: batch.shard.clone() }
+}
+
+/// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
+pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
+    // Collect the leading entries that can be forwarded and fit into one request. One that fails its checks is answered and removed.
+    let (mut commands, mut bytes) = (Vec::new(), 0);
+    loop {
+        let next = forwardable(batch, commands.len());
+        let Some((command, command_bytes)) =
+            next.filter(|(_, command_bytes)| bytes + command_bytes <= FORWARDED_BYTES_MAX)
+        else {
+            break;
+        };
+        let command = Arc::clone(command);
+        match command.admit_to_forward().await {
+            Ok(()) => {
+                commands.push(command);
+                bytes += command_bytes;
+            }
+            Err(why) => {
+                batch
+                    .latched
+                    .entries
+                    .remove(commands.len())
+                    .into_iter()
+                    .for_each(|queued| queued.entry.fail(why.clone()));
+            }
+        }
+    }
+    if commands.is_empty() {
+        return;
+    }
+    // Queue them for a forwarder task, starting one if needed, and wait for the results.
+    let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
+    let needs_forwarder =
+        batch.executor.outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx: done });
+    if needs_forwarder {
+        tokio::spawn(forwarder(batch).start());
+    }
+    let forwarded = match forwarded.await.unwrap_or_else(|_| Err(missing_outcome_error())) {
+        Ok(forwarded) => forwarded,
+        Err(why) => {
+            let mut errors = std::iter::repeat_n(why, count);
+            return batch.fail_entries(|_| errors.next());
+        }
+    };
+    for result in forwarded.results {
+        if let Some(entry) = batch.take_first() {
+            entry.finish(result);
+        }
+    }
+    // The home may have handed the next command back without running it. That one must run on this node, and not be forwarded again.
+    if let Some(next) = batch.entry_mut(0) {
+        next.is_local_only |= forwarded.next_runs_locally;
+    }
+}

@@ -1,0 +1,170 @@
+//! The state of a node that forwards commands on hot keys: the batches that wait to be sent, and its *receipts* (the rows in which
+//! their outcomes are recorded).
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::command::{CommandResult, QueuedCommand};
+use crate::api::error::ApiError;
+use crate::store::{Frame, Subscriber};
+use crate::types::{Key, KeyMap, ShardId};
+
+/// The most forwarded batches in flight for one shard. More than one, so that a slow script does not delay other keys.
+const FORWARDS_MAX: usize = 3;
+/// A receipt that has not been written for this long is no longer used, and left to expire.
+const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The forwarding state of all shards. Times are by the monotonic clock.
+#[derive(Default)]
+pub(super) struct Outbound {
+    by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
+    pub(super) receipt_watches: Arc<ReceiptWatches>,
+}
+
+#[derive(Default)]
+struct ShardOutbound {
+    waiting: VecDeque<OutboundBatch>,
+    /// The number of forwarder tasks, which send batches to the home and wait for the results. Each has its own receipt.
+    forwarders: usize,
+    /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
+    idle: Vec<ReceiptHandle>,
+}
+
+/// Commands to forward. The origin holds their latches until the result is known.
+pub(super) struct OutboundBatch {
+    pub(super) commands: Vec<Arc<QueuedCommand>>,
+    pub(super) bytes: usize,
+    /// The hot keys because of which the commands are forwarded.
+    pub(super) hot_keys: Vec<Key>,
+    pub(super) result_tx: oneshot::Sender<Result<ForwardResult, ApiError>>,
+}
+
+/// The result of an [`OutboundBatch`].
+pub(super) struct ForwardResult {
+    /// The results of a prefix of its commands. The other commands have not run.
+    pub(super) results: Vec<CommandResult>,
+    /// The first command without a result has to run on this node.
+    pub(super) next_runs_locally: bool,
+}
+
+impl ForwardResult {
+    /// The first commands have these results. Any others may be forwarded again.
+    pub(super) fn of(results: Vec<CommandResult>) -> Self {
+        Self { results, next_runs_locally: false }
+    }
+
+    /// No command has run, and they may be forwarded again.
+    pub(super) fn try_again() -> Self {
+        Self::of(Vec::new())
+    }
+
+    /// No command has run, and the first has to run on this node.
+    pub(super) fn run_locally() -> Self {
+        Self { results: Vec::new(), next_runs_locally: true }
+    }
+}
+
+/// A receipt whose row this node has created.
+pub(super) struct ReceiptHandle {
+    pub(super) key: Key,
+    /// The number of the last batch that was forwarded with this receipt.
+    pub(super) number: u64,
+    /// When its row was last known to be written.
+    pub(super) written_at: Duration,
+}
+
+impl ReceiptHandle {
+    fn is_fresh(&self, now: Duration) -> bool {
+        now < self.written_at + RECEIPT_IDLE_MAX
+    }
+}
+
+impl Outbound {
+    /// Queues a batch. Returns true if the caller has to start a forwarder task.
+    pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch) -> bool {
+        let mut by_shard = self.by_shard.lock();
+        let outbound = by_shard.entry(shard.clone()).or_default();
+        outbound.waiting.push_back(batch);
+        // If batches were waiting already, the task that takes them takes this one too, or comes back for it.
+        let is_needed = outbound.waiting.len() == 1 && outbound.forwarders < FORWARDS_MAX;
+        outbound.forwarders += usize::from(is_needed);
+        is_needed
+    }
+
+    /// Takes the batches to forward together next, and puts an idle receipt into `receipt` if there is one. If no batches are returned,
+    /// the calling task has to end.
+    pub(super) fn take_batches(
+        &self,
+        shard: &ShardId,
+        receipt: &mut Option<ReceiptHandle>,
+        bytes_max: usize,
+        now: Duration,
+    ) -> Vec<OutboundBatch> {
+        let mut by_shard = self.by_shard.lock();
+        let Some(outbound) = by_shard.get_mut(shard) else { return Vec::new() };
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        while let Some(batch) = outbound.waiting.pop_front_if(|next| bytes == 0 || bytes + next.bytes <= bytes_max) {
+            bytes += batch.bytes;
+            batches.push(batch);
+        }
+        outbound.idle.extend(receipt.take());
+        outbound.idle.retain(|receipt| receipt.is_fresh(now));
+        if batches.is_empty() {
+            outbound.forwarders -= 1;
+        } else {
+            *receipt = outbound.idle.pop();
+        }
+        // A new receipt is about to be created, which is rare: a good moment to drop the state of shards that no longer forward.
+        if receipt.is_none() && !batches.is_empty() {
+            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
+        }
+        batches
+    }
+
+    /// Called if a forwarder task has ended early. Drops the queued batches, so that none waits for that task.
+    pub(super) fn on_forwarder_lost(&self, shard: &ShardId) {
+        let waiting = self.by_shard.lock().get_mut(shard).map(|outbound| {
+            outbound.forwarders -= 1;
+            std::mem::take(&mut outbound.waiting)
+        });
+        drop(waiting);
+    }
+}
+
+/// Notifies a forwarder when this node's copy gets a new version of the receipt that it waits for.
+#[derive(Default)]
+pub(super) struct ReceiptWatches(Mutex<KeyMap<Key, Arc<Notify>>>);
+
+pub(super) struct ReceiptWatch<'a> {
+    notifiers: &'a ReceiptWatches,
+    key: Key,
+    pub(super) notifier: Arc<Notify>,
+}
+
+impl ReceiptWatches {
+    pub(super) fn listen(&self, key: &Key) -> ReceiptWatch<'_> {
+        let notifier = Arc::<Notify>::default();
+        self.0.lock().insert(key.clone(), Arc::clone(&notifier));
+        ReceiptWatch { notifiers: self, key: key.clone(), notifier }
+    }
+}
+
+impl Subscriber for ReceiptWatches {
+    fn on_commit(&self, frame: &Frame) {
+        if frame.key.is_internal()
+            && let Some(notifier) = self.0.lock().get(&frame.key)
+        {
+            notifier.notify_one();
+        }
+    }
+}
+
+impl Drop for ReceiptWatch<'_> {
+    fn drop(&mut self) {
+        self.notifiers.0.lock().remove(&self.key);
+    }
+}

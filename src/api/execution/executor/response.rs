@@ -1,0 +1,24 @@
+//! What a command returns to its connection.
+
+use bytes::BytesMut;
+
+use super::batched_transaction::EvaluatedTransaction;
+use crate::api::admission::pool::Reservation;
+
+/// A finished reply.
+#[derive(Default)]
+pub(in crate::api) struct CommandResponse {
+    pub(in crate::api) encoded_reply: BytesMut,
+    /// The error's label, if the reply is an error.
+    pub(in crate::api) error: Option<&'static str>,
+    /// The reply's share of the memory budget for replies, if the reply may be large.
+    pub(in crate::api) reservation: Option<Reservation>,
+    /// The database that the connection has selected after a transaction.
+    pub(in crate::api) selected_database: Option<u8>,
+    /// The command has waited for an element, so its duration says nothing about this node's speed.
+    pub(in crate::api) has_blocked: bool,
+    /// No later command of the connection runs.
+    pub(in crate::api) closes_connection: bool,
+    /// The result of an HTTP transaction, in place of `encoded_reply`.
+    pub(in crate::api) transaction: Option<Box<EvaluatedTransaction>>,
+}

@@ -1,0 +1,358 @@
+//! Blocking pops, such as `BLPOP`. A pop first tries its keys in order. If all are empty, it waits in the queue of each key as a
+//! *waiter*, and holds nothing else.
+//!
+//! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
+//! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
+//! readers of streams wait in the same queues, and are served by that task.
+//!
+//! A waiter is *reserved* while one of its tries is in progress, so that no two tries take an element for the same client.
+//!
+//! `blocked_clients` holds all waiters of this node (`waiters.rs`). A stopping node first pauses all pops, and later ends all
+//! waits.
+
+mod give_back;
+mod readiness;
+mod waiters;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{Either, join_all};
+use tokio::sync::Notify;
+
+use self::readiness::Readiness;
+pub(super) use self::waiters::BlockedClients;
+use self::waiters::{Waiter, is_transient};
+use crate::api::access::Permission;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
+use crate::api::listening::presence::client_hung_up;
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::operation::WAITED_KEYS_MAX;
+use crate::api::resp::wait::{Awaited, BlockingPop};
+use crate::api::resp::workspace::CommandFn;
+use crate::collections::stream::{Stream, StreamId};
+use crate::collections::{Collection as _, RawCollection};
+use crate::replication::register::OnConflict;
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
+use crate::types::{ShardId, Value};
+
+/// Up to this many keys are tried one by one. If there are more, the keys that seem empty are first read together.
+const TRIED_KEYS_MAX: usize = 4;
+/// How long to wait before the next try, after this node has failed to serve the waiters.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// This many consecutive checks whose tries have found nothing count as a failure.
+const FRUITLESS_CHECKS_MAX: u32 = 8;
+
+impl Context {
+    /// Carries out a blocking pop of the connection numbered `client`.
+    pub(in crate::api::resp) async fn pop(
+        self,
+        pop: Arc<BlockingPop>,
+        client: i64,
+    ) -> Result<CommandResponse, ApiError> {
+        // The Redis command that returns an element to its key, in case the client has left by the time the element is taken.
+        let put_back_command = pop.wait.give_back_command;
+        let response = self.take_or_wait(pop, client).await?;
+        let Some(command) =
+            put_back_command.filter(|_| response.error.is_none() && self.caller.client_probe().is_disconnected())
+        else {
+            return Ok(response);
+        };
+        if let Err(why) = Box::pin(self.give_back(command, &response.encoded_reply)).await {
+            tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
+            // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
+            let is_still_popped = why.row().written == Written::No;
+            return if is_still_popped { Ok(response) } else { Err(why) };
+        }
+        Ok(CommandResponse {
+            has_blocked: true,
+            closes_connection: true,
+            ..self.answer(|reply| reply.failure(&client_hung_up()))
+        })
+    }
+
+    /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
+    async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<CommandResponse, ApiError> {
+        let blocked_clients = &self.shared.blocked_clients;
+        let started_at = self.caller.monotonic();
+        // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
+        let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
+        // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
+        let sources = self.sources(&pop)?;
+        if pop.wait.awaited.is_read() {
+            sources.iter().try_for_each(|address| self.caller.check(Permission::Read(&address.shard)))?;
+            Box::pin(self.prepare_xread(&pop)).await?;
+        } else {
+            sources.iter().try_for_each(|address| self.check_edit(&address.shard))?;
+        }
+        // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
+        match self.try_in_order(&pop, &sources).await {
+            Ok(Some(response)) => return Ok(response),
+            Err(why) if !is_transient(&why) => return Err(why),
+            _ => {}
+        }
+        // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
+        let watch =
+            |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
+        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
+        let timed_out = async {
+            match pop.wait.timeout {
+                Some(timeout) => {
+                    let elapsed = self.caller.monotonic().saturating_sub(started_at);
+                    tokio::time::sleep(timeout.saturating_sub(elapsed)).await;
+                }
+                None => std::future::pending().await,
+            }
+        };
+        // Step 4: wait. Giving up also goes through the `result_rx` channel, and only once no try is in progress. So exactly one result
+        // arrives, and an element that a try has taken is never dropped.
+        let give_up = async {
+            let result = tokio::select! {
+                () = timed_out => Ok(None),
+                () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
+                () = blocked_clients.all_waits_ended() => Ok(Some(close_without_reply())),
+                response = registration.unblocker.unblocked(self) => Ok(response),
+            };
+            guard.waiter.end_wait(result).await;
+        };
+        let result = tokio::select! {
+            result = &mut result_rx => result,
+            () = give_up => result_rx.await,
+        };
+        Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(missing_outcome_error()))))
+    }
+
+    /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
+    fn response_after_wait(&self, result: CommandResult) -> CommandResponse {
+        // If the client has hung up, end the connection. Otherwise a pop pipelined after this one would take an element.
+        let has_hung_up = matches!(result, Err(ApiError::SlowClient(_)));
+        let response = match result {
+            Ok(Some(response)) => response,
+            Ok(None) => self.answer(|reply| reply.nil_array()),
+            Err(why) => self.answer(|reply| reply.failure(&why)),
+        };
+        CommandResponse { has_blocked: true, closes_connection: has_hung_up || response.closes_connection, ..response }
+    }
+
+    /// Reads the streams of an `XREAD` at its connection's consistency, and resolves each `$` to the stream's current last id. The read
+    /// brings this node's copy up to date, so later tries read only that copy. They need no majority, and so none of them outlasts the
+    /// command's timeout.
+    async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
+        let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
+        let mut consistency = self.read_consistency;
+        for (key, id) in pop.wait.keys.iter().zip(&**ids) {
+            let address = self.keyspace.address(key.clone())?;
+            // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
+            if id.get().is_some() && consistency == Consistency::Local {
+                continue;
+            }
+            let value = match self
+                .shared
+                .executor
+                .get(&self.caller, Get { at: address.clone(), consistency, timeout: None })
+                .await
+            {
+                Err(why) if is_outage(&why) => {
+                    consistency = Consistency::Local;
+                    self.local_value(&address).await?
+                }
+                row => row?.map(|row| row.value),
+            };
+            id.get_or_init(|| last_stream_id(value));
+        }
+        Ok(())
+    }
+
+    /// Tries the pop once. A try that may write is queued in the executor before this function returns. `has_blocked` is false for
+    /// the first tries, before the client waits.
+    fn try_pop(
+        &self,
+        source: Address,
+        pop: &Arc<BlockingPop>,
+        has_blocked: bool,
+    ) -> impl Future<Output = CommandResult> + use<> {
+        if pop.wait.awaited.is_read() {
+            return Either::Left(Box::pin(
+                Self { read_consistency: Consistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
+            ));
+        }
+        Either::Right(self.shared.executor.submit(self.clone().pop_command(source, Arc::clone(pop), has_blocked), None))
+    }
+
+    /// Tries a blocking read of streams, which writes nothing and so needs no latch. `None` if there is no new entry.
+    async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
+        let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
+        let has_found_in_program = Arc::clone(&has_found);
+        let program: CommandFn = Box::new(move |workspace, reply| {
+            (pop.program)(workspace, reply).map(|found| has_found_in_program.store(found, Ordering::Relaxed))
+        });
+        let response = self.query(keys, program).await?;
+        Ok(has_found.load(Ordering::Relaxed).then_some(response))
+    }
+
+    /// Tries each key once, until one has an element.
+    async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
+        // A single try covers all the streams.
+        let sources = if pop.wait.awaited.is_stream_wait() { sources.get(..1).unwrap_or_default() } else { sources };
+        let has_many_keys = sources.len() > TRIED_KEYS_MAX;
+        let mut remaining = sources;
+        while let Some(first) = remaining.first()
+            && !self.shared.blocked_clients.are_pops_paused()
+        {
+            // Take the next key, or all the next keys that seem empty. One quorum read can rule those out together.
+            let empty_count = if has_many_keys { self.count_leading_empty(&first.shard, remaining) } else { 0 };
+            let (keys, rest) = remaining.split_at(empty_count.max(1));
+            remaining = rest;
+            if empty_count > 1 && self.has_no_values(&first.shard, keys).await? {
+                continue;
+            }
+            for address in keys {
+                let has_blocked = false;
+                if let Some(response) = self.try_pop(address.clone(), pop, has_blocked).await? {
+                    return Ok(Some(response));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// How many of the first `keys` are in `shard`, empty in the local copy, and not used by any batch. At most as many as one small
+    /// transaction can read.
+    fn count_leading_empty(&self, shard: &ShardId, keys: &[Address]) -> usize {
+        let seems_empty = |address: &Address| {
+            self.caller.value_bytes(address) == Some(0) && !self.shared.executor.must_queue(address)
+        };
+        keys.iter().take(SMALL_KEYS_MAX).take_while(|address| address.shard == *shard && seems_empty(address)).count()
+    }
+
+    /// Whether all these keys are absent. Asks a majority about all of them in one round.
+    async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
+        let read = Transaction::read(keys.iter().map(|address| address.key.clone()));
+        let service = self.caller.authorize_transaction(shard, &read).await?;
+        // If the round loses to that of another node, it is not retried.
+        match Box::pin(service.try_transact(shard, read, None, OnConflict::ReturnToCaller)).await {
+            Ok(Ok(found)) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
+            Err(why) if is_outage(&why) => Err(why),
+            // Other nodes are writing the keys, or their values are large.
+            Ok(Err(_)) | Err(_) => Ok(false),
+        }
+    }
+
+    /// The keys from which a pop may take elements, without duplicates.
+    fn sources(&self, pop: &BlockingPop) -> Result<Vec<Address>, ApiError> {
+        let keys = &pop.wait.keys;
+        if keys.len() > WAITED_KEYS_MAX {
+            let why = format!("a command waits for at most {WAITED_KEYS_MAX} keys; this one names {}", keys.len());
+            return Err(ApiError::TooLarge(why));
+        }
+        if pop.wait.destination.is_some() || pop.wait.awaited.is_stream_wait() {
+            self.check_same_shard(keys.iter().chain(&pop.wait.destination).collect())?;
+        }
+        let mut seen = BTreeSet::new();
+        keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
+    }
+
+    /// Serves a key's waiters for as long as there are any. This context only gives access to the service: each try runs with the
+    /// rights of its own waiter.
+    async fn watch_key(self, address: Address, notifier: Arc<Notify>) {
+        let mut fruitless_checks = 0;
+        // The last call removes the key's empty queue, which ends this task.
+        while let Some(waiters) = self.shared.blocked_clients.waiters_or_remove_queue(&address) {
+            if self.caller.is_draining() {
+                self.shared.blocked_clients.end_all_waits();
+            }
+            match self.serve(&address, &waiters).await {
+                KeyCheck::Idle => {
+                    fruitless_checks = 0;
+                    drop(waiters);
+                    notifier.notified().await;
+                }
+                KeyCheck::Served => fruitless_checks = 0,
+                KeyCheck::Fruitless if fruitless_checks < FRUITLESS_CHECKS_MAX => fruitless_checks += 1,
+                KeyCheck::Fruitless | KeyCheck::Failed => tokio::time::sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+
+    /// Queues a try for each waiter that the key's local value seems able to serve, and waits for the results.
+    async fn serve(&self, address: &Address, waiters: &[Arc<Waiter>]) -> KeyCheck {
+        let Ok(value) = self.local_value(address).await else { return KeyCheck::Failed };
+        let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
+        // Counts what the key has to offer, so that no more tries are queued than are likely to succeed.
+        let mut readiness = Readiness::new(self.caller.service(), address, value.as_ref(), waits);
+        let (blocked_clients, mut tries) = (&self.shared.blocked_clients, Vec::new());
+        for waiter in waiters {
+            if !readiness.can_serve(&waiter.pop.wait, &address.key) || !blocked_clients.can_reserve(waiter) {
+                continue;
+            }
+            let source = self.first_source(waiter, address).await;
+            let has_blocked = true;
+            let queued =
+                blocked_clients.reserve_and_queue(waiter, || waiter.context.try_pop(source, &waiter.pop, has_blocked));
+            let Some((reserved, result)) = queued else { continue };
+            readiness.deduct(&waiter.pop.wait);
+            tries.push(async move {
+                let result = result.await;
+                let has_failed = result.is_err();
+                let has_replied = reserved.finish_try(result);
+                match (has_replied, has_failed) {
+                    (true, _) => KeyCheck::Served,
+                    // The waiter stays blocked after a transient error.
+                    (false, true) => KeyCheck::Failed,
+                    (false, false) => KeyCheck::Fruitless,
+                }
+            });
+        }
+        match join_all(tries).await {
+            outcomes if outcomes.is_empty() => KeyCheck::Idle,
+            outcomes if outcomes.contains(&KeyCheck::Failed) => KeyCheck::Failed,
+            outcomes if outcomes.contains(&KeyCheck::Served) => KeyCheck::Served,
+            _ => KeyCheck::Fruitless,
+        }
+    }
+
+    /// The first of the waiter's keys that has an element in the local copy. `ready` is known to have one.
+    async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
+        let Awaited::Element(kind) = waiter.pop.wait.awaited else { return ready.clone() };
+        for address in waiter.sources.iter().take_while(|address| *address != ready) {
+            if matches!(self.local_value(address).await, Ok(Some(value)) if value.value_type() == kind) {
+                return address.clone();
+            }
+        }
+        ready.clone()
+    }
+
+    async fn local_value(&self, address: &Address) -> Result<Option<Value>, ApiError> {
+        let get = Get { at: address.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
+        Ok(self.caller.service().get(get).await?.map(|row| row.value))
+    }
+}
+
+/// The last id of the stream in `value`. Anything else counts as an empty stream.
+fn last_stream_id(value: Option<Value>) -> StreamId {
+    // The id is in the key's own row, so no page of a large stream has to be read.
+    let decoded = value.filter(Value::is_stream).and_then(|value| RawCollection::without_pages(&value).ok());
+    Stream::of(decoded.unwrap_or_default()).header().last_id
+}
+
+/// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.
+fn close_without_reply() -> CommandResponse {
+    CommandResponse { closes_connection: true, ..CommandResponse::default() }
+}
+
+/// The outcome of one check of a key, or of one of its tries.
+#[derive(PartialEq, Eq)]
+enum KeyCheck {
+    /// The key has no element that a waiter could take.
+    Idle,
+    /// At least one waiter got its reply.
+    Served,
+    /// This node's copy showed an element, but the replicas had none.
+    Fruitless,
+    /// The key could not be read, or a try met a transient error.
+    Failed,
+}
