@@ -33,9 +33,10 @@ application:
   imagePullPolicy: IfNotPresent
   command: []
   args: []
+  # These replace the chart's variables of the same names.
   env: []
   envFrom: []
-  # As in a container. The NetworkPolicy lets anybody in to these.
+  # As in a container. The NetworkPolicy lets anybody in to these, and nobody to others.
   ports: []
   # A Service of the release's full name. Off by default: Helm refuses an upgrade where you have one of that name.
   service:
@@ -49,6 +50,8 @@ application:
   readinessProbe: {}
   startupProbe: {}
   volumeMounts: []
+  # An emptyDir at /tmp, if the root file system is read-only and nothing else is mounted there.
+  tmp: true
   # Added to, or over, the one that the chart gives: not root, read-only root file system, no capability.
   securityContext: {}
 # More volumes of the pod, for the application.
@@ -58,8 +61,9 @@ extraVolumes: []
 observers:
   # true: `application` runs as a Deployment, and the StatefulSet holds the voters alone.
   enabled: false
-  # Not set in the Deployment while `autoscaling` is on.
-  replicas: 2
+  # Applied when it changes, so other upgrades keep what `kubectl scale` has set. Empty: one pod at first, or two with the values for
+  # GitOps. Ignored while `autoscaling` is on.
+  replicas: null
   autoscaling:
     enabled: false
     minReplicas: 2
@@ -87,6 +91,8 @@ observers:
   sidecar:
     # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.
     startApplicationWhen: ready
+    # true: once started, the pod stays ready, and so in its Service, while there is no quorum. Writes fail meanwhile.
+    readyWithoutQuorum: false
     # Empty: requests of 50m and 64Mi, and the limits of sidecar.resources. On a busy machine the request is all the CPU it gets.
     resources: {}
     # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
@@ -128,8 +134,8 @@ scaling:
   # false: pods beyond the founders only hold a copy, and nothing is done before pods go. All is up to you and `outrigger cluster`.
   enabled: true
   # true: Helm hooks change the voters instead, for images that print 0.1.0 and pods that cannot reach the API server. Empty: true if
-  # the image's tag is such a version or none at all, or if the pods run with hooks and keep their image. So say false for a newer
-  # image that goes by a digest or a commit. The three values below are for hooks.
+  # the image's tag is such a version. Pods that run with hooks keep them, until their image changes to a later version or you say
+  # false. The three values below are for hooks.
   hooks: null
   # How many pods there were before this upgrade. Empty: asked of Kubernetes. Only for rendering without it.
   previousReplicas: null
@@ -155,6 +161,8 @@ config: {}
 # Who may do what, as [access] of outrigger.toml. No rules: every container of the pod, everything. To any rules the chart adds one
 # for its own containers (README.md, Access and limits).
 access:
+  # true: without rules, clients may read and write everything, but changing voters and making backups takes `kubectl exec -c outrigger`.
+  protectVoters: false
   # Such as [{uid: 1000, orgs: ["*"], allow: write}, {token_file: acme, orgs: [acme], allow: write}].
   rules: []
   # A Secret of yours. A token_file that is no absolute path is one of its keys, with a token on each line.
@@ -191,6 +199,13 @@ backup:
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
 # The image of the first release does not know it.
 redisPort: 0
+redisUrl:
+  # false: the chart sets no REDIS_URL, so that one from `envFrom` or from the image counts.
+  enabled: true
+  # Its user, which names the shard, such as shop/orders.
+  user: ""
+  # Its password, for access.rules: a key of access.tokensSecret with one token and no line break. Every pod with a sidecar gets it.
+  tokenKey: ""
 # Opens that port to pods without a sidecar, which so need not hold the cluster's key. It takes a rule with tokens.
 redisService:
   enabled: false
@@ -199,7 +214,7 @@ redisService:
   # Whom the NetworkPolicy lets in, as NetworkPolicyPeers. Empty: the pods of this namespace.
   from: []
 
-# Where nodes and the admin port listen: "0.0.0.0", or "[::]" for IPv6.
+# Where nodes and the admin port listen: "0.0.0.0", or "[::]", which pods need whose first address is IPv6.
 bindAddress: "0.0.0.0"
 
 log:

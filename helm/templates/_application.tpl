@@ -12,8 +12,14 @@
   {{- with (or .args (and (not .image) (not .command) $watch)) }}
   args: {{- toYaml . | nindent 4 }}
   {{- end }}
+  {{- $given := list }}
+  {{- range .env }}{{ $given = append $given .name }}{{ end }}
   env:
-    {{- include "outrigger.applicationEnv" $ | nindent 4 }}
+    {{- range include "outrigger.applicationEnv" $ | fromYamlArray }}
+    {{- if not (has .name $given) }}
+    {{- toYaml (list .) | nindent 4 }}
+    {{- end }}
+    {{- end }}
     {{- with .env }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -30,8 +36,20 @@
   securityContext: {{- toYaml $context | nindent 4 }}
   volumeMounts:
     {{- include "outrigger.applicationVolumeMounts" $ | nindent 4 }}
+    {{- if include "outrigger.needsTmp" $ }}
+    - { name: outrigger-tmp, mountPath: /tmp }
+    {{- end }}
     {{- with .volumeMounts }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 {{- end }}
+{{- end -}}
+
+{{/* Not empty if the application could not write to /tmp otherwise. */}}
+{{- define "outrigger.needsTmp" -}}
+{{- $application := .Values.application -}}
+{{- $paths := list -}}
+{{- range $application.volumeMounts }}{{ $paths = append $paths (clean .mountPath) }}{{ end -}}
+{{- $isReadOnly := (include "outrigger.applicationSecurityContext" . | fromYaml).readOnlyRootFilesystem -}}
+{{- if and (or $application.image $application.command $application.args) $isReadOnly (dig "tmp" true $application) (not (has "/tmp" $paths)) }}true{{ end -}}
 {{- end -}}

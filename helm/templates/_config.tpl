@@ -74,7 +74,7 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- if and (eq (toString ((.Values.config).socket).browser) "true") (not .Values.redisPort) -}}
 {{- fail "config.socket.browser: want redisPort beside it, as in 6379: the page is served on that port" -}}
 {{- end -}}
-{{- if (.Values.access).rules -}}
+{{- if include "outrigger.hasRules" . -}}
 {{- $_ := set $own "access" (include "outrigger.access" . | fromJson) -}}
 {{- end -}}
 {{- range $kind := list "orgs" "shards" -}}

@@ -92,3 +92,13 @@ annotations:
 {{- define "outrigger.nonVoterScheduling" -}}
 {{- include "outrigger.scheduling" (set (omit .Values "affinity") "affinity" (pick (.Values.affinity | default dict) "nodeAffinity")) -}}
 {{- end -}}
+
+{{/* A duration as the schema allows it, such as 1d12h, in milliseconds. */}}
+{{- define "outrigger.milliseconds" -}}
+{{- $units := dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000 -}}
+{{- $sum := 0 -}}
+{{- range regexFindAll "[0-9]+[a-z]+" . -1 -}}
+{{- $sum = add $sum (mul (atoi (regexFind "[0-9]+" .)) (get $units (regexFind "[a-z]+" .))) -}}
+{{- end -}}
+{{- $sum -}}
+{{- end -}}

@@ -76,6 +76,7 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- $resources := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" (($values.sidecar.resources).limits | default dict) -}}
 {{- $_ := set $values "sidecar" (dict
   "startApplicationWhen" ($own.startApplicationWhen | default "ready")
+  "readyWithoutQuorum" $own.readyWithoutQuorum
   "resources" ($own.resources | default $resources)
   "env" (concat $env ($own.env | default list))
   "volumeMounts" $own.volumeMounts) -}}

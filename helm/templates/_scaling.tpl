@@ -4,7 +4,7 @@ How votes follow pods. The nodes see to it: each reads the StatefulSet's replica
 A tag is taken for what the program prints: 0.1.0 for the releases 0.1.0 and 0.2.0, and 0.2.0 for the release 0.3.0.
 
 Images that print 0.1.0 cannot read the API. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image whose tag
-is no version may be old, and without hooks its pods would go with their votes.
+is no version counts as new, unless it follows one that runs with hooks: without them, old pods would go with their votes.
 */}}
 {{- define "outrigger.usesHooks" -}}
 {{- if kindIs "bool" .Values.scaling.hooks -}}
@@ -13,15 +13,18 @@ is no version may be old, and without hooks its pods would go with their votes.
 true
 {{- else if or .Values.image.digest .Values.image.tag -}}
 {{- $isNew := or (regexMatch "^v?[0-9]{1,2}\\.[0-9]+\\.[0-9]+" .Values.image.tag) (.Values.observers).enabled (.Values.injection).enabled -}}
-{{- if or (not $isNew) (eq (include "outrigger.runningHookImage" .) (include "outrigger.image" .)) }}true{{ end -}}
+{{- $running := include "outrigger.runningHookImage" . -}}
+{{- if and $running (or (not $isNew) (eq $running (include "outrigger.image" .))) }}true{{ end -}}
 {{- end -}}
 {{- end -}}
 
 {{- define "outrigger.runningHookImage" -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "outrigger.workloadName" .) -}}
-{{- range .spec.template.spec.initContainers -}}
+{{- $name := include "outrigger.workloadName" . -}}
+{{- $pod := ((lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec).template -}}
+{{- /* Pods run without their StatefulSet while their volumes are enlarged. */ -}}
+{{- if and (not $pod) .Release.IsUpgrade }}{{ $pod = lookup "v1" "Pod" .Release.Namespace (printf "%s-0" $name) }}{{ end -}}
+{{- range (($pod).spec).initContainers -}}
 {{- if eq .name "outrigger-join" }}{{ .image }}{{ end -}}
-{{- end -}}
 {{- end -}}
 {{- end -}}
 

@@ -34,6 +34,7 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
 {{- define "outrigger.node" -}}
 {{- /* An observer's pod is anybody's, and may have a port named admin. */ -}}
 {{- $prefix := empty .IsObserver | ternary "" "outrigger-" -}}
+{{- $founding := include "outrigger.nameForPods" (list . "ConfigMap" (include "outrigger.foundingName" .)) -}}
 - name: outrigger
   image: {{ include "outrigger.image" . }}
   imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -46,10 +47,11 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     - name: OUTRIGGER__NODE__NAME
       valueFrom: { fieldRef: { fieldPath: metadata.name } }
     - name: OUTRIGGER__CLUSTER__ID
-      valueFrom: { configMapKeyRef: { name: {{ include "outrigger.foundingName" . }}, key: id } }
+      valueFrom: { configMapKeyRef: { name: {{ $founding }}, key: id } }
     - name: OUTRIGGER__CLUSTER__VOTERS
-      valueFrom: { configMapKeyRef: { name: {{ include "outrigger.foundingName" . }}, key: voters } }
-    {{- if include "outrigger.readsApi" . }}
+      valueFrom: { configMapKeyRef: { name: {{ $founding }}, key: voters } }
+    {{- /* By this an observer knows that it must take no vote. */}}
+    {{- if or .IsObserver (include "outrigger.readsApi" .) }}
     - { name: OUTRIGGER_STATEFUL_SET, value: {{ include "outrigger.workloadName" . | quote }} }
     {{- end }}
     # What the node tells its peers to dial; they hear of another one when the pod is started elsewhere.
@@ -84,7 +86,7 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     {{- /* A restart would have a new cluster read all its backups again: a day for that. */}}
     failureThreshold: {{ and (.Values.backup).restoreIfNew (eq .Values.sidecar.startApplicationWhen "ready") | empty | ternary 600 86400 }}
   readinessProbe:
-    httpGet: { path: /readyz, port: {{ $prefix }}admin }
+    httpGet: { path: {{ empty .Values.sidecar.readyWithoutQuorum | ternary "/readyz" "/livez?socket" | quote }}, port: {{ $prefix }}admin }
     periodSeconds: 3
     timeoutSeconds: 3
     failureThreshold: 2
@@ -95,6 +97,8 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     periodSeconds: 10
     timeoutSeconds: 5
     failureThreshold: 6
+  # So `kubectl describe pod` shows why a node has refused to start.
+  terminationMessagePolicy: FallbackToLogsOnError
   resources: {{- toYaml .Values.sidecar.resources | nindent 4 }}
   securityContext: {{- toYaml .Values.containerSecurityContext | nindent 4 }}
   volumeMounts:
@@ -152,9 +156,8 @@ topologySpreadConstraints:
 {{- define "outrigger.applicationEnv" -}}
 - name: OUTRIGGER_SOCKET
   value: /run/outrigger/outrigger.sock
-{{- with .Values.redisPort }}
-- name: REDIS_URL
-  value: redis://127.0.0.1:{{ int . }}
+{{- if and .Values.redisPort (dig "enabled" true (.Values.redisUrl | default dict)) }}
+{{ include "outrigger.redisUrlEnv" . }}
 {{- end }}
 {{- end -}}
 
@@ -189,7 +192,7 @@ outrigger-data
       csi.cert-manager.io/fs-group: {{ .Values.podSecurityContext.fsGroup | quote }}
   {{- else }}
   # 0440
-  secret: { secretName: {{ include "outrigger.secretName" . }}, defaultMode: 288 }
+  secret: { secretName: {{ or .Values.identity.secret.existingName (include "outrigger.nameForPods" (list . "Secret" (include "outrigger.secretName" .))) }}, defaultMode: 288 }
   {{- end }}
 {{- if include "outrigger.readsApi" . }}
 # What Kubernetes would mount into every container, for the node's alone.

@@ -26,6 +26,32 @@
 {{- fail (printf "replicas: got 0 without persistence, which deletes all data. %s" $override) }}
 {{- end }}
 
+{{- if (.Values.backup).to }}
+{{- $every := .Values.backup.every | default "1h" }}
+{{- $keep := .Values.backup.keep | default "30d" }}
+{{- if lt (include "outrigger.milliseconds" $keep | int64) (include "outrigger.milliseconds" $every | int64) }}
+{{- fail (printf "backup.keep: got %s, want at least backup.every, which is %s, or no node would start; m means minutes. %s" $keep $every $override) }}
+{{- end }}
+{{- end }}
+
+{{- if and (.Values.redisUrl).tokenKey (.Values.access).tokensSecret }}
+{{- with lookup "v1" "Secret" $namespace .Values.access.tokensSecret }}
+{{- if not (regexMatch "^[-._~+=A-Za-z0-9]+$" (dig "data" $.Values.redisUrl.tokenKey "" . | b64dec)) }}
+{{- fail (printf "redisUrl.tokenKey: want a key of Secret %s with one token that fits into a URL: no line break, only letters, digits and -._~+=. Make it with --from-literal. %s" .metadata.name $override) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- if eq .Values.bindAddress "0.0.0.0" }}
+{{- /* Before the first voter, any pod of the namespace shows which kind of address it will get. */}}
+{{- $found := lookup "v1" "Pod" $namespace (empty $founding | ternary "" (printf "%s-0" $workload)) }}
+{{- range $found.items | default (list $found) }}
+{{- if and (contains ":" ((.status).podIP | default "")) (not (.spec).hostNetwork) }}
+{{- fail (printf "bindAddress: got 0.0.0.0, want \"[::]\": pods have IPv6 addresses here, as %s does. %s" .metadata.name $override) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if and $founding (not $running) $replicas (lt $replicas $founders) }}
 {{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "%s-%s-0" (include "outrigger.dataVolumeName" .) $workload)) }}
 {{- fail (printf "replicas: got %d, want %d: ConfigMap %s is left from a cluster of that size, and new volumes would wait for all its pods. To start over, delete that ConfigMap. %s" $replicas $founders $founding.metadata.name $override) }}

@@ -1,15 +1,37 @@
 {{- if (.Values.observers).enabled }}
 {{- $observers := .Values.observers }}
 {{- $name := printf "%s-app" (include "outrigger.fullname" .) }}
+{{- /*
+Whoever scales the Deployment keeps that number, until `observers.replicas` changes. So `replicas` is left out where it always was. Where it
+was once set, leaving it out would reset it to 1, so the running number is repeated. The annotation tells the next upgrade which it is.
+*/}}
+{{- $running := lookup "apps/v1" "Deployment" .Release.Namespace $name }}
+{{- $before := dig "metadata" "annotations" "outrigger/replicas" "" $running }}
+{{- range ($running.metadata).managedFields }}
+{{- /* Chart 0.2.0 made no annotation, and `--reuse-values` brings its default of 2 along. */}}
+{{- if and (not $before) (not (contains "helm" (lower .manager))) (hasKey (dig "fieldsV1" "f:spec" dict .) "f:replicas") }}{{ $before = "2" }}{{ end }}
+{{- end }}
+{{- /* These values are for tools that cannot look: there, a Deployment may run with that default. */}}
+{{- $mayRun := or $running .Values.cluster.initialReplicas .Values.identity.secret.existingName }}
+{{- $asked := "unset" }}
+{{- $replicas := dig "spec" "replicas" 2 $running }}
+{{- if ($observers.autoscaling).enabled }}
+{{- else if not (kindIs "invalid" $observers.replicas) }}
+{{- $asked = toString (int $observers.replicas) }}
+{{- if ne $asked $before }}{{ $replicas = $asked }}{{ end }}
+{{- else if and $mayRun (ne $before "unset") }}
+{{- $asked = "kept" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "outrigger.labels" . | nindent 4 }}
+  annotations: { outrigger/replicas: {{ quote $asked }} }
 spec:
-  {{- if not ($observers.autoscaling).enabled }}
-  replicas: {{ dig "replicas" 2 $observers }}
+  {{- if ne $asked "unset" }}
+  replicas: {{ $replicas }}
   {{- end }}
   {{- with $observers.strategy }}
   strategy: {{- toYaml . | nindent 4 }}
@@ -42,6 +64,9 @@ spec:
         {{- include "outrigger.application" . | nindent 8 }}
       volumes:
         {{- include "outrigger.observerVolumes" . | nindent 8 }}
+        {{- if include "outrigger.needsTmp" . }}
+        - { name: outrigger-tmp, emptyDir: {} }
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -1,14 +1,4 @@
-# How the cluster was founded. Written once; that it is immutable makes Kubernetes itself refuse a chart that would change it while the
-# cluster runs.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ include "outrigger.foundingName" . }}
-  namespace: {{ quote .Release.Namespace }}
-  labels: {{- include "outrigger.labels" . | nindent 4 }}
-  {{- include "outrigger.keep" . | nindent 2 }}
-immutable: true
-data:
-  id: {{ include "outrigger.clusterId" . | quote }}
-  initialReplicas: {{ include "outrigger.initialReplicas" . | quote }}
-  voters: {{ include "outrigger.voters" . | quote }}
+{{- /* How the cluster was founded. Written once; that it is immutable makes Kubernetes itself refuse a chart that would change it while the
+cluster runs. */}}
+{{- $data := dict "id" (include "outrigger.clusterId" .) "initialReplicas" (include "outrigger.initialReplicas" .) "voters" (include "outrigger.voters" .) }}
+{{- include "outrigger.immutable" (list . "ConfigMap" (include "outrigger.foundingName" .) $data) }}

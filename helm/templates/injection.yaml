@@ -51,7 +51,7 @@ spec:
           {{- range $field, $template := dict "env" "outrigger.applicationEnv" "volumeMounts" "outrigger.applicationVolumeMounts" }}
           + object.spec.?{{ $list }}.orValue([]).transformList(i, c, !has(c.{{ $field }}),
           JSONPatch{op: "add", path: "/spec/{{ $list }}/" + string(i) + "/{{ $field }}", value: []})
-          {{- range include $template $ | fromYamlArray }}
+          {{- range include $template $ | fromYamlArray | reverse }}
           + object.spec.?{{ $list }}.orValue([]).transformList(i, c, !c.?{{ $field }}.orValue([]).exists(e, e.name == {{ quote .name }}),
           JSONPatch{op: "add", path: "/spec/{{ $list }}/" + string(i) + "/{{ $field }}/0", value: {{ include "outrigger.cel" . }}})
           {{- end }}

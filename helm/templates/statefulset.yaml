@@ -47,6 +47,9 @@ spec:
       {{- end }}
       volumes:
         {{- include "outrigger.volumes" . | nindent 8 }}
+        {{- if and (not (.Values.observers).enabled) (include "outrigger.needsTmp" .) }}
+        - { name: outrigger-tmp, emptyDir: {} }
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

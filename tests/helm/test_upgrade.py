@@ -184,11 +184,12 @@ def test_what_this_cluster_cannot_take_is_refused_before_anything_is_applied(hel
     assert not cluster.log
 
 
-@pytest.mark.parametrize("image", [{"tag": "2a3430ef"}, {"tag": "0.1"}, {"digest": "sha256:" + "0" * 64}])
-def test_an_image_that_may_be_old_has_hooks(helm, cluster, image):
-    helm.install(CHART, "app", {"image": image})
+@pytest.mark.parametrize("image", [{"tag": "2a3430ef"}, {"tag": "latest"}, {"digest": "sha256:" + "0" * 64}])
+@pytest.mark.parametrize("had_hooks", [False, True])
+def test_an_image_without_a_version_has_hooks_only_after_one_that_had_them(helm, cluster, image, had_hooks):
+    helm.install(CHART, "app", OLD_IMAGE if had_hooks else {"image": image})
     helm.upgrade(CHART, "app", {"image": image, "replicas": 1})
-    assert taken_away(cluster) == "app-outrigger-1"
+    assert taken_away(cluster) == ("app-outrigger-1" if had_hooks else None)
 
 
 def test_a_scale_down_is_refused_while_a_pod_still_relies_on_hooks(helm, cluster):
@@ -228,3 +229,64 @@ def test_an_installation_of_0_3_0_keeps_its_image_if_the_tag_is_set(helm, cluste
         assert images() == {"outrigger:0.2.0"}
     # That image follows the StatefulSet, so no hook takes votes away.
     assert "OUTRIGGER_STATEFUL_SET" in json.dumps(pods()[0]) and taken_away(cluster) is None
+
+
+def add(cluster, kind, name, **fields):
+    cluster.objects[kind, name] = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields}
+
+
+@pytest.mark.parametrize(("reuse", "running"), [(False, 0), (True, 20)])
+def test_the_application_of_0_3_0_keeps_its_pods_until_the_value_changes(helm, cluster, tmp_path, reuse, running):
+    def upgrade(**given):
+        helm.upgrade(CHART, "app", {"observers": {"enabled": True, **given}}, reuse_values=reuse)
+        return cluster.get("Deployment", "app-outrigger-app")["spec"].get("replicas")
+
+    shutil.unpack_archive(ROOT / "tests/released/486adcdb/chart.tar.xz", tmp_path, filter="data")
+    helm.install(tmp_path / "helm", "app", {"observers": {"enabled": True}})
+    scaled = cluster.get("Deployment", "app-outrigger-app")
+    scaled["spec"]["replicas"] = running
+    scaled["metadata"]["managedFields"] = [{"manager": "kubectl", "fieldsV1": {"f:spec": {"f:replicas": {}}}}]
+    assert [upgrade(), upgrade(), upgrade(replicas=5), upgrade(replicas=2)] == [running, running, 5, 2]
+
+
+def test_a_new_key_and_founding_get_names_that_no_pod_has_seen(helm, cluster):
+    """The kubelet gave the deleted key to new pods, as an application's pod still mounted it."""
+
+    def in_use():
+        spec = cluster.get(*STATEFUL_SET)["spec"]["template"]["spec"]
+        [secret] = [volume["secret"]["secretName"] for volume in spec["volumes"] if "secret" in volume]
+        return [("Secret", secret), ("ConfigMap", spec["initContainers"][0]["env"][1]["valueFrom"]["configMapKeyRef"]["name"])]
+
+    helm.install(CHART, "app", {})
+    originals = in_use()
+    add(cluster, "Pod", "web", spec=cluster.get(*STATEFUL_SET)["spec"]["template"]["spec"])
+    helm.uninstall("app")
+    for key in originals:
+        del cluster.objects[key]
+    helm.install(CHART, "app", {})
+    copies = in_use()
+    assert not set(copies) & set(originals)
+    del cluster.objects["Pod", "web"]
+    helm.upgrade(CHART, "app", {})
+    assert in_use() == copies
+    assert [cluster.get(*key)["data"] for key in copies] == [cluster.get(*key)["data"] for key in originals]
+    helm.uninstall("app")
+    assert set(cluster.objects) == set(originals)
+
+
+def test_ipv6_pods_need_an_ipv6_address_to_listen_on(helm, cluster):
+    add(cluster, "Pod", "web", status={"podIP": "fd00::7"})
+    with pytest.raises(HelmError, match="bindAddress"):
+        helm.install(CHART, "app", {})
+    helm.install(CHART, "app", {"bindAddress": "[::]"})
+    add(cluster, "Pod", "app-outrigger-0", status={"podIP": "fd00::8"})
+    with pytest.raises(HelmError, match="bindAddress"):
+        helm.upgrade(CHART, "app", {"replicas": 3})
+
+
+@pytest.mark.parametrize("token", [b"secret-secret-secret\n", b"secret/secret/secret"])
+def test_a_token_that_would_break_the_url_is_refused_and_not_shown(helm, cluster, token):
+    add(cluster, "Secret", "tokens", data={"acme": base64.b64encode(token).decode()})
+    with pytest.raises(HelmError, match="--from-literal") as refused:
+        helm.install(CHART, "app", {"redisPort": 6379, "redisUrl": {"tokenKey": "acme"}, "access": {"tokensSecret": "tokens"}})
+    assert token.decode().strip() not in str(refused.value)

@@ -33,7 +33,7 @@ def pod(values: Values) -> Values:
 
 
 # Helm writes numbers as floats, and large ones with an exponent.
-@pytest.mark.parametrize("values", [*RECIPES, SEEN, rules({"uid": [0, 1000680000], **READ})])
+@pytest.mark.parametrize("values", [*RECIPES, SEEN, {"backup": {"to": "s3://backups", "every": "1d", "keep": "23h60m"}}, rules({"uid": [0, 1000680000], **READ})])
 def test_the_recipes_of_the_readme_work_also_on_reused_values(values: Values, program: str, tmp_path: Path) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(ROOT / "tests/released/a84aa74/defaults.yaml", reused / "values.yaml")
@@ -95,6 +95,10 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({**OPEN, **RULED}, "token_file"),
         ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
         ({"backup": {"to": "s3:/bucket"}}, "to"),
+        ({"backup": {"to": "s3://b", "every": "1d", "keep": "23h59m"}}, "backup.keep"),
+        ({"backup": {"to": "s3://b", "keep": "6m"}}, "m means minutes"),
+        ({"redisPort": 6379, "redisUrl": {"tokenKey": "acme"}}, "tokensSecret"),
+        ({"access": {"protectVoters": True, "rules": [{"anyone": True, "admin": True}]}}, "protectVoters"),
         ({"backup": {"restoreIfNew": True}}, "backup.to"),
         ({"monitoring": {"runbookUrl": "docs/alerts.md"}}, "runbookUrl"),
     ],

@@ -46,7 +46,7 @@ def test_the_applications_service_and_ports_go_with_it_to_the_deployment() -> No
     assert manifests.one("StatefulSet")["spec"]["template"]["spec"]["containers"] == [manifests.sidecar()]
 
 
-@pytest.mark.parametrize(("given", "replicas"), [({}, 2), ({"replicas": 0}, 0), ({"autoscaling": {"enabled": True}}, None)])
+@pytest.mark.parametrize(("given", "replicas"), [({}, None), ({"replicas": 0}, 0), ({"autoscaling": {"enabled": True}}, None)])
 def test_an_upgrade_leaves_the_replicas_to_an_autoscaler(given: Values, replicas: int | None) -> None:
     assert render(merged(OBSERVERS, {"observers": given})).one("Deployment")["spec"].get("replicas") == replicas
 
@@ -96,3 +96,32 @@ def test_a_namespace_may_look_like_a_number_or_a_boolean(name: str, way: Values)
         assert made["metadata"]["namespace"] == name
         assert all(isinstance(label, str) for label in made["metadata"]["labels"].values())
         assert all(subject["namespace"] == name for subject in made.get("subjects", []))
+
+
+def test_tools_that_cannot_look_do_not_reset_the_application_to_one_pod() -> None:
+    assert render({**OBSERVERS, "cluster": {"initialReplicas": 3}}).one("Deployment")["spec"]["replicas"] == 2
+
+
+@pytest.mark.parametrize(("way", "kind"), [({}, "StatefulSet"), (OBSERVERS, "Deployment")])
+def test_the_application_has_a_tmp_and_its_own_settings_win(way: Values, kind: str) -> None:
+    def application(values: Values, **given: object) -> tuple[list[str], list[str]]:
+        manifests = render(merged(way, values, {"redisPort": 6379, "application": {"image": "shop", **given}}))
+        check(manifests)
+        assert ("application.ports" in manifests.notes) == ("ports" not in given)
+        [made] = manifests.one(kind)["spec"]["template"]["spec"]["containers"]
+        urls = [one["value"] for one in made["env"] if one["name"] == "REDIS_URL"]
+        return urls, [one["name"] for one in made["volumeMounts"] if one["mountPath"].startswith("/tmp")]
+
+    assert application({"redisUrl": {"user": "a/b~quorum"}}) == (["redis://a%2Fb~quorum:any@127.0.0.1:6379"], ["outrigger-tmp"])
+    own = {"env": [{"name": "REDIS_URL", "value": "mine"}], "volumeMounts": [{"name": "mine", "mountPath": "/tmp/"}]}
+    assert application({"extraVolumes": [{"name": "mine", "emptyDir": {}}]}, **own) == (["mine"], ["mine"])
+    assert application({"redisUrl": {"enabled": False}}, tmp=False, ports=[{"containerPort": 80}]) == ([], [])
+
+
+def test_every_observer_knows_that_it_takes_no_vote_and_may_stay_ready() -> None:
+    values = {"scaling": {"enabled": False}, "injection": {"enabled": True}, "observers": {"sidecar": {"readyWithoutQuorum": True}}}
+    manifests = render(merged(OBSERVERS, values))
+    for kind in ("Deployment", "MutatingAdmissionPolicy"):
+        text = json.dumps(manifests.one(kind))
+        assert "OUTRIGGER_STATEFUL_SET" in text and text.count("/readyz") == 1
+    assert manifests.sidecar()["readinessProbe"]["httpGet"]["path"] == "/readyz"

@@ -30,7 +30,7 @@ spec:
     {{- end }}
   {{- else }}
   {{- /* It writes through an observer that has no other client, and so needs no rules and no tokens. */}}
-  {{- $values := deepCopy (omit .Values "access") }}
+  {{- $values := deepCopy (omit .Values "access" "redisUrl") }}
   {{- $env := list (dict "name" "OUTRIGGER__ACCESS__RULES" "value" "[]") }}
   {{- range .Values.sidecar.env }}
   {{- if hasPrefix "OUTRIGGER__CLUSTER__" .name }}{{ $env = append $env . }}{{ end }}
@@ -45,7 +45,7 @@ spec:
       image: {{ include "outrigger.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args: [cluster, check, --admin-port=9464, --within={{ (.Values.test).timeoutSeconds | default 120 }}s]
-      env: {{- include "outrigger.applicationEnv" . | nindent 8 }}
+      env: {{- include "outrigger.applicationEnv" $scope | nindent 8 }}
       terminationMessagePolicy: FallbackToLogsOnError
       resources: {{- toYaml .Values.sidecar.resources | nindent 8 }}
       securityContext: {{- toYaml .Values.containerSecurityContext | nindent 8 }}

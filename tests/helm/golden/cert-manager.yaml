@@ -340,6 +340,7 @@ spec:
             path: /livez
             port: admin
           periodSeconds: 1
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
@@ -553,6 +554,7 @@ spec:
         path: /livez
         port: outrigger-admin
       periodSeconds: 1
+    terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger
       name: outrigger-socket

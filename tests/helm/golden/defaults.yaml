@@ -359,6 +359,7 @@ spec:
             path: /livez
             port: admin
           periodSeconds: 1
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
@@ -562,6 +563,7 @@ spec:
         path: /livez
         port: outrigger-admin
       periodSeconds: 1
+    terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger
       name: outrigger-socket

@@ -475,30 +475,9 @@ spec:
       labels:
         severity: warning
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
-    outrigger/cluster: shop
-  name: shop-scale-down
-  namespace: prod
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -506,34 +485,33 @@ metadata:
     app.kubernetes.io/version: 0.4.0
     helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
-  name: shop-scale-down
+  name: shop-nodes
   namespace: prod
 rules:
 - apiGroups:
-  - ''
+  - apps
   resourceNames:
-  - shop-0
+  - shop
   resources:
-  - pods
+  - statefulsets/scale
   verbs:
   - get
 - apiGroups:
   - ''
   resourceNames:
   - shop-0
+  - shop-1
+  - shop-2
+  - shop-3
+  - shop-4
   resources:
-  - pods/exec
+  - pods
   verbs:
-  - create
   - get
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -541,100 +519,19 @@ metadata:
     app.kubernetes.io/version: 0.4.0
     helm.sh/chart: outrigger-0.4.0
     outrigger/cluster: shop
-  name: shop-scale-down
+  name: shop-nodes
   namespace: prod
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: shop-scale-down
+  name: shop-nodes
 subjects:
 - kind: ServiceAccount
-  name: shop-scale-down
+  name: shop
   namespace: prod
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
-    outrigger/cluster: shop
-  name: shop-scale-down
+- kind: ServiceAccount
+  name: shop-observer
   namespace: prod
-spec:
-  activeDeadlineSeconds: 270
-  backoffLimit: 3
-  template:
-    metadata:
-      annotations:
-        team: shop
-      labels:
-        app.kubernetes.io/component: scale-down
-        tier: web
-    spec:
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-            - matchExpressions:
-              - key: disk
-                operator: In
-                values:
-                - ssd
-      containers:
-      - args:
-        - exec
-        - --namespace=prod
-        - shop-0
-        - --container=outrigger
-        - --
-        - /usr/bin/outrigger
-        - cluster
-        - remove
-        - shop-5
-        - --and-higher
-        - --within=270s
-        command:
-        - kubectl
-        image: registry.k8s.io/kubectl:v1.36.0
-        name: remove
-        resources:
-          limits:
-            memory: 1Gi
-          requests:
-            cpu: 100m
-            memory: 128Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-      imagePullSecrets:
-      - name: pull
-      nodeSelector:
-        disk: ssd
-      priorityClassName: high
-      restartPolicy: Never
-      securityContext:
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 65532
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      serviceAccountName: shop-scale-down
-      tolerations:
-      - key: dedicated
-        operator: Exists
-  ttlSecondsAfterFinished: 86400
 ---
 apiVersion: v1
 data:
@@ -806,6 +703,8 @@ spec:
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
+        - mountPath: /tmp
+          name: outrigger-tmp
         - mountPath: /cache
           name: cache
       enableServiceLinks: false
@@ -832,6 +731,8 @@ spec:
             configMapKeyRef:
               key: voters
               name: shop-founding
+        - name: OUTRIGGER_STATEFUL_SET
+          value: shop
         - name: POD_IP
           valueFrom:
             fieldRef:
@@ -883,6 +784,7 @@ spec:
             path: /readyz
             port: admin
           periodSeconds: 1
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
@@ -894,38 +796,11 @@ spec:
         - mountPath: /etc/outrigger/identity
           name: outrigger-identity
           readOnly: true
+        - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+          name: outrigger-api
+          readOnly: true
         - mountPath: /backups
           name: backups
-      - args:
-        - cluster
-        - add
-        - $(NODE)
-        - --within=270s
-        env:
-        - name: NODE
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.name
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-        imagePullPolicy: IfNotPresent
-        name: outrigger-join
-        resources:
-          limits:
-            memory: 1Gi
-          requests:
-            cpu: 100m
-            memory: 128Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
       nodeSelector:
         disk: ssd
       priorityClassName: high
@@ -973,6 +848,25 @@ spec:
         secret:
           defaultMode: 288
           secretName: shop-key
+      - name: outrigger-api
+        projected:
+          sources:
+          - serviceAccountToken:
+              expirationSeconds: 3607
+              path: token
+          - configMap:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: kube-root-ca.crt
+          - downwardAPI:
+              items:
+              - fieldRef:
+                  apiVersion: v1
+                  fieldPath: metadata.namespace
+                path: namespace
+      - emptyDir: {}
+        name: outrigger-tmp
       - emptyDir: {}
         name: cache
       - name: backups
@@ -1017,11 +911,16 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - health
-    - --admin=shop-0.shop-peers:9464
+    - cluster
+    - check
+    - --admin-port=9464
+    - --within=120s
+    env:
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
     image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
     imagePullPolicy: IfNotPresent
-    name: node-0
+    name: check
     resources:
       limits:
         memory: 1Gi
@@ -1034,81 +933,107 @@ spec:
         drop:
         - ALL
       readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-1.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-1
-    resources:
-      limits:
-        memory: 1Gi
-      requests:
-        cpu: 100m
-        memory: 128Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-2.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-2
-    resources:
-      limits:
-        memory: 1Gi
-      requests:
-        cpu: 100m
-        memory: 128Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-3.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-3
-    resources:
-      limits:
-        memory: 1Gi
-      requests:
-        cpu: 100m
-        memory: 128Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-4.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-4
-    resources:
-      limits:
-        memory: 1Gi
-      requests:
-        cpu: 100m
-        memory: 128Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
   enableServiceLinks: false
   imagePullSecrets:
   - name: pull
+  initContainers:
+  - args:
+    - serve
+    - --config=/etc/outrigger/config/observer.toml
+    - --log-format=text
+    - --log-level=error
+    env:
+    - name: OUTRIGGER__NODE__NAME
+      valueFrom:
+        fieldRef:
+          fieldPath: metadata.name
+    - name: OUTRIGGER__CLUSTER__ID
+      valueFrom:
+        configMapKeyRef:
+          key: id
+          name: shop-founding
+    - name: OUTRIGGER__CLUSTER__VOTERS
+      valueFrom:
+        configMapKeyRef:
+          key: voters
+          name: shop-founding
+    - name: OUTRIGGER_STATEFUL_SET
+      value: shop
+    - name: POD_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.podIP
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER__ACCESS__RULES
+      value: '[]'
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    livenessProbe:
+      failureThreshold: 6
+      httpGet:
+        path: /livez?socket
+        port: outrigger-admin
+      periodSeconds: 10
+      timeoutSeconds: 5
+    name: outrigger
+    ports:
+    - containerPort: 7117
+      name: outrigger-peer
+      protocol: UDP
+    - containerPort: 9464
+      name: outrigger-admin
+      protocol: TCP
+    readinessProbe:
+      failureThreshold: 2
+      httpGet:
+        path: /readyz
+        port: outrigger-admin
+      periodSeconds: 3
+      timeoutSeconds: 3
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    restartPolicy: Always
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+      runAsGroup: 65531
+      runAsNonRoot: true
+      runAsUser: 65532
+      seccompProfile:
+        type: RuntimeDefault
+    startupProbe:
+      failureThreshold: 600
+      httpGet:
+        path: /livez
+        port: outrigger-admin
+      periodSeconds: 1
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
+    - mountPath: /var/lib/outrigger
+      name: outrigger-data
+    - mountPath: /etc/outrigger/config
+      name: outrigger-config
+      readOnly: true
+    - mountPath: /etc/outrigger/identity
+      name: outrigger-identity
+      readOnly: true
+    - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+      name: outrigger-api
+      readOnly: true
   nodeSelector:
     disk: ssd
   priorityClassName: high
@@ -1126,3 +1051,34 @@ spec:
   tolerations:
   - key: dedicated
     operator: Exists
+  volumes:
+  - emptyDir:
+      medium: Memory
+      sizeLimit: 1Mi
+    name: outrigger-socket
+  - configMap:
+      name: shop
+    name: outrigger-config
+  - name: outrigger-identity
+    secret:
+      defaultMode: 288
+      secretName: shop-key
+  - name: outrigger-api
+    projected:
+      sources:
+      - serviceAccountToken:
+          expirationSeconds: 3607
+          path: token
+      - configMap:
+          items:
+          - key: ca.crt
+            path: ca.crt
+          name: kube-root-ca.crt
+      - downwardAPI:
+          items:
+          - fieldRef:
+              apiVersion: v1
+              fieldPath: metadata.namespace
+            path: namespace
+  - emptyDir: {}
+    name: outrigger-data

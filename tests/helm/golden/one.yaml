@@ -202,6 +202,7 @@ spec:
             path: /livez
             port: admin
           periodSeconds: 1
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
@@ -322,6 +323,8 @@ spec:
         configMapKeyRef:
           key: voters
           name: app-outrigger-founding
+    - name: OUTRIGGER_STATEFUL_SET
+      value: app-outrigger
     - name: POD_IP
       valueFrom:
         fieldRef:
@@ -378,6 +381,7 @@ spec:
         path: /livez
         port: outrigger-admin
       periodSeconds: 1
+    terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger
       name: outrigger-socket

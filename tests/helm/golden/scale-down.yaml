@@ -443,6 +443,7 @@ spec:
             path: /livez
             port: admin
           periodSeconds: 1
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
