@@ -1,4 +1,4 @@
-//! Names the commit for `--version`, builds Lua's string table, and exports the simulation's `getrandom`.
+//! Names the commit for `--version`, builds the mended parts of Lua, and exports the simulation's `getrandom`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,11 +18,17 @@ fn main() {
     println!("cargo::rustc-env=VERSION_WITH_COMMIT={}{commit}", env!("CARGO_PKG_VERSION"));
 
     // Linked as a whole, it comes before the same symbols in Lua's library.
+    let lua = lua_sources();
     cc::Build::new()
         .file("src/api/resp/script/string_hash.c")
-        .include(lua_sources())
+        .file("src/api/resp/script/parser.c")
+        // Its bounds check for the index -2^31 holds only if integers wrap around (CVE-2025-46817).
+        .file(lua.join("ltable.c"))
+        .flag("-fwrapv")
+        .flag("-Wno-implicit-fallthrough")
+        .include(&lua)
         .link_lib_modifier("+whole-archive")
-        .compile("string_hash");
+        .compile("lua_fixes");
 
     // The simulation brings its own `getrandom` (tests/sim/random.rs). Those who look the symbol up while the program runs
     // find it only if it is exported. The packaged crate has no tests, and cargo refuses the instruction there.

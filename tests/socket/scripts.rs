@@ -159,6 +159,22 @@ async fn a_script_reaches_nothing_but_its_keys() {
     .await;
 }
 
+/// Cases that Redis has had to fix in its Lua; `docs/security.md` lists them.
+#[tokio::test]
+async fn extreme_arguments_get_ordinary_answers() {
+    returned(&[
+        ("local t = {1, 2, 3} t[-2^31] = 7 return t[-2^31]", ":7"),
+        ("return {unpack({1, 2, 3}, 0, 2^31 - 1)}", "-ERR user_script:1: too many results to unpack"),
+        ("return {ok = bit.tohex(255, -2^31)}", "+000000FF"),
+        ("return struct.pack('>I2147483648', 1)", "-ERR user_script:1: integral size overflow"),
+        ("local s = ('='):rep(1e5) return loadstring('return #[' .. s .. '[ab]' .. s .. ']')()", ":2"),
+        ("return loadstring((' '):rep(1e4) .. 'return 1', 'a\\0b')()", ":1"),
+        ("return {ok = 'a\\r\\nb'}", "+a  b"),
+        ("error('a\\r\\nb', 0)", "-ERR a  b"),
+    ])
+    .await;
+}
+
 #[tokio::test]
 async fn texts_and_json_are_as_in_redis() {
     returned(&[

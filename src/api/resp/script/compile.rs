@@ -40,6 +40,8 @@ pub(super) fn compile_source(
     globals: Table,
     may_continue: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
+    // To Lua, a name ends at a NUL.
+    let name = name.split('\0').next().unwrap_or_default();
     // A short text is compiled in one go. Bytecode goes this way too, because `ChunkMode::Text` refuses it and Lua's `load` would not.
     if text.len() <= CHUNK_BYTES || text.first() == Some(&BYTECODE_MARKER) {
         return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
@@ -47,6 +49,8 @@ pub(super) fn compile_source(
             compiled => compiled.map(Ok),
         };
     }
+    let check = || if may_continue() { Ok(()) } else { Err(mlua::Error::runtime("the script was stopped")) };
+    check()?;
     // Lua's `load` calls `read` for each chunk. Once `may_continue` is false, `read` reports the end of the text, and the result is
     // discarded below.
     let load: Function = lua.globals().raw_get("load")?;
@@ -56,9 +60,7 @@ pub(super) fn compile_source(
             scope.create_function_mut(|lua, ()| chunks.next().map(|chunk| lua.create_string(chunk)).transpose())?;
         load.call((read, name))
     })?;
-    if !may_continue() {
-        return Err(mlua::Error::runtime("the script was stopped"));
-    }
+    check()?;
     match (function, message.map(|message| message.to_string_lossy()).unwrap_or_default()) {
         (Some(function), _) => function.set_environment(globals).map(|_| Ok(function)),
         (None, message) if message == "not enough memory" => Err(mlua::Error::MemoryError(message)),
@@ -75,4 +77,34 @@ pub(super) fn prelude(lua: &Lua) -> mlua::Result<Function> {
     let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude").into_function()?;
     BYTECODE.get_or_init(|| prelude.dump(false));
     Ok(prelude)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a collection during the parser's first read freed the chunk's name.
+    #[test]
+    fn the_parser_keeps_the_name_of_its_chunk() {
+        let script = "
+            local sizes = {}
+            local function measure()
+              for _ = 1, 20 do collectgarbage() end
+              sizes[#sizes + 1] = collectgarbage('count')
+            end
+            load(measure, ('n'):rep(100 * 1024) .. '\\0')
+            return sizes[2] - sizes[1]";
+        // The reader is called once before the name is made, and once after.
+        let grown_kib: f64 = Lua::new().load(script).eval().unwrap();
+        assert!(grown_kib > 90.0, "{grown_kib}");
+    }
+
+    #[test]
+    fn a_name_ends_at_a_nul_in_short_and_long_texts() {
+        let lua = Lua::new();
+        for text in [")".to_owned(), ")".repeat(2 * CHUNK_BYTES)] {
+            let compiled = compile_source(&lua, text.as_bytes(), "=one\0two", lua.globals(), &|| true);
+            assert!(compiled.unwrap().unwrap_err().starts_with("one:1:"));
+        }
+    }
 }
